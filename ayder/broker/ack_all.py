@@ -15,7 +15,7 @@ from ayder.model.errors import AyderError
 
 
 class _Waiter(NamedTuple):
-    """One waiter. ``number`` keeps waiters for the same index in arrival order."""
+    """A write that waits for all voters. ``number`` keeps those with the same log index in arrival order."""
 
     log_index: LogIndex
     number: int

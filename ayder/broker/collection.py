@@ -1,7 +1,8 @@
 """Segment garbage collection: deletes, rewrites and merges log segments to free disk space and limit their number.
 
 This module decides which segments are worth collecting, and orders them so that the least free space is needed.
-``log_cleaner.py`` decides when to collect. Everything here runs in worker threads.
+``log_cleaner.py`` decides when to collect. A record counts as deleted once its offset is below its partition's *log start
+offset*. Everything here runs in worker threads.
 
 Each operation is crash-safe on its own. One that runs out of disk space leaves the old segment for the next round. An
 unexpected exception is reported to the supervisor, and that segment is skipped until its retry is due.
@@ -28,6 +29,7 @@ logger = logging.getLogger("ayder.log_cleaner")
 TASK = "log_collection"
 """The name of the supervised task under which failures are reported."""
 _JOIN_RATIO = 2
+"""A segment is merged with the following ones only if it is at most this many times their size."""
 
 LogStarts = dict[int, tuple[int, ...]]
 """The log start offsets of each topic's partitions, by topic id."""
@@ -105,8 +107,8 @@ class SegmentCollector:
     def waste_bytes(self, infos: Sequence[SegmentInfo], export_bytes: int | None = None) -> int:
         """Return how many bytes of deleted records garbage collection could eventually free in these segments.
 
-        Segments count even if they are not yet sealed or covered by two checkpoints. If ``export_bytes`` is given, other
-        commands count too, minus that many bytes for the KV export file that would replace them.
+        This includes segments that are too recent to be collected yet. Pass the size of a KV export file as ``export_bytes`` to
+        also count the commands that such a file would make unnecessary, less the size of the file.
         """
         collectable = self._collectable(infos)
         records = sum(self._dead_bytes(info) for info, _ in collectable)

@@ -3,6 +3,8 @@
 An erasure covers only the records that precede it in the log, and a copy that was in progress would follow it. So the leader
 checks each copy's original just before proposing it, when every earlier erasure is applied (``Proposals.fence``). The copy of an
 erased record is written as an erased record, just as if the erasure had come after it.
+
+An erasure names record keys by their salted digests, and covers the offsets below ``ends[uid]`` in each partition ``uid``.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from ayder.model.runs import KEYS, Run
 
 
 class Copy(NamedTuple):
-    """A copied record: its index in the new run (``place``), and the partition ``uid`` and ``offset`` of its original."""
+    """A copied record: its index in the new batch (``place``), and the partition ``uid`` and ``offset`` of its original."""
 
     place: int
     uid: int
@@ -23,7 +25,7 @@ class Copy(NamedTuple):
 
 
 def without_erased(data: bytes, copies: Sequence[Copy], erasures: Sequence[Erasure]) -> bytes:
-    """Return an encoded run in which the copies of erased records are emptied."""
+    """Return the encoded batch of records ``data``, emptying those of its ``copies`` whose originals have been erased."""
     if not copies or not erasures:
         return data
     run = Run(data)

@@ -7,7 +7,8 @@ On each node, an erasure passes through these states:
 3. *Rewritten*: the segments and KV files no longer contain it (``cleaning/erasing.py``).
 4. *Complete*: backups and snapshot transfers have released the older files, and the progress has been saved.
 
-Installing a snapshot replaces the files, which returns every erasure to the first state.
+An erasure is identified by the log index of its command. Installing a snapshot replaces the files, which returns every erasure to
+the first state.
 
 Members report their progress so that the leader can tell which of them are not finished.
 """
@@ -47,6 +48,7 @@ logger = logging.getLogger("ayder.eraser")
 _POLL_INTERVAL_S: Final = 0.5
 _RETRY_S: Final = 5.0
 _ENTRIES_FOR_FOLLOWERS: Final = 200
+"""Maximum number of no-op entries that the leader appends so that followers can finish an erasure."""
 _PARTS_CHECK_INTERVAL_S: Final = 5.0
 _KEPT_PARTS_S: Final = 60.0
 """How long, in seconds, a partial snapshot that may contain erased data is kept for its transfer to resume."""
@@ -86,7 +88,7 @@ class Eraser:
         self._next_parts_check = 0.0
 
     async def load(self) -> None:
-        """Read how far erasures had got before the node was restarted. Call this once, before ``run``."""
+        """Load the erasure progress that was saved before the node restarted. Call this once, before ``run``."""
         if self._directory:
             self._erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
             self._erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
@@ -186,7 +188,7 @@ class Eraser:
         return True
 
     def prepare(self) -> None:
-        """Raise the feature level; call this before starting an erasure. Raises ``AyderError`` (not_supported)."""
+        """Propose the feature level that erasures need. Call this before ``begin``. Raises ``AyderError`` (not_supported)."""
         if not erases_records(self._store):
             raise AyderError(ErrorCode.NOT_SUPPORTED, "this node's log store cannot erase records")
         self._levels.propose(ERASE_LEVEL)

@@ -1,7 +1,7 @@
 """Hides erased records from readers while this node's files may still contain them.
 
 Tracks how far this node has rewritten its files, builds the mask that filters reads from disk, and evicts erased records from
-caches. ``model/erasure.py`` defines which records an erasure matches.
+caches. ``model/erasure.py`` defines which records an erasure matches. An erasure is identified by the log index of its command.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ class ErasedRecords:
         self.kv_export_index: LogIndex = 0
         """Log index of the KV export file that was written when the KV store's files were last rewritten for an erasure."""
         self.holders: list[Callable[[Collection[int]], None]] = []
-        """Callbacks that evict the cached records of the given partition uids."""
+        """One callback for each cache that holds records. It evicts the records of the partitions whose uids it is given."""
         self.leftovers: list[Callable[[], bool]] = []
-        """Callbacks that each free some evicted records and return whether any remain."""
+        """Callbacks that free the memory of evicted records a little at a time, and return whether any is left to free."""
 
     @property
     def mask(self) -> Mask:

@@ -21,7 +21,7 @@ _MARK: Final = b"\xff" * STATE_KEY_BYTES
 
 
 def state_prefix(incarnation: int) -> bytes:
-    """Return the KV key prefix for the operator state of one incarnation of a query."""
+    """Return the KV key prefix for a continuous query's state. ``incarnation`` is the id of that instance of the query."""
     return namespace_prefix(STREAM_STATE) + incarnation.to_bytes(8, "big")
 
 

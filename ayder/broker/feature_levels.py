@@ -36,7 +36,8 @@ class FeatureLevels:
         self.markers: dict[int, Command] = {}
         """By feature level, a command that is written whenever that level is reached or passed.
 
-        Level 2 has the idempotency policy. It also makes release 0.2.0, which accepts any ``RaiseLevel``, reject the log.
+        The command for level 2 sets the idempotency policy. Release 0.2.0 accepts any ``RaiseLevel``, but does not know this
+        command, and so rejects the log as it should.
         """
 
     def members_below(self, level: int) -> list[NodeId]:
@@ -67,7 +68,7 @@ class FeatureLevels:
         markers = [self.markers[number] for number in passed if number in self.markers]
         if level < LEVEL_3:
             return RaiseLevel(level), *markers
-        return *markers, RequireLevel(level)  # last, so that the level implies the markers even if they are appended one by one
+        return *markers, RequireLevel(level)  # last, so that no state has the level without its markers
 
     def propose(self, level: int) -> None:
         """Raise the feature level ahead of all unproposed commands, unless it is that high already. Raises like ``require``."""

@@ -3,7 +3,8 @@
 It also records the groups that read a topic without having committed in it, so that their lag can be reported.
 
 This is kept only in memory, so a node knows nothing about the time before it became the leader. It therefore counts every
-group as used at that moment. Times are on the boot clock, because log time jumps when a node accounts for its downtime.
+group as used at that moment. Times are measured from the machine's boot, because the log's clock jumps when a node accounts for
+its downtime.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def _now_ms() -> int:
 class GroupActivity:
     """The reads and commits that this node has seen, by group name.
 
-    ``has_offsets`` returns whether a group has committed in a sealed topic. A commit is noted when it is submitted, not when it
+    ``has_offsets`` returns whether a group has committed in a durable topic. A commit is noted when it is submitted, not when it
     is applied, because a removal that is submitted in between would follow it in the log and undo it.
     """
 
@@ -59,7 +60,7 @@ class GroupActivity:
             del self.uncommitted[next(iter(self.uncommitted))]
 
     def forget_uncommitted(self, is_uncommitted: Callable[[str, int], bool], max_idle_ms: int) -> None:
-        """Forget the reads that are older than ``max_idle_ms``, and those for which ``is_uncommitted(group, topic id)`` fails."""
+        """Forget the reads that are older than ``max_idle_ms``, or for which ``is_uncommitted(group, topic id)`` is false."""
         oldest_ms = _now_ms() - max_idle_ms
         for group, topics in list(self.uncommitted.items()):
             for topic_id, at_ms in list(topics.items()):

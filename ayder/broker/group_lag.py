@@ -4,9 +4,9 @@ A group's lag in a topic is the number of records after its committed offsets, i
 has not committed. Its lag in time is the age of the oldest of them, so it is 0 for a group that is up to date with an idle
 topic. If the group is a queue, the queue's figures apply instead (``queues/lag.py``), because they allow for delays.
 
-A node may have millions of committed offsets, too many to visit in one scrape. Each scrape therefore visits only the next
-several thousand partitions of the groups that are not reported individually, and their total is published after each complete
-pass.
+A node may have millions of committed offsets, too many to visit in one scrape. A metrics scrape therefore reports a limited
+number of groups individually, and one total for the rest. It visits only the next several thousand partitions of the rest, and
+their total is updated after each complete pass.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class GroupLag:
         return counts
 
     def measure(self, group: str, topic: Topic, partitions: Sequence[Partition]) -> Lag:
-        """Return the group's lag in these partitions of ``topic``. For a rocket topic, they must be the live ones."""
+        """Return the group's lag in these partitions, which for a memory-only topic must be ``RocketPartition`` objects."""
         groups = self._rocket.groups if topic.storage == ROCKET else self._state.groups
         offsets = groups.committed.get(group, {})
         lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in self._state.queues.by_name)

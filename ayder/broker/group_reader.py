@@ -1,6 +1,7 @@
 """Read a topic for a consumer group, leaving out the copies that were redriven for other groups.
 
-A page is empty only at the end of the topic, because released clients stop reading at an empty page.
+A *redrive* appends a copy of a failed record to its topic again, and only the group in which it failed may see that copy. A page
+is empty only at the end of the topic, because released clients stop reading at an empty page.
 """
 
 from __future__ import annotations

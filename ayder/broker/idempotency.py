@@ -1,9 +1,10 @@
-"""The leader's role in remembering every idempotency key for two minutes (ADR 0011).
+"""Makes sure that every idempotency key is remembered for at least two minutes (ADR 0011). Runs on the leader.
 
-A partition's *ordinary window* holds a fixed number of its most recent keys. To keep more than that, writes with idempotency
-keys raise the feature level and put the leader's policy into the log. While any member may be too old to support this, only
-the ordinary window applies. After a burst of keys, a background task frees their memory and KV storage even if nothing else
-is written.
+A partition's *ordinary window* holds a fixed number of its most recent keys. Keys beyond that number, which are kept only for
+their minimum lifetime, are the *excess*. The *policy* is a command that sets this lifetime and a memory limit for the excess. The
+leader proposes it ahead of an idempotent write, raising the feature level if necessary. While any member may be too old to
+support this, only the ordinary window applies. After a burst of keys, a background task frees their memory and KV storage even if
+nothing else is written.
 """
 
 from __future__ import annotations
@@ -189,7 +190,7 @@ class IdempotencyKeeper:
         return True
 
     async def _release_kv_keys(self) -> bool:
-        """Record whether the KV store holds too many idempotency keys, and remove a bounded number of expired ones."""
+        """Note whether the KV store holds too many idempotency keys, remove some expired ones, and return whether to go on."""
         excess = await self._kv_excess()
         is_full = self._kv_window.minimum_s > 0 and sum(excess.values()) >= self._max_kv_excess
         self._full_namespaces = frozenset(excess if is_full else ())

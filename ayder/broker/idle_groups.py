@@ -52,9 +52,10 @@ _MAX_SEARCHED: Final = 20_000
 
 
 def removal(group: str, committed: Mapping[int, int]) -> Iterator[CommitOffset]:
-    """Yield the commits that remove a group from the partitions in ``committed``, which holds its offsets by uid.
+    """Yield the commits that remove a group from the partitions in ``committed``, which maps partition uids to offsets.
 
-    One reset moves the group to the start of a partition, and a second one removes it. A third would add it again.
+    There is no command for removal. Resetting a group to the start of a partition removes its offset if it is already at the
+    start, so any other offset needs two resets. An extra reset would create the offset again.
     """
     for uid, offset in committed.items():
         for _ in range(1 if offset == AT_START else 2):
@@ -109,7 +110,7 @@ def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[C
 
 
 def obsolete_groups(state: StateMachine, activity: GroupActivity, limit: int) -> dict[str, dict[int, int]]:
-    """Return up to ``limit`` unused groups, with their offsets, whose processed records have all been removed by retention.
+    """Return up to ``limit`` unused groups, with their offsets, whose committed offsets all precede the retained records.
 
     Such a group reads exactly like a new one. Groups with a queue are excluded so that the queue settings are kept.
     """
@@ -192,7 +193,7 @@ class IdleGroups:
         return self._driver.ready and group != SQS_GROUP and self._activity.idle_ms(group) > self._idle_ms
 
     def _expire(self, names: Sequence[str], removed: list[str]) -> Iterator[str]:
-        """Yield the groups that are still idle, after removing their offsets in rocket topics and adding them to ``removed``."""
+        """Yield the groups that are still idle, after dropping their in-memory offsets and adding them to ``removed``."""
         queues = defaultdict[str, list[Queue]](list)
         for queue in self._state.queues.by_id.values():
             queues[queue.group].append(queue)

@@ -7,20 +7,24 @@
 * ``cleaning/erasing.py`` rewrites the segments that contain erased records.
 * ``cleaning/full_disk.py`` detects a full disk, and releases the reserved space.
 
-A segment passes through these states::
+A *segment* is one file of the log. *Packing* rewrites it with its records grouped by partition and compressed, and *rolling* ends
+the open segment and starts a new one. A segment passes through these states::
 
     open ──full, or rolled early──▶ ended ──footer written──▶ sealed ──two checkpoints──▶ covered
     covered ──not needed by followers, the archive or the KV store──▶ eligible
-    eligible ──old, mostly deleted, small, or holding erased records──▶ packed ──the same, except old──▶ packed
+    eligible ──old, mostly deleted, small, or holding erased records──▶ packed
+    packed ──mostly deleted, small, or holding erased records──▶ packed again
     eligible or packed ──nothing retained, or merged into an older segment──▶ deleted
 
-While packing is off, a rewritten segment is *compacted* instead: it keeps the frames of its retained records.
+A segment is *covered* once it precedes both retained checkpoints, so that no restart needs it. While packing is off, a rewritten
+segment is *compacted* instead: it keeps its retained records in their original format.
 
 The collect loop wakes up every few seconds, and makes a *pass* (``reclaim``) if records were deleted, more segments became
 eligible, the disk is full, or an earlier pass failed or is still waiting for checkpoints. A pass collects the eligible
-segments, emptiest first, because that order needs the least free space. If enough deleted records lie in later segments, it
-then has those covered early, and collects again. A follower can write a checkpoint only after a new entry, so an idle leader
-appends no-op entries for a while after a deletion. Between passes, the loop packs the segments that have become old.
+segments, emptiest first, because that order needs the least free space. If enough deleted records lie in later segments, it then
+rolls the log and writes checkpoints to cover them, and collects again. A follower can write a checkpoint only after a new entry,
+so an idle leader appends no-op entries for a while after a deletion. Between passes, the loop packs the segments that have become
+old.
 
 Invariants:
 
@@ -244,7 +248,7 @@ class LogCleaner:
         self._seen_versions, self._seen_positions = (), None
 
     def _has_moved(self) -> bool:
-        """Return whether a log start offset or a checkpoint has moved, or other segments are held, since the last call."""
+        """Return whether the log start offsets, the checkpoints or the segments kept for others changed since the last call."""
         limits = (self.sealer.collectable_index, self.eligibility.held_for_archive(), self.eligibility.pinned_index())
         versions = (self._state.trim_version, limits)
         if versions == self._seen_versions:
@@ -265,7 +269,8 @@ class LogCleaner:
     async def reclaim(self, enough_bytes: int = _MIN_ASKED_BYTES) -> int:
         """Free the space of deleted records anywhere in the log, and return the number of bytes freed.
 
-        If at least ``enough_bytes`` of that space lies after the checkpoints, segments are rolled early to reach it.
+        Only segments before the checkpoints can be changed. If at least ``enough_bytes`` could be freed in later ones, the open
+        segment is ended and new checkpoints are written.
         """
         freed = await self.collect()
         if not frees_space(self._store) or not self.eligibility.may_collect:
@@ -278,14 +283,14 @@ class LogCleaner:
         return freed + await self.collect()
 
     async def compact(self) -> int:
-        """Free as much space as possible, by packing segments of any age too, and return the number of bytes freed."""
+        """Free as much space as possible, compressing even recent segments, and return the number of bytes freed."""
         freed = await self.reclaim()
         if packed_bytes := await self.packer.pack_all():
             freed += packed_bytes + await self.collect()
         return max(0, freed)
 
     async def _uncovered_waste_bytes(self) -> int:
-        """Return the number of bytes that could be freed if the whole log were covered."""
+        """Return the number of bytes that could be freed if both checkpoints were moved to the end of the log."""
         async with self._collecting:  # the store's cached counts are lost if it sees older log starts after newer ones
             covered_index = self.sealer.covered_index
             uncovered = [info for info in self._store.segments() if info.end_index > covered_index]
@@ -341,8 +346,8 @@ class LogCleaner:
     def _unpacked_next_to_packed(self, groups: Sequence[Sequence[int]]) -> list[SegmentInfo]:
         """Return the unpacked segments in the groups that also have a packed one.
 
-        These are packed before any merge. Unpacked, they seem larger than they are, so their neighbours would be merged with
-        them, and thereby copied, too often.
+        These are packed before any merge. Their uncompressed size overstates what they add to a merge, so their neighbours would
+        be merged with them, and thereby copied, too often.
         """
         infos = {info.segment_id: info for info in self._store.segments()}
         mixed = [group for group in groups if any(infos[segment_id].packed for segment_id in group)]
@@ -360,9 +365,10 @@ class LogCleaner:
         return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._supervisor)
 
     async def _cover_kv_export(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:
-        """Request checkpoints after the newest KV export file, if that frees enough of the segments that the KV store holds.
+        """Request checkpoints after the newest KV export file, if that frees enough of the segments ``held`` for the KV store.
 
-        An export replaces the log only once it is covered, and an idle node would not write further checkpoints by itself.
+        An export replaces the log only once both checkpoints are past it, and an idle node would not write further checkpoints by
+        itself.
         """
         exported_index = await kv.exported_index()
         replaced_bytes = sum(info.size_bytes for info in held if info.end_index <= exported_index)

@@ -1,7 +1,8 @@
 """Transaction operations and the conditions under which each can take effect.
 
 Each operation identifies the state that it reads and changes with hashable values. ``transactions.py`` uses them to detect
-conflicts between transactions in the same block.
+conflicts between transactions in the same block (the batch of commands that becomes one log entry). A ``uid`` identifies a
+partition among all topics.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ class Commit:
     """Offsets that hold only redriven copies for other groups. The group is never shown them, so it cannot commit them."""
 
     def is_gap_skipped(self, next_offset: int, expected_next_offset: int) -> bool:
-        """Return whether only skipped copies lie between the group's position and the later one that it expects."""
+        """Return whether the group is behind its expected position only by records that are hidden from it."""
         return self.skipped.start <= next_offset < expected_next_offset <= self.skipped.stop
 
     @property
@@ -242,7 +243,7 @@ class Settle:
     erased: _Ranges = ()
     """Ranges of erased records that are nacked on their last attempt. They are acknowledged, and get no dead letters."""
     notes: tuple[QueueOp, ...] = ()
-    """The operations that keep the reason of a nack."""
+    """The operations that store the reason for a nack."""
 
     @property
     def held(self) -> _Ranges:

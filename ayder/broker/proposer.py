@@ -170,7 +170,8 @@ class Proposer:
     ) -> Guarded:  # fmt: skip
         """Append commands that take effect only if the guard's conditions hold, and return the result of that check.
 
-        ``copies`` is as for ``PendingBlock.add_guarded``. Raises the same errors as ``execute``.
+        ``copies`` lists the records that are copies of stored ones, by position in ``guarded``, so that they can be emptied if
+        their originals are erased first. Raises the same errors as ``execute``.
         """
         waiter = CommandWaiter(self.deadline_ns(timeout_ms))
         block = self._proposals.admit(encoded_size([encode_command(guard), *guarded]))

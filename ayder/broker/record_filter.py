@@ -1,4 +1,7 @@
-"""Selects records by key and timestamp, and reads pages that contain only the selected records."""
+"""Selects records by key and timestamp, and reads pages that contain only the selected records.
+
+A ``Slice`` is a range of records within a *run*, which is a stored batch of one partition's records.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,7 @@ class RecordFilter:
             indexes = [index for index in indexes if index not in copies]
         if self.since_ms is None and self.until_ms is None:
             return indexes
-        default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)
+        default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)  # negative for a record without its own
         if own is None:
             return indexes if self._covers(default_ms) else ()
         return [index for index in indexes if self._covers(default_ms if own[index - first] < 0 else own[index - first])]

@@ -1,11 +1,15 @@
 """The read path: fetches pages of records from memory, or from disk in a worker thread, and implements long polling.
 
-A page is a list of slices of runs, built without copying or decoding. Only applied records are served, so a record that has
-been returned survives any crash until retention removes it (guarantees C-1, C-2, D-3). A rocket partition holds all of its
-records in memory itself.
+Records are stored in *runs*: encoded batches of one partition's consecutive records. A page is a list of slices of runs, built
+without copying or decoding. A ``uid`` identifies a partition among all topics. Only applied records are served, so a record that
+has been returned survives any crash until retention removes it (guarantees C-1, C-2, D-3). A partition of a rocket (memory-only)
+topic holds all of its records itself.
 
 Records can be trimmed, erased or deleted while the disk is being read. A disk read therefore never produces a page: it only
 loads runs (``Fetcher.load``), and the page is then built from memory in one synchronous step (``Fetcher.available``).
+
+A record's timestamp is the one its producer gave it, or else its *log time* (the leader's clock when it was written) plus the
+*correction* in effect then, which accounts for changes of the wall clock (``state/timestamps.py``).
 
 Invariants: a page reflects the partition at the moment it is returned. A page is contiguous. ``next_offset`` never skips a
 record that is not in the page. A page contains at least one record if any exists at or after its start. The event loop never
@@ -52,6 +56,7 @@ _READERS_PER_CACHE = 4
 _MAX_LOAD_BYTES = 8 << 20
 """Size at which one ``load`` call stops, leaving its remaining partitions unread."""
 _COLD_READERS = 2
+"""Maximum number of concurrent disk reads."""
 _SMALL_RUN_RECORDS = 100
 """Adjacent runs with at most this many records are merged when they are read from disk."""
 _TIME_BYTES = 8
@@ -124,7 +129,7 @@ class Read(NamedTuple):
 
 
 class HeldRuns:
-    """The runs that one request has found so far. They are held here because the caches may evict them at any time."""
+    """The runs (batches of records) that one read request has found so far, kept in case the caches evict them."""
 
     __slots__ = ("_runs", "loads")
 
@@ -134,7 +139,7 @@ class HeldRuns:
         """Number of disk reads whose results are held."""
 
     def add(self, uid: int, runs: list[CachedRun]) -> None:
-        """Hold runs of a partition. They may overlap those that are already held."""
+        """Hold batches of records of the partition ``uid``. They may overlap those that are already held."""
         kept: list[CachedRun] = []
         for cached in sorted([*self._runs.get(uid, ()), *runs], key=_base_offset):
             if not kept or cached.end_offset > kept[-1].end_offset:
@@ -142,7 +147,7 @@ class HeldRuns:
         self._runs[uid] = kept
 
     def find(self, uid: int, offset: int) -> CachedRun | None:
-        """Return the held run that contains ``offset``, if any."""
+        """Return the held batch of records that contains ``offset``, if any."""
         runs = self._runs.get(uid, ())
         at = bisect_right(runs, offset, key=_base_offset)
         return runs[at - 1] if at and offset < runs[at - 1].end_offset else None
@@ -224,7 +229,7 @@ class Fetcher:
         return page, None
 
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
-        """Return the cached run that contains this offset, or ``None`` if it is not in memory."""
+        """Return the cached batch of records that contains this offset, or ``None`` if it is not in memory."""
         uid = partition.uid
         return self._tail.find(uid, offset) or self.read_cache.find(uid, offset, touch=True)
 
@@ -303,9 +308,9 @@ class Fetcher:
         return self._reader_bytes // (1 if topic is None else len(topic.partitions))
 
     def is_oversized(self, partition: Partition, cached: CachedRun) -> bool:
-        """Return whether a run in the read cache exceeds its partition's ``cache_share``.
+        """Return whether a batch of records in the read cache is larger than its partition's share of that cache.
 
-        Such a run may be evicted while its reader visits the other partitions, so the reader should finish it first.
+        Such a batch may be evicted while its reader visits the other partitions, so the reader should finish it first.
         """
         return cached.cache is self.read_cache and cached.length > self.cache_share(partition)
 
@@ -330,13 +335,17 @@ class Fetcher:
                 await self.wakeups.grown(uid).wait()
 
     def is_live(self, partition: Partition) -> bool:
-        """Return whether the partition's topic still exists or, for a rocket partition, whether its epoch is current."""
+        """Return whether the partition can still be read.
+
+        It cannot once its topic is deleted or, if the topic is kept only in memory, once a change of leader has discarded its
+        records.
+        """
         if isinstance(partition, RocketPartition):
             return partition.live
         return self._state.catalogue.partition(partition.uid) is partition
 
     def require_live(self, partition: Partition) -> None:
-        """Raise ``AyderError`` (topic_not_found or epoch_changed) unless the partition is live."""
+        """Raise ``AyderError`` if the topic was deleted (topic_not_found) or its in-memory records were lost (epoch_changed)."""
         if self.is_live(partition):
             return
         if isinstance(partition, RocketPartition) and topic_of(partition.uid) in self._state.catalogue.by_id:
@@ -443,7 +452,7 @@ def _lost(offset: int) -> AyderError:
 def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> list[CachedRun]:
     """Merge adjacent small record runs read from disk, so that reading is fast however the records were batched.
 
-    ``corrections`` convert log times to timestamps.
+    A run is a stored batch of records. ``corrections`` are the clock offsets that convert their log times to timestamps.
     """
     cached: list[CachedRun] = []
     small: list[tuple[RunRead, Run]] = []
@@ -451,6 +460,7 @@ def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> lis
     for read in reads:
         run = Run(read.data)
         its_correction_ms = correction_at(corrections, read.entry.log_time_ms) if corrections else 0
+        # Only runs of bare values are merged. Any flag means an extra column, such as keys or headers.
         is_small = not run.flags and run.count <= _SMALL_RUN_RECORDS and not isinstance(read, JoinedRead)
         can_join = is_small and read.entry.base_offset == small_end and its_correction_ms == correction_ms
         if small and not can_join:
@@ -478,7 +488,11 @@ def _merged(small: list[tuple[RunRead, Run]], correction_ms: int) -> CachedRun:
 
 
 def _joined(read: JoinedRead, run: Run, corrections: tuple[Stretch, ...]) -> CachedRun:
-    """Convert a run that packing has joined from several, giving each record the timestamp that it had before."""
+    """Prepare for the cache a batch of records that compaction merged from writes made at different times.
+
+    The merged batch stores a log time for each record. The timestamps are computed from those, so that readers see the same ones
+    as before the merge: the producer's timestamp if there is one, and otherwise the log time plus its clock correction.
+    """
     log_times, producer_times = read.log_times, run.timestamps(0, run.count)
     correction_ms = correction_at(corrections, log_times[0])
     if log_times[0] == log_times[-1] and producer_times is None:
@@ -491,7 +505,7 @@ def _joined(read: JoinedRead, run: Run, corrections: tuple[Stretch, ...]) -> Cac
         timestamps = [time_ms + correction_ms for time_ms in log_times]
     own_times = None
     if producer_times is not None:
-        own_times = array("q", producer_times)
+        own_times = array("q", producer_times)  # negative where the producer gave no timestamp
         timestamps = [written_ms if own_ms < 0 else own_ms for written_ms, own_ms in zip(timestamps, own_times, strict=True)]
     cached = _with_times(read.entry.base_offset, with_timestamps(run, timestamps), correction_ms, log_times, own_times)
     if spans_correction:
@@ -515,7 +529,7 @@ def _cached(read: RunRead, correction_ms: int) -> CachedRun:
 
 
 def _cut(cached: CachedRun, at: int, stop: int, bytes_left: int, *, first_of_page: bool) -> tuple[Slice | None, int]:
-    """Return the slice of a run from offset ``at`` to ``stop`` that fits in ``bytes_left``, and the bytes remaining.
+    """Return as many records of ``cached`` as fit in ``bytes_left``, from offset ``at`` up to ``stop``, and the bytes left.
 
     The slice is ``None`` if no record fits, except that the first slice of a page always has at least one record.
     """

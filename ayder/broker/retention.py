@@ -2,7 +2,8 @@
 
 The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the
 same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
-disk space afterwards. ``model/sizes.py`` defines the sizes and byte positions of records.
+disk space afterwards. A record's *byte position* is the total size of all earlier records of its partition (``model/sizes.py``).
+The index stores the position and the time of each *run*, which is a stored batch of records.
 
 A node may have many thousands of partitions with a limit, so all of them are examined only every few seconds, or when a
 policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between
@@ -119,9 +120,9 @@ class RetentionEnforcer:
                 await trio.sleep(interval_s)
 
     async def _measure_log_starts(self) -> None:
-        """Read the byte position of each log start that may lie in a run with erased records, into ``measured_start``.
+        """Recompute ``measured_start``, the total size of the trimmed records, for partitions that were trimmed and erased.
 
-        A leader with an earlier release may have trimmed such a partition to a wrong byte position.
+        A leader that ran an earlier release may have logged a wrong size when it trimmed among erased records.
         """
         affected = dict[int, Partition]()
         for erasure in self._state.erasures.known:
@@ -283,7 +284,7 @@ class RetentionEnforcer:
         return excess.log_start_offset, before_start
 
     def _within_size(self, excess: _Excess) -> tuple[int, int] | None:
-        """Return the offset and byte position of the longest suffix that fits, or ``None`` if nothing is to be deleted."""
+        """Return the first offset to keep under the size limit and the bytes before it, or ``None`` to delete nothing."""
         target = excess.bytes_taken - excess.max_bytes
         entry = self._store.find_bytes(excess.uid, target - 1)  # the run with the last byte that does not fit
         if entry is None or entry.base_offset + entry.count <= excess.log_start_offset:
@@ -316,14 +317,14 @@ class RetentionEnforcer:
         return self._position(extent, entry.base_offset + entry.count)
 
     def _sizes(self, uid: int, entry: RunEntry, end: int | None) -> RunSizes | None:
-        """Read the sizes of a run that ends at byte position ``end``. Return ``None`` if it was deleted or packed meanwhile."""
+        """Read the record sizes of the batch that ends at byte position ``end``, or return ``None`` if it was since rewritten."""
         reads = self._store.read_runs(uid, entry.base_offset, max_records=1, max_bytes=1)
         if end is None or not reads or (reads[0].entry.base_offset, reads[0].entry.count) != (entry.base_offset, entry.count):
             return None
         return RunSizes(Run(reads[0].data), end - entry.bytes_before)
 
     async def bytes_before(self, partition: Partition, offset: int) -> int:
-        """Return the byte position of ``offset``, which a trim command must include."""
+        """Return the total size of the partition's records before ``offset``, which a trim command must include."""
         if offset <= partition.log_start_offset:
             return partition.bytes_before_start
         position = await self._read_position(partition, offset)

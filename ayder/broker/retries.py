@@ -1,8 +1,8 @@
 """Keeps a retry from writing its payload to the log again, because the original may have been erased since (ADR 0040).
 
-Before the leader proposes a block, it looks up the idempotency keys in the applied state. A command with a known key is replaced
-by a clock tick, which has no effect, and its waiter gets the original result when the block is applied. The response therefore
-waits for a commit, like any other.
+Before the leader proposes a block (the commands of one log entry), it looks up the idempotency keys in the applied state. A
+command with a known key is replaced by a clock tick, which has no effect, and its waiter gets the original result when the block
+is applied. The response therefore waits for a commit, like any other.
 
 This matters only if an erasure lies between the original and the retry. Nothing is proposed while an erasure is unapplied
 (``Proposals.fence``), so such an original is in the applied state. Any other retry may enter the log, where the state machine
@@ -45,7 +45,7 @@ class Retries:
         """The number of lookups in each idempotency window (by partition uid or namespace), or ``_ALL_RECENT``."""
 
     def move_horizon(self) -> None:
-        """Treat everything that is applied before the next block as possibly erased."""
+        """Assume that any write applied before the next proposal may have been erased, so that its retries are looked up."""
         self._horizon = None
         self._lookups.clear()
 
@@ -96,7 +96,7 @@ class Retries:
         return partition.window.find(producer[DIGEST_BYTES:], now_ms)
 
     def _needs_lookup(self, window: int | bytes) -> bool:
-        """Return whether a partition or namespace may remember a key from before the horizon. Raises ``KvDamaged``."""
+        """Return whether a partition or KV namespace may hold an idempotency key of an erased write. Raises ``KvDamaged``."""
         count = self._lookups.get(window, 0)
         if count == _ALL_RECENT:
             return False

@@ -1,12 +1,13 @@
-"""In-memory storage for rocket topics: offsets, records, idempotency keys and retention.
+"""Storage for rocket topics, which exist only in the leader's memory: offsets, records, idempotency keys and retention.
 
 An *epoch* is the lifetime of one topic in one process while that process is the leader. Nothing is written to disk or
 replicated, so all records are lost when the epoch ends (guarantee RK-1, ADR 0021). The caller supplies log time and epoch
 names.
 
-Records that consist only of a value accumulate in an open chunk. A full chunk is encoded as a columnar run, which reduces the
-overhead to about ten bytes per record. A run that arrives already encoded is a chunk of its own. Readers get the same
-``CachedRun`` type as from the log's run cache. An object's *charge* is the memory accounted for it, in bytes.
+A partition stores its records in *chunks* of consecutive records. Records that consist only of a value accumulate in an open
+chunk. A full chunk is encoded as a *run*, the log's columnar format for a batch of records, which reduces the overhead to about
+ten bytes per record. A run that arrives already encoded is a chunk of its own. Readers get the same ``CachedRun`` type as from
+the log's run cache. An object's *charge* is the memory accounted for it, in bytes.
 
 Invariants: within an epoch, offsets increase by one and are never reused, even after deletion. Chunks are contiguous from the
 one containing ``log_start_offset`` to ``next_offset``. ``RocketMemory.used_bytes`` is the sum of the charges of all chunks
@@ -61,14 +62,14 @@ class _Chunk(CachedRun, kw_only=True):
         return 0 if times is None else bisect_left(times, time_ms + self.correction_ms)
 
     def first_beyond(self, bytes_before: int) -> tuple[int, int]:
-        """Return the position of the first record preceded by at least ``bytes_before`` record bytes, and the exact count."""
+        """Find the first record with at least ``bytes_before`` bytes before it. Return its index and that byte count."""
         until = self.run.bytes_until
         first = bisect_left(range(self.count), bytes_before - self.bytes_before, key=until)
         return first, self.bytes_before + until(first)
 
 
 class RocketPartition(Partition):
-    """One rocket partition during one epoch. ``ttl_ms`` and ``max_bytes`` are its retention limits, with 0 for no limit."""
+    """A partition whose records exist only in the leader's memory. ``ttl_ms`` and ``max_bytes`` limit them, unless 0."""
 
     __slots__ = (
         "_chunks", "_correction_ms", "_first_chunk", "_key_charge", "_last_ms", "_open", "_open_base", "_open_charge",
@@ -162,7 +163,7 @@ class RocketPartition(Partition):
             self._keep_within(max(0, self.max_bytes - incoming_bytes))
 
     def _close(self) -> None:
-        """Encode the open chunk and add it to ``_chunks``. This never increases the memory that is charged."""
+        """Encode the values that were appended singly, and add them to ``_chunks``. This never increases the accounted memory."""
         if not self._open:
             return
         chunk = self._open_view or self._encode_open()
@@ -269,7 +270,7 @@ class RocketPartition(Partition):
 
     # -- read -----------------------------------------------------------------------------------------------------
     def find(self, offset: int) -> _Chunk | None:
-        """Return the chunk that contains ``offset``, or ``None`` if that offset is not retained."""
+        """Return the batch of records that contains ``offset``, or ``None`` if that offset is not retained."""
         if not (self.live and self.log_start_offset <= offset < self.next_offset):
             return None
         if self._open and offset >= self._open_base:
@@ -295,7 +296,7 @@ class RocketPartition(Partition):
         return max(self.log_start_offset, offset)
 
     def _view_open(self) -> _Chunk | None:
-        """Return the open chunk as a run. The encoding is shared by all readers, and charged, until the next append."""
+        """Return an encoded copy of the newest, unencoded records. It is shared by readers until the next append."""
         if self._open_view is None and self._open:
             self._open_view = self._encode_open()
             self.memory.used_bytes += self._open_view.charge
@@ -346,7 +347,8 @@ def reclaim_memory(incoming: Sequence[tuple[RocketPartition, int]], charge: int,
 def require_epoch(asked: str, partition: Partition) -> None:
     """Raise ``AyderError`` (epoch_changed) unless ``asked`` is the partition's current epoch.
 
-    Offsets from another epoch refer to different records. A sealed topic has no epoch, so the check always fails for one.
+    A memory-only topic starts a new epoch, with new offsets, whenever the leader changes. A durable topic has no epoch, so the
+    check always fails for one.
     """
     epoch = partition.epoch if isinstance(partition, RocketPartition) and partition.live else None
     if epoch != asked:
@@ -368,7 +370,7 @@ class AppendResult(NamedTuple):
 
 
 class RocketTopic:
-    """The partitions of one rocket topic during one epoch, which ends when this process stops being the leader."""
+    """The partitions of one memory-only topic. They last for one *epoch*: until this process stops being the leader."""
 
     __slots__ = ("_unkeyed_records", "claims", "epoch", "key_limits", "partitions", "topic_id")
 
@@ -395,7 +397,7 @@ class RocketTopic:
         self._unkeyed_records = 0
 
     def next_partition(self) -> int:
-        """Choose the partition for a record without a key, moving to the next partition after each chunk of records."""
+        """Choose the partition for a record without a key, moving to the next after every ``CHUNK_RECORDS`` records."""
         self._unkeyed_records += 1
         return self._unkeyed_records // CHUNK_RECORDS % len(self.partitions)
 
@@ -408,10 +410,11 @@ class RocketTopic:
             self.partitions.append(RocketPartition(uid, window, self.epoch, first.memory))
 
     def append(self, runs: Sequence[tuple[int, bytes]], producer: bytes, now_ms: int, log_index: int = 0) -> AppendResult:
-        """Append (partition number, run) pairs atomically. ``log_index`` is the index of the next log entry.
+        """Append (partition number, encoded records) pairs atomically. ``log_index`` is the index of the next log entry.
 
-        ``producer`` (digest and idempotency key, or empty) is looked up in the window of the first run's partition, and a
-        duplicate returns the original result. Raises ``AyderError`` (idempotency_key_reused, memory_full, payload_too_large).
+        ``producer`` is the request's digest followed by its idempotency key, or empty. If the first pair's partition already
+        knows that key, nothing is appended and the original result is returned. Raises ``AyderError`` (idempotency_key_reused,
+        memory_full, payload_too_large).
         """
         first_partition = self.partitions[runs[0][0]]
         digest, key = producer[:DIGEST_BYTES], producer[DIGEST_BYTES:]

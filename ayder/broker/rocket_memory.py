@@ -1,4 +1,4 @@
-"""Memory accounting for rocket topics, which all share one limit."""
+"""Memory accounting for rocket topics, whose records exist only in the leader's memory and share one limit."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from ayder.model.errors import AyderError, ErrorCode
 
 CHUNK_OVERHEAD_BYTES: Final = 448
-"""Memory that a chunk uses beyond its encoded records: two objects, their integers and a list slot."""
+"""Memory that a batch of records uses beyond its encoded bytes: two objects, their integers and a list slot."""
 VALUE_OVERHEAD_BYTES: Final = 96
 """Memory that a value uses beyond its own bytes until it is encoded: a bytes object, its time and two list slots."""
 

@@ -1,13 +1,13 @@
-"""Manages the epochs of rocket topics on the leader, with their committed offsets and retention.
+"""Manages rocket topics, which exist only in the leader's memory, with their committed offsets and retention.
 
 The replicated catalogue defines which topics exist, but their records exist only here, while this process is the leader.
-Nothing here reads or writes the log (guarantee RK-1). A change of term or a loss of leadership ends every epoch at once, and
-the next request starts a new epoch with a random name.
+Nothing here reads or writes the log (guarantee RK-1). An *epoch* is the lifetime of one topic's records and offsets. A change of
+term or a loss of leadership ends every epoch at once, and the next request starts a new, empty epoch with a random name.
 
 Responses are sent together at the end of the event-loop iteration that read the requests, because waking a client's process
-costs more than handling its request. Sealed topics benefit from the same batching. Since memory is faster than disk, rocket
-clients could monopolise the event loop, so while a log block is in flight, all but small batches of responses are delayed by
-a millisecond (guarantee RK-4).
+costs more than handling its request. Durable topics get such batching from the log. Since memory is faster than disk, rocket
+clients could monopolise the event loop, so while a write to the log is in progress, all but small batches of responses are
+delayed by a millisecond (guarantee RK-4).
 
 Invariants: an epoch name belongs to one topic, one process and one term. A response names the epoch in which its records were
 appended. Memory is freed when an epoch ends, not at the next request.
@@ -98,7 +98,7 @@ class RocketTopics:
 
     # -- epochs ---------------------------------------------------------------------------------------------------
     def topic(self, topic: Topic) -> RocketTopic:
-        """Return the current epoch of a rocket topic, starting one if necessary.
+        """Return the in-memory partitions of a rocket topic, creating them empty on first use in this term.
 
         Raises ``AyderError`` (not_leader, no_quorum) if this node is not the leader.
         """
@@ -113,7 +113,7 @@ class RocketTopics:
         return self._live.get(topic.topic_id) or self._begin(topic)
 
     def partition(self, topic: Topic, number: int) -> RocketPartition:
-        """Return a partition of the current epoch. The caller must have checked that it exists."""
+        """Return a partition of a memory-only topic. The caller must have checked that it exists."""
         return self.topic(topic).partitions[number]
 
     def _begin(self, topic: Topic) -> RocketTopic:
@@ -137,7 +137,7 @@ class RocketTopics:
         live.correct_timestamps(self._state.timestamps.correction_ms)
 
     def committed(self) -> ConsumerGroups:
-        """Return the offsets committed in current epochs."""
+        """Return the offsets committed in memory-only topics, after discarding those of earlier terms and deleted topics."""
         self.role_changed()
         if self._state.policy_version != self._policy_version:
             self._follow_catalogue()
@@ -226,10 +226,10 @@ class RocketTopics:
             self.sweep()
 
     def sweep(self) -> None:
-        """End the epochs of earlier terms and of deleted topics, and enforce retention in the others."""
+        """Discard the in-memory records of earlier terms and of deleted topics, and enforce retention on the others."""
         if not self._live:
             return
-        self.committed()  # ends those epochs
+        self.committed()  # called for its side effect of discarding them
         now_ms = self._clock_ms()
         for live in self._live.values():
             if self._supervisor.is_due("rocket_sweep", subject := f"topic {live.topic_id}"):
@@ -238,18 +238,18 @@ class RocketTopics:
                         partition.expire(now_ms)
 
     def role_changed(self) -> None:
-        """Handle a change of term, role or leader: end every epoch unless this node is still the leader in the same term."""
+        """Discard the records of all memory-only topics, unless this node is still the leader in the same term."""
         consensus = self._proposals.driver.consensus
         if self._live and (consensus.role is not Role.LEADER or consensus.current_term != self._term):
             self._end_all()
 
     def partitions(self) -> Iterator[RocketPartition]:
-        """Yield the partitions of all current epochs."""
+        """Yield the partitions of all memory-only topics that are in use."""
         for live in self._live.values():
             yield from live.partitions
 
     def live_partition(self, uid: int) -> RocketPartition | None:
-        """Return a partition of a current epoch, or ``None`` if the topic has no epoch or the partition was only just added."""
+        """Return a partition of a memory-only topic, or ``None`` if it has not been created in memory in this term yet."""
         live, number = self._live.get(topic_of(uid)), partition_of(uid)
         return None if live is None or number >= len(live.partitions) else live.partitions[number]
 

@@ -1,9 +1,9 @@
 """Decides which single records with idempotency keys share a run, from feature level 3 on (ADR 0011).
 
-A run is appended whole, so the state machine cannot leave out one duplicate. The leader therefore lets records share a run only
-if it can prove that all their keys are new. Just before it proposes a block, it looks each key up in the applied state, in its
-unapplied blocks and earlier in the block itself. Those hold everything that precedes the run in the log, on every node that
-ever applies it.
+A *run* is an encoded batch of one partition's records, and a *block* is the batch of commands in one log entry. A run is appended
+whole, so the state machine cannot leave out one duplicate. The leader therefore lets records share a run only if it can prove
+that all their keys are new. Just before it proposes a block, it looks each key up in the applied state, in its unapplied blocks
+and earlier in the block itself. Those hold everything that precedes the run in the log, on every node that ever applies it.
 
 A shared run is an ordinary run that follows a ``RECORD_KEYS`` command, which the state machine applies without a lookup. If any
 key may be known, each record becomes a run of its own, in the same place, and the state machine decides about it as usual.
@@ -27,9 +27,10 @@ from ayder.model.runs import DIGEST_BYTES, RUN_HEADER_BYTES, peek_producer
 def share_runs(
     block: PendingBlock, unapplied: Iterable[PendingBlock], state: StateMachine, now_ms: int, *, may_share: bool
 ) -> None:
-    """Turn each open run with idempotency keys into a shared run or into single runs, and set ``block.idempotency_keys``.
+    """Decide, for each partition, whether the block's records with idempotency keys are stored as one batch or one by one.
 
-    ``unapplied`` are the leader's proposed blocks, and ``now_ms`` is the log time.
+    They stay together only if ``may_share`` is set and all their keys are new: absent from ``state``, from the leader's proposed
+    but ``unapplied`` blocks, and from the rest of this block. This also fills ``block.idempotency_keys``.
     """
     used = block.idempotency_keys
     earlier = [other.idempotency_keys for other in unapplied if other.idempotency_keys]

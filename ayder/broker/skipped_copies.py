@@ -1,7 +1,8 @@
 """Keeps the redriven copies that a consumer group has skipped out of its lag.
 
-A group never receives the copies that were redriven for other groups, so it has nothing to commit if they end a partition.
-Committing on its behalf would fail its next conditional commit. The node that serves its reads remembers them instead.
+A *redrive* appends a copy of a failed record for one group only. Another group never receives such copies, so it has nothing to
+commit if they end a partition. Committing on its behalf would make its next conditional commit fail. The node that serves its
+reads remembers them instead.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Compares log time with the members' wall clocks and decides, on the leader, how to handle a difference.
 
-Log time advances independently (``LogClock``), so no wall clock can make anything expire early. A difference has three
-possible causes:
+*Log time* is the clock for retention and expiry. It advances independently (``LogClock``), so no wall clock can make anything
+expire early. A record's timestamp is its log time plus a *correction*. A difference from the wall clocks has three possible
+causes:
 
 * A clock was adjusted. The timestamps of new records are corrected, and nothing else changes.
 * Time passed while all machines were off. Counting it would age records and keys, so it is counted only once confirmed: by a
-  majority of agreeing clocks, by an administrator, or by a clock that has not been adjusted for a day. Until then it is
-  treated as a timestamp correction.
+  majority of agreeing clocks, by an administrator, or by a clock that has not been adjusted for a day. Until then it is treated
+  as a timestamp correction, and remembered in ``uncounted_ms``.
 * Log time was stopped deliberately, by a restore or a pause. That time is never counted, because doing so would rely on the
   wall clocks of two machines and would also age everything written between startup and the confirmation.
 
@@ -78,7 +79,7 @@ class Timekeeper:
         """The last proposed correction, and the log time until which it may still take effect."""
 
     def observe(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int) -> None:
-        """On a follower, note when the wall clocks agree with the leader's timestamps, so that downtime is not counted twice."""
+        """On a follower, note if timestamps already match the wall clocks, so that it does not count downtime again as leader."""
         if self.resuming or not self._counts_all:
             common = common_difference(self._differences(timestamps, wall_clocks), voters)
             if common is not None and abs(common.median_ms) < STEP_MS:

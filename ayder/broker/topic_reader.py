@@ -95,7 +95,7 @@ class _PageBuilder:
         self._parts: dict[int, Page] = {}
         self._skipped: list[Skipped] = []
         self._keeps_turn: int | None = None
-        """The first partition whose part ends inside an oversized run."""
+        """The first partition whose part ends inside a batch too large to stay cached. The next page begins with it."""
         count = len(asked.partitions)
         for number, partition in enumerate(asked.partitions):
             if offsets[number] < partition.log_start_offset:
@@ -141,7 +141,7 @@ class _PageBuilder:
     def missing(self, held: HeldRuns) -> list[Read]:
         """Return the disk reads that should complete the page, after ``fill`` has returned false.
 
-        The rest of the page is estimated from average record sizes. The runs found so far are added to ``held``.
+        The rest of the page is estimated from average record sizes. The batches of records found so far are added to ``held``.
         """
         reads: dict[int, Read] = {}
         for read in self._reads():

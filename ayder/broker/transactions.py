@@ -5,8 +5,8 @@ applied and then makes the transaction the next entry (ADR 0033). The log theref
 applies unconditionally. Rejections are logged too, because a leader that has been deposed without knowing it must not reject
 anything.
 
-The transactions in a block are evaluated in order. One that reads state changed by an earlier transaction in the same block
-waits for the next block; only partition end offsets are tracked within a block.
+The transactions in a *block* (the batch of commands in one log entry) are evaluated in order. One that reads state changed by an
+earlier transaction in the same block waits for the next block; only partition end offsets are tracked within a block.
 
 ``operations.py`` defines the conditions, and ``kv/transactions.py`` stores outcomes for retries.
 """

@@ -1,6 +1,6 @@
 """Decides which segments the log cleaner may change, and which records they must keep.
 
-Rewriting or deleting a segment destroys its log entries. A segment is therefore *eligible* only if it is covered by both
+Rewriting or deleting a segment destroys its log entries. A segment is therefore *eligible* only if it precedes both retained
 checkpoints (``sealing.py``) and no one else needs those entries: the archive, a lagging follower, or a follower that is
 installing a snapshot. The KV store is asked last, in ``released``, because it may have to write an export file.
 """
@@ -73,7 +73,7 @@ class Eligibility:
         return self._driver.alone or self._driver.snapshots is not None
 
     def segments(self) -> list[SegmentInfo]:
-        """Return the eligible segments, oldest first."""
+        """Return the segments that no restart, follower or archive still needs, oldest first."""
         limit = self.limit()
         return [info for info in self._store.segments() if info.sealed and info.end_index <= limit]
 
@@ -92,12 +92,12 @@ class Eligibility:
         return min(self.erasure_limit(), self._follower_limit(self._snapshot_bytes()))
 
     def erasure_limit(self) -> LogIndex:
-        """Return the ``limit`` for an erasure, which does not keep entries for lagging followers."""
+        """Return the log index up to which an erasure may rewrite segments. Unlike ``limit``, it ignores lagging followers."""
         limit, pinned_index = min(self._sealer.covered_index, self._archive_limit()), self.pinned_index()
         return limit if pinned_index is None else min(limit, pinned_index)
 
     def packing_limit(self) -> LogIndex:
-        """Return the ``limit`` for a segment that would be rewritten only in order to pack it.
+        """Return the log index up to which segments may be rewritten only in order to pack (compress) them.
 
         Packing can wait, so it never leaves a gap in the archive, and a leader keeps ``storage.follower_lag_bytes`` for a
         follower that needs them even if a snapshot would be smaller. It keeps nothing that every voter already has.
@@ -115,7 +115,7 @@ class Eligibility:
         return None if snapshots is None else snapshots.sender.pinned_index
 
     def _follower_limit(self, snapshot_bytes: float) -> LogIndex:
-        """Return the index that leaves ``storage.follower_lag_bytes`` of log to followers, or less if a snapshot is smaller."""
+        """Return the index after which entries are kept for followers: ``follower_lag_bytes``, but at most ``snapshot_bytes``."""
         kept_bytes = 0
         for info in reversed(self._store.segments()):
             has_enough = kept_bytes >= self._config.storage.follower_lag_bytes

@@ -56,7 +56,7 @@ class SegmentEraser:
 
     def __attrs_post_init__(self) -> None:
         self._holds_erased: dict[SegmentInfo, bool] = {}
-        """Whether each searched segment contains erased records. A merge changes the key, so the result is searched again."""
+        """Whether each searched segment contains erased records. A merged segment has a new key, so it is searched again."""
         self._searched_for: tuple[Mask, int] | None = None
         """The mask and the value of ``ErasedRecords.replacements`` for which ``_holds_erased`` is valid."""
 

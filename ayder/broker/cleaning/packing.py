@@ -9,8 +9,8 @@ One round takes these steps:
 
 1. It packs the old segments that nothing else needs (``Eligibility.packing_limit``), oldest first.
 2. In a slow log, an old record may still be in the open segment, lack its checkpoints, or be needed to rebuild the KV store.
-   If the segments that *begin* with such records are large enough to pay for it, the KV store is exported and the log is
-   covered early. A later round packs them.
+   If the segments that *begin* with such records are large enough to justify the cost, the KV store is exported and the log is
+   *covered* early: both checkpoints are moved past those segments. A later round packs them.
 
 A full disk postpones all of this. Packing that is not urgent yields to writes, as ``Pacer`` describes.
 """

@@ -1,7 +1,8 @@
 """Seals full segments and writes checkpoints at their ends.
 
-A node keeps its two newest checkpoints, and a segment is *covered* once it precedes both: no restart needs its entries, even
-if one checkpoint is damaged. Only covered segments are collected or erased.
+*Sealing* a segment (one file of the log) appends its index and makes it immutable. A node keeps its two newest checkpoints, and a
+segment is *covered* once it precedes both: no restart needs its entries, even if one checkpoint is damaged. Only covered segments
+are collected or erased.
 
 To cover a recent entry, ``Sealer.cover_wanted`` rolls the open segment (closes it and starts a new one) early, as often as it
 takes. A checkpoint needs a segment that is not empty, so a leader appends a no-op entry, and a follower waits for one.
@@ -11,8 +12,8 @@ written (ADR 0005). Backups, erasures, an operator's request and a full disk ove
 
 * At the end of a segment, the checkpoint is skipped unless the log since the previous checkpoint is ``_LOG_RATIO`` times as
   large as that checkpoint. A restart replays at most that much log, plus the open segment.
-* After segments have been covered early, the log must grow by ``_LOG_RATIO`` times the size of the checkpoints that this takes
-  before it is done again, unless doing so frees that much (``freed_bytes_per_cover``).
+* Covering segments early takes two or three extra checkpoints. It is not repeated until the log has grown by ``_LOG_RATIO`` times
+  their size, unless it would free that many bytes (``freed_bytes_per_cover``).
 
 Invariant: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
 entries from which to rebuild it.
@@ -215,7 +216,7 @@ class Sealer:
 
     @property
     def covered_index(self) -> LogIndex:
-        """The highest log index at which a covered segment may end."""
+        """The log index up to which the checkpoints have made segments unnecessary for a restart or a snapshot."""
         if self._driver.alone:
             return self.collectable_index
         # If the newest checkpoint is damaged, a member builds snapshots from the previous one and the segment that ends there.
@@ -223,11 +224,11 @@ class Sealer:
 
     @property
     def awaits_checkpoints(self) -> bool:
-        """Whether an index passed to ``want_covered`` is not covered yet."""
+        """Whether the checkpoints have yet to pass an index that was given to ``want_covered``."""
         return self.covered_index < self._wanted_index
 
     def freed_bytes_per_cover(self) -> int:
-        """Return how many bytes must be freed to justify the checkpoints that it takes to cover segments early."""
+        """Return how many bytes must be freed to justify writing checkpoints ahead of schedule."""
         checkpoints = 2 if self._driver.alone else 3  # see covered_index
         log_bytes = checkpoints * self._log_bytes_per_checkpoint()
         has_grown = self._covered_early_at is None or self._written_bytes() - self._covered_early_at >= log_bytes
@@ -237,12 +238,12 @@ class Sealer:
         return self._sealed_bytes + sum(info.size_bytes for info in self._unsealed())
 
     def want_covered(self, index: LogIndex) -> None:
-        """Note that the log up to ``index`` should be covered. ``cover_wanted`` does the work."""
+        """Request that both checkpoints move past ``index``. ``cover_wanted`` does the work."""
         self._wanted_index = max(self._wanted_index, index)
         self._covered_early_at = self._written_bytes()
 
     async def cover_wanted(self, *, briefly: bool = False) -> None:
-        """Write checkpoints until the wanted index is covered, or time, log entries or disk space run out."""
+        """Write checkpoints until both are past the index given to ``want_covered``, or time, entries or disk space run out."""
         async with self._disk.using_reserve():
             with trio.move_on_after(_FOLLOWER_COVER_S if briefly else _COVER_S):
                 await self._write_wanted_checkpoints()

@@ -34,7 +34,7 @@ class SegmentEnds:
         self.current_id: int | None = None
         """The segment of the last entry applied."""
         self.is_recent = True
-        """Whether the current segment is one of the two newest. Runs from older ones are not worth caching."""
+        """Whether the current segment is one of the two newest. Records from older ones are not worth caching."""
 
     async def wait(self) -> None:
         """Wait until a segment has ended since the previous call."""

@@ -1,7 +1,7 @@
 """Assign partitions to the workers of a queue that is ordered by partition.
 
-Partition ownership is replicated state, but only the leader knows when each worker was last active. A new leader initially
-treats every owner as active.
+A partition's *owner* is the only worker that receives its records. Ownership is replicated state, but only the leader knows when
+each worker was last active. A new leader initially treats every owner as active.
 """
 
 from __future__ import annotations

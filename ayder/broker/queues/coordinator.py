@@ -4,7 +4,8 @@ A receive repeats these steps until it has records or its deadline passes:
 
 1. Do the work that blocks the queue's ``Dispatcher``: read a missing page, end the delays of erased records, and dead-letter
    the records that have no attempts left.
-2. Let the dispatcher select records and propose their leases. If there are none, sleep until there may be some.
+2. Let the dispatcher select records and propose their *leases*, which reserve them for the worker for a limited time. If there
+   are none, sleep until there may be some.
 3. Wait until the leases have been applied. If a concurrent change took all the records, start again.
 
 Requests are served only on the leader, and every wait has a deadline. All state here is discarded when leadership changes;
@@ -272,7 +273,7 @@ class QueueCoordinator:
     async def _poll_in_turn(
         self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float, scan_until: float
     ) -> LeasedBatch | None:
-        """Call ``_poll``. Workers that share partitions wait one at a time, so that a new record wakes only one of them."""
+        """Select records or wait for some. Workers that share partitions take turns, so that a new record wakes only one."""
         if dispatcher.queue.settings.order == BY_PARTITION:
             await dispatcher.ownership.claim(options.worker, options.lease_ms)
         elif trio.current_time() < deadline:
@@ -315,7 +316,7 @@ class QueueCoordinator:
         if batch.count or dispatcher.cache_miss is None:
             return batch
         async with dispatcher.read_lock:
-            batch = await self._acquire(dispatcher, options)  # the previous holder may have read or taken these records
+            batch = await self._acquire(dispatcher, options)  # the worker that had the lock may have read these records
             if batch.count or dispatcher.cache_miss is None:
                 return batch
             await self._load_page(dispatcher)
@@ -444,7 +445,7 @@ class QueueCoordinator:
                 self.settle(queue, topic, notes, IGNORE_OUTCOME)
 
     async def _failure_notes(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> list[QueueOp]:
-        # A nack must not raise the feature level, or the workers of an existing program would prevent a rollback.
+        # A nack must not raise the feature level: workers that already send reasons would then end the chance to downgrade.
         if not reason or self._state.level < LEVEL_3:
             return []
         return await failure_notes(self._fetcher, queue, topic, ranges, reason)

@@ -1,7 +1,7 @@
 """Move records to a queue's dead-letter topic and back, with headers that record their origin.
 
-A record is never lost and is never pending in both topics: the log entry that removes it from one queue also appends it to
-the other topic (``Guard``, ADR 0033).
+A *dead letter* is the copy of a failed record in that topic, and a *redrive* moves it back. A record is never lost and is never
+pending in both topics: the log entry that removes it from one queue also appends it to the other topic (``Guard``, ADR 0033).
 """
 
 from __future__ import annotations
@@ -152,9 +152,9 @@ def can_dead_letter(queue: Queue, catalogue: TopicCatalogue, settings: TopicsCon
 def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
     """Return the partition to which a dead letter is redriven: the one that now receives new records with its key.
 
-    That is the original partition, unless the record was placed by its key and the partition count has changed since. The log
-    does not say whether the producer chose the partition, so the key is tested against the earlier counts. A topic remembers
-    only the recent ones; with key ordering, where a wrong guess breaks the order, every smaller count is tested too.
+    That is the original partition, unless the key's hash chose it and partitions have been added since. The log does not record
+    how it was chosen, so this checks whether the hash gives the original partition under an earlier partition count. A topic
+    remembers only its recent counts. With ``by_key``, where a wrong guess breaks the order, all smaller ones are tried too.
     """
     original, count = letter.number(PARTITION), len(topic.partitions)
     if not letter.key or (original < count and not topic.growths):
@@ -162,7 +162,7 @@ def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> i
     earlier = [growth.before for growth in topic.growths]
     if by_key and earlier:
         earlier += range(original + 1, earlier[0])
-    hashed = murmur2(letter.key) & 0x7FFFFFFF
+    hashed = murmur2(letter.key) & 0x7FFFFFFF  # as in ``partition_for_key``
     was_placed_by_key = any(hashed % before == original for before in earlier)
     return hashed % count if was_placed_by_key or original >= count else original
 

@@ -3,13 +3,17 @@
 The replicated state (``broker/state/in_flight.py``) says where each record is. The dispatcher exists only on the leader, and
 proposes the operations that move a record on:
 
-* *Unread*: at or after the partition's frontier. ``acquire`` reads it, and proposes a ``LEASE`` if it is due, a ``PARK`` if
-  it must wait for a delay or for an earlier record with its key, or a ``SKIP`` if it is erased, cancelled or for another group.
+* *Unread*: at or after the partition's *frontier*, the first offset that the queue has not read. ``acquire`` reads it, and
+  proposes a ``LEASE`` if it is due, a ``PARK`` if it must wait for a delay or for an earlier record with its key, or a ``SKIP``
+  if it is erased, cancelled or for another group.
 * *Waiting*: parked, nacked or released. Once it is due, ``acquire`` leases it, ahead of unread records.
 * *Leased*: a worker has it. An acknowledgement finishes it. After a nack or a release it is waiting again, and after its
   lease has expired it is treated as waiting.
 * *Exhausted*: due, but erased or without attempts left. ``acquire`` lists it in ``exhausted``, and the coordinator
   acknowledges or dead-letters it before the next selection.
+
+A partition is *shared* by all workers, unless the queue is ordered by partition. It is then *exclusive* to one worker, its
+*owner*. In the code, ``number`` is a partition's number, and a *run* is a stored batch of records.
 
 The dispatcher itself is in one of four states:
 
@@ -212,7 +216,7 @@ class Dispatcher:
         ``settlement`` holds the worker's acknowledgements. They are submitted only if records were found, ahead of the leases
         in the same log entry. Raises ``AyderError`` (queue_full, topic_not_found).
         """
-        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # such records go alone
+        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # delivered alone; see ``prefetchable``
         batch = LeasedBatch(self._batch_resolved, 1 if is_only_attempt else options.limit)
         earlier_miss, self.cache_miss = self.cache_miss, None
         if not self._prepare(batch):
@@ -237,7 +241,7 @@ class Dispatcher:
             self.cache_miss = being_read
         if self.cache_miss is not None or self.exhausted or self._skipped >= _MAX_SKIPPED:
             batch.stopped_early(Incomplete.SCAN)
-        # Rotate once per command: concurrent workers then share a partition, which is faster.
+        # Move to the next partition only once per log command, so that concurrent workers get consecutive records.
         is_new_command = not batch.ops or self._submit(batch, settlement if batch.count else None)
         partition_count = len(self.topic.partitions)
         if is_new_command and not (partition_count > SHARES and self._keeps_turn(batch, misses)):
@@ -249,7 +253,7 @@ class Dispatcher:
     def _in_turn(self, batch: LeasedBatch, misses: list[int]) -> Iterator[int]:
         """Yield the partitions to select from. The caller appends those that are not in memory to ``misses``.
 
-        After a few misses it is cheaper to read from disk than to search a wide topic for cached records.
+        After a few misses it is cheaper to read from disk than to search many more partitions for cached records.
         """
         count = len(self.topic.partitions)
         for number in chain(range(self._next, count), range(self._next)):
@@ -260,9 +264,10 @@ class Dispatcher:
             yield number
 
     def _keeps_turn(self, batch: LeasedBatch, misses: list[int]) -> bool:
-        """Return whether the partition whose turn it is must also have the next turn, to save a disk read in a wide topic.
+        """Return whether the next selection should start with the same partition as this one, to save a disk read.
 
-        It must if its page is about to be read, or if the batch ends inside a run that is too large to stay cached.
+        It should if that partition's records are about to be read from disk, or if ``batch`` ends inside a stored batch of
+        records that is too large to stay cached.
         """
         if not batch.ops or batch.ops[0].partition != self._next:
             return self._next in misses
@@ -285,7 +290,7 @@ class Dispatcher:
         in_order = self.queue.settings.order == BY_PARTITION
         if not in_order:
             self._ownership = None
-        order_has_changed = self._shared if in_order else self._exclusive
+        order_has_changed = self._shared if in_order else self._exclusive  # not empty if built for the other ordering
         if self._stale or order_has_changed:
             self.reset()
             self._stale = False
@@ -295,7 +300,7 @@ class Dispatcher:
         return True
 
     def next_unread(self, now_ms: int) -> tuple[int, int, CachedRun] | None:
-        """Return the next record as (partition, offset, run) if it is unread and in memory, without leasing it.
+        """Return the next record as (partition, offset, its cached batch) if it is unread and in memory, without leasing it.
 
         This is the fast path for single-record receives: follow it with ``lease_unread``. If it returns ``None``, use
         ``acquire``.
@@ -425,7 +430,7 @@ class Dispatcher:
         return shared
 
     def _scan(self, batch: LeasedBatch, shared: SharedPartition) -> bool:
-        """Return whether a partition's initial scan is complete, and continue it if not."""
+        """Return whether this leader has indexed all of a partition's unfinished records, and index some more if not."""
         if shared.is_complete:
             return True
         shared.scan_more()
@@ -479,7 +484,7 @@ class Dispatcher:
         return batch.count < batch.limit and bytes_left > 0 and self._skipped < _MAX_SKIPPED
 
     def _offer(self, batch: LeasedBatch, shared: SharedPartition, page: Page, limit: int, lease_ms: int, now_ms: int) -> int:
-        """Lease, park or skip the unread records in ``page`` until ``limit`` are leased. Return the bytes that were leased."""
+        """Lease, hold back or skip the unread records in ``page`` until ``limit`` are leased. Return the bytes leased."""
         size = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
         constraints = list(deliveries(page, self._state.timestamps.correction_ms, shared.records))
@@ -501,7 +506,7 @@ class Dispatcher:
         return exclusive
 
     def _from_exclusive(self, batch: LeasedBatch, number: int, options: ReceiveOptions, bytes_left: int, now_ms: int) -> int:
-        """Add the next records of an exclusive partition to the batch, and return the remaining byte budget."""
+        """Add the next records of a partition that only one worker may read, and return the remaining byte budget."""
         partition, exclusive = self.topic.partitions[number], self._exclusive_partition(number)
         if not exclusive.has_due(now_ms, partition.next_offset):
             return bytes_left

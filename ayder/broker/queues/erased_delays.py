@@ -1,7 +1,11 @@
 """End the delays of erased records in an ordered queue.
 
 The dispatcher removes an erased record when it is due. Until then, the record would block the later records of its key or
-partition. Erasures stay in the replicated state, so a new leader repeats the search.
+partition. This module finds such records and makes them due at once. Erasures stay in the replicated state, so a new leader
+repeats the search.
+
+A partition's *floor* is its first unfinished offset, and its *frontier* is the first that the queue has not read. The unfinished
+records in between are stored in *chunks* of columns (``state/in_flight.py``).
 """
 
 from __future__ import annotations
@@ -64,7 +68,7 @@ class ErasedDelays:
         return self._next_uid() is not None
 
     def _next_uid(self) -> int | None:
-        """Return a partition whose unsearched records are all before its frontier, which means that they can be searched."""
+        """Return a partition that can be searched, because the replicated state shows all its unsearched records as read."""
         in_flight = self._queue.in_flight
         return next((uid for uid, offsets in self._unsearched.items() if offsets.stop <= in_flight[uid].frontier), None)
 

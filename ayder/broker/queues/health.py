@@ -1,7 +1,8 @@
 """Detect queues that are full, stuck or misconfigured.
 
-``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so that the cost of ``/ready`` and of
-the metrics does not depend on the number of queues.
+``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so that the cost of ``/ready`` and of the
+metrics does not depend on the number of queues. A partition's unfinished records are stored in *chunks* of a few thousand, and
+only its first and last chunk are examined.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ class QueueMonitor:
         topic = catalogue.by_id.get(queue.topic_id)
         if topic is None or is_redrive_queue(queue):
             return problems
-        has_records = any(records.size for records in queue.in_flight.values())  # on a node with thousands, few queues have
+        has_records = any(records.size for records in queue.in_flight.values())  # most queues have none
         if has_records:
             problems += _full(queue, self._settings.max_in_flight)
             if not can_dead_letter(queue, catalogue, self._settings):

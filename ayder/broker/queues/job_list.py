@@ -6,8 +6,9 @@
 * ``retrying``: its last attempt failed or its lease expired, whether or not its backoff is over.
 * ``dead``: a pending dead letter (``dead_letter_index.py``).
 
-A request examines a bounded number of records, so a page may be short or empty although the list continues. Chunks of in-flight
-records that cannot hold a match are passed over at almost no cost.
+A request examines a bounded number of records, so a page may be short or empty although the list continues. The unfinished
+records before a partition's *frontier* (its first unread offset) are stored in *chunks* of columns, and a chunk that cannot hold
+a match is skipped at almost no cost.
 """
 
 from __future__ import annotations

@@ -4,9 +4,10 @@ A record becomes due when it is appended, or later when its delay, its backoff o
 holds it, or while it must wait for an earlier record of its key or partition. The lag is therefore 0 for a queue whose workers
 keep up, however many records are delayed, and grows steadily once they stop.
 
-The delays of unread records are in their headers, which a worker thread reads, up to the first record without a delay. The
-result is remembered until the queue moves past it, and one measurement reads a limited amount, so a long run of delayed records
-is read once, over several measurements. A partition for which nothing could be read yet is assumed to have no delays.
+The records that the queue has read are stored with their due times, in *chunks* of columns. The delays of the unread ones, from
+the partition's *frontier* on, are in their headers, which a background thread reads up to the first record without a delay. The
+result is remembered until the queue moves past it, and one measurement reads a limited amount, so a long series of delayed
+records is read once, over several measurements. A partition for which nothing could be read yet is assumed to have no delays.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class _UnreadScan(NamedTuple):
     start: int
     end: int
     marks: tuple[int, int]
-    """The numbers of cancelled and expedited records when the scan began."""
+    """The numbers of unread records that were cancelled, and that were set to run now, when the scan began."""
     due_ms: int | None = None
     """The log time at which the first of the records becomes due."""
     due_offset: int = 0
@@ -65,7 +66,7 @@ class _UnreadScan(NamedTuple):
     """Whether no later record can become due before ``due_ms``."""
 
     def is_valid(self, records: InFlightRecords) -> bool:
-        """Return whether the result still holds, because the queue has not read past it and no record has been marked since."""
+        """Return whether the scan still holds: the queue has not read past it, and no record was cancelled or expedited since."""
         last_valid = self.end if self.due_ms is None else self.due_offset
         return self.start <= records.frontier <= last_valid and self.marks == _marks(records)
 

@@ -1,6 +1,7 @@
 """Find and dead-letter records whose last attempt ended with a nack or an expired lease.
 
-A worker can also have a record dead-lettered at once, after a permanent failure. Its reason is copied into the dead letter.
+To *dead-letter* a record is to move it to the queue's dead-letter topic. A worker can also have a record dead-lettered at once,
+after a permanent failure. Its reason is copied into the dead letter.
 """
 
 from __future__ import annotations
@@ -94,9 +95,10 @@ async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Seq
 
 
 def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
-    """Return an empty range after the last dead letter of each partition, if the queue is ordered by partition.
+    """Return the empty ranges to nack after the records ``dead`` are dead-lettered, one for each partition.
 
-    In such a queue a failure ends the leases of all later records. A dead letter does not, but nacking the empty range does.
+    In a queue that is ordered by partition, a failure must end the leases of all later records. Dead-lettering does not do that,
+    but nacking an empty range right after the dead letters does. Other queues need no such ranges.
     """
     if queue.settings.order != BY_PARTITION:
         return []
@@ -116,7 +118,7 @@ class NackPlan:
     originals: list[tuple[int, int]] = attrs.field(factory=list)
     """The partition uid and offset from which each of ``records`` was copied."""
     notes: tuple[QueueOp, ...] = ()
-    """The operations that keep the reason for the records in ``redeliver``."""
+    """The operations that store the reason for the records in ``redeliver``."""
 
 
 @attrs.define(eq=False)
@@ -272,8 +274,8 @@ class LastAttempts:
     async def _dead_letter_range(self, dispatcher: Dispatcher, held: Range, reason: str, *, uncounted: int = 0) -> list[range]:
         """Dead-letter a range in batches, and return the offsets that were moved. Stops early if the lease is lost.
 
-        Erased records are acknowledged instead, and those that retention has deleted are passed over. ``uncounted`` is the number
-        of recorded attempts that no worker made.
+        Erased records are acknowledged instead, and those that retention has deleted are passed over. ``uncounted`` is subtracted
+        from each record's attempts, because the lease that the leader takes for the move also counts as one.
         """
         number, at, count, lease = held
         partition, end, done = dispatcher.topic.partitions[number], at + count, list[range]()

@@ -184,7 +184,7 @@ def slice_page(page: Page, first: int, count: int) -> Page:
 
 def has_headers(page: Page) -> bool:
     """Return whether any record in ``page`` may have headers."""
-    for piece in page.slices:  # noqa: SIM110 - most pages of a worker have one run
+    for piece in page.slices:  # noqa: SIM110 - faster than any() for the usual single slice
         if piece.cached.run.flags & HEADERS:
             return True
     return False
@@ -196,9 +196,10 @@ def page_bytes(page: Page) -> int:
 
 
 def deliveries(page: Page, correction_ms: int, records: InFlightRecords | None = None) -> Iterator[Delivery]:
-    """Yield the delivery constraints of each record in ``page``. ``correction_ms`` is the current timestamp correction.
+    """Yield (earliest delivery time, only group to deliver to) for each record in ``page``, with 0 and "" for no constraint.
 
-    If a queue's ``records`` are given, a cancelled record is for no group, and an expedited one (``RUN_NOW``) has no delay.
+    Times are log times, which are wall-clock times minus ``correction_ms``. If a queue's ``records`` are given, a cancelled
+    record gets a group name that matches none, and one that was set to run now has no delay.
     """
     stored = _stored_deliveries(page, correction_ms)
     if records is None or not (records.cancelled or records.expedited):
@@ -234,7 +235,7 @@ def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
 
 
 def erased_prefix(page: Page) -> tuple[int, bool]:
-    """Split ``page`` where it changes between erased and intact. Return the first part's length and whether it is erased."""
+    """Return how many leading records of ``page`` are all erased or all intact, and whether they are erased."""
     return uniform_prefix(erased_flags(page)) if has_headers(page) else (page.count, False)
 
 

@@ -58,8 +58,8 @@ def prefetchable(records: InFlightRecords, first: int, count: int, settings: Que
     """Return how many leading records of a range may be delivered in a batch to a worker that processes them one by one.
 
     If such a worker dies, every record of its batch loses an attempt, although the worker had started only one. A record is
-    therefore delivered alone on its last attempt and after an expired lease. Reassigning a partition erases the trace of an
-    expired lease, so with partition ordering this applies after any failed attempt.
+    therefore delivered alone on its last attempt and after an expired lease. With partition ordering this applies after any
+    failed attempt, because reassigning a partition makes an expired lease look like a nack.
     """
     in_order, shareable = settings.order == BY_PARTITION, 0
     for number, begin, end in records.pieces(first, count):

@@ -59,7 +59,7 @@ _PREFIX: Final = namespace_prefix("_sqs_moves")
 _BATCH_MESSAGES: Final = 250
 _BATCH_BYTES: Final = 4 << 20
 _LEASE_MS: Final = 1
-"""An expired lease is still valid for the move, and a failover leaves no message hidden from the next leader."""
+"""The leases expire at once, so that a failover leaves no message hidden. An expired lease is still valid for the move."""
 _RETRY_S: Final = 1.0
 
 

@@ -176,6 +176,7 @@ class OpBatcher:
             merged = command.open_ops.get(kind)
             if merged is not None and merged.partition == partition and merged.ms == ms:
                 count = len(merged.waiters)
+                # The records of a merged operation have consecutive lease numbers as well as consecutive offsets.
                 if merged.first + count == offset and (kind == _LEASE or merged.lease + count == lease):
                     merged.waiters.append(waiter)
                     set_op_count(command.body, merged.at, count + 1)

@@ -1,4 +1,4 @@
-"""Find a queue's records in memory, or say which ones must be read from disk."""
+"""Find a queue's records in the cached runs (stored batches of records), or say which ones must be read from disk."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class PageSource:
         return cache_miss.partition.uid in self._prefetcher.pending
 
     def run_at(self, partition: Partition, offset: int) -> CachedRun | None:
-        """Return the cached run that contains a record, or ``None`` if it is not in memory."""
+        """Return the cached batch of records that contains ``offset``, or ``None`` if it is not in memory."""
         run = self._run
         if run is not None and self._run_uid == partition.uid and run.base_offset <= offset < run.end_offset:
             return run
         return self._fetcher.run_in_memory(partition, offset)
 
     def is_within_oversized(self, partition: Partition, first: int, end: int) -> bool:
-        """Return whether the offsets ``first`` to ``end``, inclusive, are all in one run that is too large to stay cached."""
+        """Return whether the offsets ``first`` to ``end``, inclusive, are in one stored batch too large to stay cached."""
         run = self.run_at(partition, first)
         return run is not None and end < run.end_offset and self._fetcher.is_oversized(partition, run)
 
@@ -71,7 +71,7 @@ class PageSource:
         return page
 
     def prefetch_after(self, cached: CachedRun, shared: SharedPartition, partition: Partition) -> None:
-        """Remember the run that is being delivered, and prefetch the records after it, at most once per run."""
+        """Remember the stored batch that is being delivered, and prefetch the records after it, at most once per batch."""
         self._run, self._run_uid = cached, partition.uid
         end = cached.end_offset
         if end > shared.prefetched_to:

@@ -1,9 +1,10 @@
-"""Redrive a queue's dead letters to their original topic, or discard them.
+"""Move a queue's dead letters (copies of its failed records) back to their original topic, or discard them.
 
-A queue on the dead-letter topic, in the group ``<group>.redrive``, records which dead letters have been moved or discarded. A
-redrive reads the topic itself instead of receiving from that queue, because it must stop at the offsets where the topic ended
-when it began, continue where its previous request stopped, and merge the partitions in the order in which the dead letters were
-written.
+One such operation is a *redrive*. The *progress queue*, a queue on the dead-letter topic in the group ``<group>.redrive``,
+records which dead letters have been moved or discarded. Its ``frontier`` is the first offset that it has not seen, and its
+``floor`` the first that is not finished. A redrive reads the topic itself instead of receiving from that queue, because it must
+stop at the offsets where the topic ended when it began, continue where its previous request stopped, and merge the partitions in
+the order in which the dead letters were written.
 
 A dead letter that another queue on the dead-letter topic has finished, such as one that an SQS client deleted, is left out.
 """
@@ -224,7 +225,8 @@ class _Redrive:
     async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
         """Advance the progress queue over unread records, given as (offset, whether it is a dead letter of this group).
 
-        This group's dead letters are parked, so that a later redrive can select them. The others are skipped.
+        This group's dead letters are parked (kept as unfinished), so that a later redrive can select them. The others are
+        skipped.
         """
         ops = []
         for is_kept, same in groupby(unread, key=itemgetter(1)):

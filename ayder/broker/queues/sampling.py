@@ -49,7 +49,7 @@ class QueueSampler:
         """The position of the rotation among the queues that are not reported individually."""
         self._dead = 0
         self._removed = 0
-        """Running totals of those queues' ``dead`` and ``removed``. A plain sum would fall when a queue is deleted."""
+        """Running totals of ``dead`` and ``removed`` for those queues. A plain sum would fall when a queue is deleted."""
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
         """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""
@@ -106,7 +106,7 @@ def _first_leases(partitions: Iterable[InFlightRecords], now_ms: int) -> list[in
         if not records.leased:
             continue
         for chunk in records.chunks:
-            column = chunk.leases.tobytes()  # much faster than visiting each record
+            column = chunk.leases.tobytes()  # finding the first nonzero byte is much faster than visiting each record
             if column != bytes(len(column)):
                 at = (len(column) - len(column.lstrip(b"\0"))) // chunk.leases.itemsize
                 if chunk.until[at] > now_ms:

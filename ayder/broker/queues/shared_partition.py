@@ -1,8 +1,9 @@
 """Dispatch state for a partition that all of a queue's workers share.
 
-The state exists only on the leader. It is built from the partition's in-flight records and follows their changes. Selected
-records count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is
-not authoritative: if it were wrong, the state machine would reject the lease.
+The state exists only on the leader. It is built from the partition's *in-flight* records, and follows their changes. Those are
+the unfinished records before the *frontier*, the first unread offset, and are stored in *chunks* of columns. Selected records
+count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is not
+authoritative: if it were wrong, the state machine would reject the lease.
 
 An in-flight record moves through two structures on its way to redelivery:
 
@@ -115,14 +116,14 @@ class SharedPartition:
         self._heap: list[tuple[int, int, int, bool]] = []
         """Record ranges by due time: (due log time, first offset, count, requeue).
 
-        ``requeue`` says whether a record that proves not to be due needs a new entry, because it has none of its own.
+        ``requeue`` is true if this may be the records' only entry, so that those that prove not to be due must be pushed again.
         """
         self._ready: deque[tuple[int, int]] = deque()
         """Ranges that are available now, as (first offset, count)."""
         self._reserved: set[int] = set()
         """Offsets that are in ``_ready`` or in a lease that has not been applied yet."""
         self._heads: dict[int, int] = {}
-        """Offset of the first unacknowledged record of each key."""
+        """Offset of the first unacknowledged record of each key. Keys are represented by their ``key_hash``."""
         self._tails: dict[int, int] = {}
         """Offset of the last unacknowledged record of each key that has more than one."""
         self._following: dict[int, int] = {}
@@ -264,7 +265,7 @@ class SharedPartition:
                     heappush(heap, (until_ms, begin, length, False))
 
     def _make_ready(self, first: int, count: int) -> int:
-        """Add a range's records to ``_ready`` if they are unreserved and first for their key, and return how many were added."""
+        """Add a range's records to ``_ready``, except those already selected or blocked by their key. Return how many."""
         reserved, before = self._reserved, len(self._reserved)
         if count > 1 and not self.records.keyed and reserved.isdisjoint(range(first, first + count)):
             reserved.update(range(first, first + count))

@@ -81,7 +81,7 @@ async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[t
 
 
 def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Iterator[list[int]]:
-    """Yield, for each chunk, the records that have no lease, no running delay and no earlier record that blocks them."""
+    """Yield, in batches, the offsets of the unfinished records that are not leased, delayed or blocked by an earlier one."""
     keys, passed_over = set[int](), list[Chunk]()
     for chunk in chunks:
         if not in_order and not chunk.has_expired(now_ms):
@@ -89,8 +89,8 @@ def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Ite
             continue
         while passed_over:
             keys.update(passed_over.pop().keys or ())
-            keys.discard(0)
-            yield []
+            keys.discard(0)  # 0 stands for no key
+            yield []  # lets the caller pause
         due = list[int]()
         for offset, until_ms, lease, key in zip(chunk.offsets, chunk.until, chunk.leases, chunk.keys or repeat(0), strict=False):
             if not lease and until_ms <= now_ms and key not in keys:

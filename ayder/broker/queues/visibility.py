@@ -4,8 +4,8 @@
 one with its key is delayed, and an unread record is ready even if it has a delay. An autoscaler needs the counts given here.
 
 Autoscalers poll, so a count must not cost more for a longer backlog. Only a record's headers say whether it is delayed, so each
-unread record is examined once and the exceptions are remembered. Records are counted in chunks, and the count of a chunk is kept
-until the chunk changes or one of its deadlines passes.
+unread record is examined once and the exceptions are remembered. Records are counted in *chunks* of a few thousand
+(``state/in_flight.py``), and the count of a chunk is kept until the chunk changes or one of its deadlines passes.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 _NEVER: Final = (1 << 63) - 1
 _SKIPPED: Final = 1
+"""The placeholder lease number of an unread record that the queue will skip."""
 
 
 @attrs.define
