@@ -81,7 +81,7 @@ class ClusterConversion:
         return MemberAddress(self._config.raft.node_id, self._member_file.advertise_addr, self._member_file.http_url)
 
     async def start(self, nursery: trio.Nursery, files: ExitStack) -> None:
-        """Start the member tasks in ``nursery`` if this node is a cluster member.
+        """Start the peer network and related tasks in ``nursery`` if this node is a cluster member.
 
         ``nursery`` and ``files`` are kept for a later conversion. Raises ``OSError`` if the peer address cannot be bound.
         """

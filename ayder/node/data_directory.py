@@ -1,6 +1,7 @@
 """Opens a node's log, checkpoints and KV store, and restores its state from the newest checkpoint.
 
-This module decides the order of opening and which files are discarded after data loss. All functions block and run in a
+The log consists of segment files, a *checkpoint* holds the broker's state at one log index, and an *export* is a full copy of the
+KV store. This module decides the order of opening and which files are discarded after data loss. All functions block and run in a
 worker thread.
 """
 
@@ -134,7 +135,7 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
         monotonic_ns=time.monotonic_ns,
         node_id=config.raft.node_id,
         cluster_id=_cluster_id(config, member_file),
-        # Greater than any earlier incarnation, unless the clock was set back.
+        # The id of a new directory. It exceeds those of this node's earlier ones, unless the clock was set back.
         incarnation=time.time_ns() // 1000 if is_member else 0,
     )
     if storage.log == "memory":

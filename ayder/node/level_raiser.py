@@ -1,13 +1,13 @@
 """Raises the feature level to this release's newest when no request has asked for it (ADR 0032).
 
-Raising the level ends the period in which an upgrade can be rolled back. With ``cluster.raise_feature_level = "auto"``, a node
-below the newest level is in one of these states:
+The *feature level* determines which commands the log may contain, so raising it ends the period in which an upgrade can be rolled
+back. With ``cluster.raise_feature_level = "auto"``, a node below the newest level is in one of these states:
 
 * *New*: it started with an empty log and became leader before anything was stored. There is nothing to roll back, so it
   raises the level as soon as it knows every member's release. A member with an older release makes it *mixed*.
 * *Mixed*: a member runs an older release, or has never connected. The node is *upgraded* once all run this release.
-* *Upgraded*: the delay is running, in log time. The leader raises the level when its own delay has passed. A member that is
-  rolled back makes the node *mixed* again, and the delay starts over.
+* *Upgraded*: the delay ``cluster.feature_level_delay_ms`` is running, on the log's clock. The leader raises the level when its
+  own delay has passed. A member that is rolled back makes the node *mixed* again, and the delay starts over.
 
 Invariant: the start of the delay is saved in the file ``peers`` and not in the log, which older releases must be able to read.
 """

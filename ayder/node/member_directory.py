@@ -137,7 +137,7 @@ class MemberDirectory:
         self.foreign_cluster(peer, cluster_id)
 
     def _greet(self, peer: NodeId, version: int) -> PeerReport | None:
-        """Return the report that opens a connection to ``peer``, or ``None`` if its protocol version has no reports."""
+        """Return the summary of this node's state that opens a connection to ``peer``, or ``None`` for an old ``version``."""
         consensus = self._driver.consensus
         if version >= FIRST_WITH_REPORTS:
             return consensus.report_to(peer)
@@ -294,7 +294,8 @@ class MemberDirectory:
 def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
     """Add three stored entries to ``log.history``, which members compare to detect unrelated logs (``raft/history.py``).
 
-    The entries are the oldest one, the first of the last term, and the newest one. A no-op is replaced by a following entry.
+    The entries are the oldest one, the first of the last term, and the newest one. If one is a no-op, the next entry with content
+    is used instead.
     """
     before_last_term, _ = log.last_not_after(log.last_index, log.last_term - 1)
     for first in {log.first_index, max(log.first_index, before_last_term + 1), max(log.first_index, log.last_index)}:

@@ -299,7 +299,7 @@ class Metrics:
 
     def forget_topics(self, live: Iterable[int]) -> None:
         """Drop the counters of all topics that are not in ``live``."""
-        keep = {0, *live}
+        keep = {0, *live}  # the id 0 is shared by the untracked topics
         for topic_id in [topic_id for topic_id in self._out if topic_id not in keep]:
             del self._out[topic_id]
 

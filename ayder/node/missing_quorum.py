@@ -42,7 +42,7 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     if damaged:
         problems.append(f"{', '.join(damaged)} lost data and cannot vote until repaired")
     cause = f"no majority of the {len(voters)} voters is available: {'; '.join(problems)}"
-    # Stale copies regain their vote without a repair once every voter is present (``raft/restore_agreement.py``).
+    # Nodes started on old copies of their data need no repair once every voter is present (``raft/restore_agreement.py``).
     only_stale_copies = all(report.copied for report in reports if report.damaged)
     if not only_stale_copies and not membership.has_quorum([name for name in voters if name not in damaged]):
         return [f"{cause}. Too few intact nodes are left for a repair, so waiting will not help: {_NEW_CLUSTER}"]

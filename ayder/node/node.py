@@ -454,7 +454,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     broker.proposer.members = node.members
     broker.level_listener = node.releases.level_raised
     broker.before_idempotent_write = node.idempotency.propose_policy
-    broker.erased.holders.append(node.queues.forget_records)
+    broker.erased.holders.append(node.queues.forget_records)  # called to evict cached records after an erasure
     node.levels.markers[IDEMPOTENCY_LEVEL] = node.idempotency.policy
     node.kv.idempotency_window = node.idempotency.kv_window
     node.kv.was_erased = broker.erased.includes_kv_key
@@ -464,7 +464,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     driver.entry_received = node.clocks.entry_received
     driver.role_listeners += [node.role_changed, node.releases.save_soon]
     driver.membership_listeners += [node.members.renew, node.releases.save_soon]
-    driver.answerable_listeners += [
+    driver.answerable_listeners += [  # called when this node becomes ready to lead, or learns its peers' URLs
         broker.group_activity.became_leader,
         node.queues.move_tasks.wake,
         node.level_raiser.check,

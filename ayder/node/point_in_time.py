@@ -1,8 +1,8 @@
 """Point-in-time restore from an archive into an empty data directory. All functions block.
 
-``archive/restore_point.py`` chooses the history and the point in it. This module writes the files of the newest snapshot
-before that point, appends the later entries to the log, and verifies the result. The node applies those entries at its first
-start.
+An archive may hold several diverging logs, called *histories*. ``archive/restore_point.py`` chooses one and a point in it. This
+module writes the files of the newest snapshot before that point, appends the later entries to the log, and verifies the result.
+The node applies those entries at its first start.
 
 If a snapshot is damaged, the previous one is used, which leads to the same state. If the log is damaged, the restore fails
 and the error names the latest point in time that can still be restored.
@@ -78,9 +78,9 @@ def restore_from_archive(
 ) -> Findings:
     """Restore the archive at ``url`` into the empty data directory of ``config``, and return a report.
 
-    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` must exceed that of every
-    earlier data directory of this node. ``on_progress`` is called with the number of bytes read. If the archive holds several
-    diverging logs (histories), ``history`` selects one.
+    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` is the id of the new data
+    directory, and must exceed that of every earlier one of this node. ``on_progress`` is called with the number of bytes read. If
+    the archive holds several diverging logs (histories), ``history`` selects one.
 
     Raises ``CorruptLog``, ``BucketError``, ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, or
     ``ConfigError`` if a library is missing. Anything that was written is removed on failure.
@@ -129,7 +129,7 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
     history = request.point.history
     newest_index = max(history.end.index, history.head.index if history.head else 0)
     end = LogEnd(manifest.last_entry, snapshot.name.timestamp_ms, newest_index)
-    rejoins_cluster = identity.damaged
+    rejoins_cluster = identity.damaged  # a restored member is marked as damaged until the leader has repaired it
     if rejoins_cluster and any(erasure.keys for erasure in request.erased.erasures):
         # The running cluster's log uses the original names of erased KV keys, which may already be masked in the archive.
         raise CorruptLog(
@@ -192,7 +192,7 @@ class _LogAppender:
         config, until_ms = self.request.config, self.request.point.log_time_ms
         # A member receives later erasures from its running cluster, and its log must not diverge from the cluster's.
         is_latest = until_ms is None and len(self.request.histories.all) == 1 and not self.request.erased.erasures
-        may_erase = not (self.identity.damaged or is_latest)
+        may_erase = not (self.identity.damaged or is_latest)  # ``damaged`` marks a member
         has_queries = may_erase and self._snapshot_has_queries()
         if self.request.erased.erasures:
             self._erase_files(f"{config.storage.data_dir}/")

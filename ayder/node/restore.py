@@ -4,8 +4,9 @@ The source and the configuration decide the identity of the restored node:
 
 * *A standalone node* keeps the cluster id of its log.
 * *A member of the same cluster* may have voted or acknowledged entries after the backup was taken. Its restored
-  directory therefore starts out marked as *damaged*, with a later incarnation, as after a disk replacement (ADR 0019). The
-  node does not vote until the leader has brought it up to date; the backup only reduces the amount of data to transfer.
+  directory therefore starts out marked as *damaged*, with a later *incarnation* (the id of a data directory), as after a disk
+  replacement (ADR 0019). The node does not vote until the leader has brought it up to date; the backup only reduces the amount of
+  data to transfer.
 * *A new cluster* (``--new-cluster``) gets a different cluster id, so that no node of the old cluster can connect to it. Its
   members come from the configuration, and it continues from the backup's term without a vote. Every initial member must be
   restored from the same source. A data directory can only be restored this way (``restore_directory.py``).
@@ -49,7 +50,7 @@ class WrongIdentity(Exception):
 def restore(path: str, config: Config, *, new_cluster: bool, incarnation: int) -> Findings:
     """Restore the backup or data directory at ``path`` into the empty data directory of ``config``, and return a report.
 
-    ``incarnation`` must exceed that of every earlier data directory of this node; callers use the wall clock in microseconds.
+    ``incarnation``, the new directory's id, must exceed this node's earlier ones; callers use the wall clock in microseconds.
     Raises ``CorruptLog``, ``WrongIdentity``, ``NotEmpty`` or ``DirectoryInUse`` before writing anything, or ``OSError``.
     """
     if os.path.isdir(path):

@@ -3,7 +3,7 @@
 The new directory gets the newest checkpoint that verifies, the sealed segments up to it, the exports of the KV store, and every
 later log entry. A survivor cannot know which of its last entries were committed: the leader may have acknowledged them without
 telling it. So all are kept, and the new cluster commits them. Membership entries become no-ops, because the configuration names
-the new members. LMDB is not copied; the first start rebuilds it, as after any restore.
+the new members. The KV store's database (LMDB) is not copied; the first start rebuilds it, as after any restore.
 
 The source is verified before the new directory is touched, and is never written to. Everything here blocks.
 """

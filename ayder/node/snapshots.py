@@ -1,8 +1,9 @@
 """Creates this node's snapshots, and installs snapshots from other nodes in place of its log and state.
 
-A received snapshot is decoded before anything is replaced, so a damaged one is rejected while the old log is still intact.
-The log and the state are switched in a single event-loop step. The term, vote, node id and incarnation are preserved. See
-sections 5.1 to 5.3 of the Raft thesis, and guarantee R-15.
+A *snapshot* is a checkpoint of the state, the log segments before it, and the files of its *companions*, such as the KV store. A
+received snapshot is decoded before anything is replaced, so a damaged one is rejected while the old log is still intact. The log
+and the state are switched in a single event-loop step. The term, vote, node id and data directory id are preserved. See sections
+5.1 to 5.3 of the Raft thesis, and guarantee R-15.
 """
 
 from __future__ import annotations

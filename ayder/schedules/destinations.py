@@ -11,7 +11,7 @@ from ayder.schemas.value_check import SchemaCheck
 
 
 async def destination(state: StateMachine, schema_check: SchemaCheck, name: str, definition: Definition) -> int:
-    """Return the uid of the partition to which the schedule ``name`` produces.
+    """Return the unique id of the partition to which the schedule ``name`` produces.
 
     Raises ``AyderError`` if the topic is missing or would reject the record.
 

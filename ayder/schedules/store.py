@@ -126,7 +126,7 @@ class ScheduleStore:
             raise self._kv.unreadable(damage) from damage
 
     def put(self, stored: Stored, write: Write, partition_uid: int = 0, records: Sequence[Record] = ()) -> None:
-        """Store a schedule and append ``records`` atomically, if its key still has ``stored.version`` (0: is absent)."""
+        """Store a schedule and append ``records`` atomically, if its key still has ``stored.version`` (0 if new)."""
         key = key_of(stored.name)
         body = encode_put(key, encode_schedule(stored.schedule), ANY_VERSION, 0)
         self._kv.check_capacity(len(body))
