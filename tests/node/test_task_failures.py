@@ -194,12 +194,20 @@ async def advance(node, monkeypatch):
 
 @pytest.mark.parametrize("step", [seal, flush, advance])
 async def test_storage_and_raft_failures_are_fatal_inside_maintenance(step, tmp_path, monkeypatch):
-    with pytest.RaisesGroup(Injected, flatten_subgroups=True):
+    supervisors = []
+
+    async def run_node():
         async with living(tmp_path) as client:
+            supervisors.append(client.node.supervisor)
             await client.produce("t", b"x")
             with client.node.supervisor.contain("retention", "t"):
                 await step(client.node, monkeypatch)
-    assert client.node.supervisor.failing() == {}
+
+    with pytest.raises(ExceptionGroup) as caught:
+        await run_node()
+    injected, others = caught.value.split(Injected)  # a background task may run into the same fault
+    assert injected is not None and others is None
+    assert supervisors[0].failing() == {}
 
 
 async def test_an_exception_in_the_state_machine_stops_the_node(monkeypatch):

@@ -19,7 +19,7 @@ from ayder.http import routes
 from ayder.http.fan_out import pacing
 from ayder.node.metrics import Metrics
 from ayder.raft import node_state
-from ayder.storage import aof
+from ayder.storage.segments.handles import PageCache
 from tests.support.clocks import Clocks
 from tests.system.aging import swarm
 from tests.system.aging.application import DAY_MS, STEP_S, Application
@@ -122,7 +122,7 @@ def adjust_constants(monkeypatch):
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", COLLECT_INTERVAL_S)
     monkeypatch.setattr(sealing, "_FREE_CHECKPOINT_BYTES", 0)  # so that small checkpoints are postponed like large ones
     monkeypatch.setattr(node_state, "Limits", functools.partial(node_state.Limits, cache_bytes=SMALL_CACHE_BYTES))
-    monkeypatch.setattr(aof, "PageCache", functools.partial(aof.PageCache, SMALL_CACHE_BYTES))
+    monkeypatch.setattr(PageCache.__init__, "__defaults__", (SMALL_CACHE_BYTES,))
     monkeypatch.setattr(pacing, "CACHE_BYTES", SMALL_CACHE_BYTES)
     monkeypatch.setattr(job_batch, "CLEANUP_TIMEOUT_S", STEP_S)  # on a busy machine, a worker must not give up its release
 
