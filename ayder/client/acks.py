@@ -61,7 +61,7 @@ class AckBuffer:
         """The receipts of a cancelled request, which the node may have accepted."""
 
     def add(self, job: FinishedJob, lease: float) -> bool:
-        """Buffer a job's acknowledgement and return ``True``, or return ``False`` outside the worker's ``with`` block."""
+        """Buffer the acknowledgement of a job leased for ``lease`` seconds. Return ``False`` instead if the buffer is closed."""
         with self._lock:
             if not self.is_open:
                 return False
@@ -107,7 +107,7 @@ class AckBuffer:
                 if "refused" in error.details:
                     self._report_rejections(jobs, error.details["refused"])
                 elif endpoint == "receive" and isinstance(error, Refused):
-                    return []  # the fault may lie in the receive parameters, so the jobs stay in the buffer
+                    return []  # the node may have rejected only the receive parameters, so keep the jobs for a later request
                 else:
                     self._report(jobs, error)
             with self._lock:

@@ -55,7 +55,10 @@ def key_path(path: str, key: str) -> str:
 def put_call(
     path: str, key: str, value: Data, request_key: str, cas: int | None, ttl: float | None, timeout: float | None
 ) -> Call[int]:
-    """Return the request that stores a key. Its result is the new version."""
+    """Return the request that stores ``key`` in the namespace at ``path``. Its result is the key's new version.
+
+    ``request_key`` is the idempotency key, and ``cas`` is the version that the key must have, if any.
+    """
     parameters = {"cas": cas, "ttl_ms": milliseconds_of("ttl", ttl)}
     return Call(
         "PUT", key_path(path, key), _version, parameters, as_bytes(value), {"idempotency-key": request_key}, timeout=timeout
@@ -63,7 +66,7 @@ def put_call(
 
 
 def delete_call(path: str, key: str, request_key: str, cas: int | None, timeout: float | None) -> Call[bool]:
-    """Return the request that deletes a key. Its result is whether the key existed."""
+    """Return the request that deletes a key, given the arguments of ``put_call``. Its result is whether the key existed."""
     return Call("DELETE", key_path(path, key), _deleted, {"cas": cas}, headers={"idempotency-key": request_key}, timeout=timeout)
 
 

@@ -73,7 +73,10 @@ class Erasure(Resource[W]):
 def erase_call(
     keys: ErasedKeys, topics: str | Iterable[str], stored: Mapping[str, ErasedKeys], timeout: float | None
 ) -> Call[Mapping[str, Any]]:
-    """Return the request ``POST /broker/erase``. It is safe to retry, because erasing twice does no harm."""
+    """Return the request that erases the records with ``keys`` from ``topics``, and the KV keys in ``stored`` (by namespace).
+
+    It is safe to retry, because erasing twice does no harm.
+    """
     if isinstance(topics, str) and topics != "*":
         topics = [topics]
     body = {

@@ -1,6 +1,7 @@
 """A distributed lock: a key that its holder creates if it is absent, and renews before it expires.
 
-The node measures the TTL, so the lock does not depend on the client's clock.
+The node measures the TTL, so the lock does not depend on the client's clock. A ``Plan`` is a generator that yields its requests
+and waits, so that the same code serves blocking and async clients.
 """
 
 from __future__ import annotations
@@ -93,11 +94,11 @@ class _Hold(BackgroundContext[W]):
                 return
             try:  # wait until the holder releases or renews the lock
                 yield from policy.execute(watch_call(key_path(self._path, self._name), holder_version, left))
-            except NotFound:  # the key is older than the retained change history
+            except NotFound:  # the node no longer has the changes since ``holder_version``, so poll instead
                 yield Pause(min(left, 1.0))
 
     def work(self) -> Plan[bool]:
-        """Renew the lock until the block exits or a renewal fails."""
+        """Renew the lock until the ``with`` block exits or a renewal fails. Return whether the lock was lost."""
         while True:
             yield Wait(self.wakeup, self._renewal.due_in)
             if self.stopping:

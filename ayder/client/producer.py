@@ -6,6 +6,8 @@ available, the caller sends them, so an accepted record never depends on a sende
 
 A record is *queued* in ``_Buffer.entries``, then *in flight* in ``_Buffer._batch``, and leaves both once it is *stored*. If a
 batch fails, the producer is *failed* for good: its records stay in the buffer, and later calls raise the same error.
+
+A ``Plan`` is a generator that yields its requests and waits, so that the same code serves blocking and async clients.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class Producer(SharedContext[W, "_Block[W]"]):
         """Queue a record for sending. Wait only if 10,000 records or 16 MiB are already queued.
 
         The arguments are those of ``Topic.send``. The record is durable once ``flush`` returns. An async producer has no
-        background task outside an ``async with`` block, so there this method waits until the record is durable.
+        background task outside an ``async with`` block, so in that case this method waits until the record is durable.
 
         Raises:
             AyderError: A batch failed. ``unsent`` includes this record if it had been queued by then.
@@ -118,9 +120,9 @@ class _Block(BackgroundContext[W]):
 
     def begin(self) -> Plan[None]:
         if self.backend.is_async:
-            self._buffer.senders.add(self)  # now, because the block may send before its task first runs
+            self._buffer.senders.add(self)  # registered here, because ``send`` may be called before ``work`` starts
         return
-        yield
+        yield  # makes this method a generator
 
     def work(self) -> Plan[bool]:
         try:
@@ -183,7 +185,7 @@ class _Buffer:
         self._is_sender_idle = False
         self._is_failure_raised = False
         self._claim: dict[None, object] = {}
-        """Holds the token of the caller that is sending a batch. ``setdefault`` acquires it atomically."""
+        """A non-blocking lock, held while a batch is sent. A caller takes it by storing a token with atomic ``setdefault``."""
         self._batch: tuple[Call[None], int] | None = None
         """The request in flight and its number of records. After a cancellation it is sent again with the same key."""
         self._waiters: set[Event] = set()
@@ -297,7 +299,7 @@ class _Buffer:
                     untraced = b"\n".join([entry.untraced_line or entry.line for entry in list(self.entries.copy())[:count]])
                     if untraced == request.body or not tracing.exceeds_header_limit(error):
                         raise
-                    request = replace(request, body=untraced)  # this node's limit leaves no space for the trace context
+                    request = replace(request, body=untraced)  # the trace headers exceeded the node's limit on headers
                     self._batch = request, count
                     yield from self._execute(request, limit_s)
                 if self.failure is None:

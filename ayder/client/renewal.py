@@ -8,8 +8,8 @@ from collections.abc import Callable
 class Renewal:
     """Times the renewals of one lock or lease, which expires ``duration`` seconds after the last one.
 
-    A renewal is due after a sixth of the duration, and is retried until two thirds have passed. That leaves half of the
-    duration for a failover and for noticing it, and a third for the holder to stop before anyone else can take over.
+    A renewal is due after a sixth of the duration, and is retried until two thirds have passed. The retries thus span half of
+    the duration, which allows for a leader failover. If they fail, the holder has the last third to stop its work.
     """
 
     def __init__(self, now: Callable[[], float], duration: float) -> None:

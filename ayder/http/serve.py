@@ -52,7 +52,7 @@ from ayder.schemas.value_check import SchemaCheck
 from ayder.supervision import Policy, Task
 
 _LEADER_WAIT_FRACTION = 0.6
-"""Fraction of the drain timeout after which requests waiting for a leader are rejected, while clients are still connected."""
+"""At shutdown, requests that wait for a leader fail after this fraction of the drain timeout, leaving time to send the error."""
 logger = logging.getLogger("ayder.node")
 
 
@@ -64,6 +64,7 @@ class ServedNode:
         self._fan_out = FanOut()
         broker = node.broker
         self._watchers = Watchers(broker.state, broker.wakeups, node.kv)
+        # These caches must be cleared when records or KV keys are erased.
         broker.erased.holders.append(self._fan_out.forget)
         broker.erased.histories.append(self._watchers.forget)
         self._servers: list[ServerState] = []
@@ -196,7 +197,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             if config.http.workers:
                 frontends = FrontendPool(server, served.context, supervisor, config.http.workers)
                 supervisor.start_soon(nursery, Task("frontends", Policy.RESTART, frontends.run))
-                await frontends.wait_started()  # clients that connect before then would stay with the node
+                await frontends.wait_started()  # a connection accepted earlier could not be passed to a frontend process
             await supervisor.start(nursery, Task("http_server", Policy.FATAL, server.serve))
             await served.wait_ready()
             supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))

@@ -43,7 +43,7 @@ class Threads:
 class LoopBudget:
     """Limits the work that many requests together do in one iteration of the event loop.
 
-    Requests that are each quick can still delay Raft heartbeats when they all become ready at once, as after a read barrier.
+    Requests that are each quick can still delay Raft heartbeats when many of them become ready at once.
     The budget is not renewed automatically: a request that finds it spent waits for the next iteration, and then renews it.
     """
 
@@ -62,7 +62,7 @@ class LoopBudget:
 
     async def renew(self) -> None:
         """Wait for a later iteration of the event loop. Waiting tasks resume in order, one per iteration."""
-        async with self._turn:
+        async with self._turn:  # acquiring a Trio lock always yields to the event loop
             self._spent_us = 0
 
 

@@ -29,7 +29,7 @@ _APP_HEADERS: Final = (
     b"x-request-id: %032x\r\ntraceparent: 00-%032x-%016x-01\r\n"
 )
 _FRAME_HEADER: Final = struct.Struct("<I20xIxB2xI8x")
-"""The frame's length, its record count, the bytes between two values (``gap``), and the position of the first value."""
+"""The frame's length, its record count, the number of bytes between two values (``gap``), and the position of the first value."""
 
 
 class ProduceJob:
@@ -84,7 +84,10 @@ class ProduceJob:
 
 
 class ConsumeJob:
-    """Reads a topic's partitions from start to end, repeatedly. Each connection has its own offset."""
+    """Reads a topic's partitions from start to end, repeatedly, ``page`` records at a time. Each connection has its own offset.
+
+    ``ends`` maps each partition to its end offset. ``wrong`` counts the responses with an unexpected number of records.
+    """
 
     def __init__(self, topic: str, ends: dict[int, int], page: int, records: NumberedRecords) -> None:
         self.wrong = 0
@@ -108,7 +111,7 @@ class ConsumeJob:
         at, end = self._offsets[slot], self._ends[slot % len(self._ends)][1]
         received = 0
         for begin, stop, gap in _value_columns(response, body_at):
-            received += (stop - begin + gap) // (self._records.size + gap)
+            received += (stop - begin + gap) // (self._records.size + gap)  # the last value has no gap after it
         self.wrong += received != min(self._page, end - at)
         self._offsets[slot] = at + received
         return received
@@ -168,14 +171,15 @@ def _value_columns(page: bytes, at: int) -> Iterator[tuple[int, int, int]]:
     """
     while at < len(page):
         length, records, gap, values_start = _FRAME_HEADER.unpack_from(page, at)
+        # The header is followed by the end position of each value, as a u32. Only the last one is needed.
         (values_end,) = struct.unpack_from("<I", page, at + _FRAME_HEADER.size + 4 * (records - 1))
-        end = at + 4 + length
+        end = at + 4 + length  # the length does not count its own four bytes
         yield end - (values_end - values_start), end, gap  # the values are the last column
         at = end
 
 
 def check(page: bytes, records: NumberedRecords, tally: RecordTally) -> None:
-    """Add the page's records to ``tally``. Raise ``ValueError`` if one of them was never sent."""
+    """Add the records in the consume response ``page`` to ``tally``. Raise ``ValueError`` if one of them was never produced."""
     for begin, end, gap in _value_columns(page, 0):
         for stretch in records.numbers(page[begin:end], gap):
             tally.add(*stretch)

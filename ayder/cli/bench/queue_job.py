@@ -10,7 +10,7 @@ from ayder.cli.requests import path_of
 
 
 class QueueJob:
-    """Each connection is a worker: it receives records, then acknowledges them."""
+    """Each connection is a worker: it receives records, then acknowledges them. ``slot`` is a connection's number."""
 
     def __init__(self, topic: str, group: str, ends: Mapping[int, int], batch: int, together: bool) -> None:
         """Create a workload that drains ``topic``, whose record count per partition is given by ``ends``.

@@ -2,7 +2,7 @@
 
 Types are *learned* from a sample, in which an integer may still become a double and a date may become text. After that they
 can only be *refined*: a field that has been absent or null takes the type of its first value. Any other value that the types
-cannot hold exactly is a ``Misfit``.
+cannot hold exactly is a ``Misfit``. ``value_types.py`` describes how types are represented.
 """
 
 from __future__ import annotations
@@ -55,12 +55,15 @@ class ColumnTypes:
     @cached_property
     def _decoder(self) -> msgspec.json.Decoder[Any]:
         attributes = {name: (f"f{at}", kind) for at, (name, kind) in enumerate(self.fields.items())}
+        # With ``is_complete``, the decoder rejects records with unknown fields, so that they are inspected in Python. That is
+        # needed if the statement reads every field, and to check fields whose names msgspec cannot represent.
         is_complete = self._needed is None or not all(map(is_supported, self.fields))
         return msgspec.json.Decoder(struct_type(attributes, is_complete=is_complete))
 
     def suspects(self, values: list[bytes]) -> Iterator[int]:
-        """Yield the indexes of the JSON objects that may not fit. The others certainly do."""
-        # The repr finds timestamp fields at any depth. The decoder accepts a lower-case T or Z in them, but DuckDB does not.
+        """Yield the indexes of the JSON objects in ``values`` that may not fit these column types. The others certainly fit."""
+        # The decoder accepts a lower-case T or Z in a timestamp, but DuckDB does not, so the decoder cannot be trusted with such
+        # values. Searching the repr is a quick way to find out whether there is a timestamp field at any depth.
         if "timestamp'" in repr(self.fields) and any_matches(values, LOWER_CASE_TIME):
             yield from range(len(values))
             return
@@ -121,7 +124,7 @@ def _items(value: bytes) -> Any:
 
 
 def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> ValueType:
-    """Return the type of a field after this value. Raises ``Misfit``."""
+    """Return a type for the field ``name`` that fits both its ``known`` type and ``value``. Raises ``Misfit`` if not allowed."""
     kind = widened(copy.deepcopy(known), value, 1)
     _check_change(name, known, kind, may_widen=may_widen)
     return kind
@@ -129,10 +132,10 @@ def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> V
 
 def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
     """Raise ``Misfit`` unless the field at ``path`` may change from the type ``old`` to ``new``."""
-    if old in ("null", new) or (old, new) == ("string", "mixed"):  # both are VARCHAR
+    if old in ("null", new) or (old, new) == ("string", "mixed"):  # "string" and "mixed" are both VARCHAR in SQL
         return
     if isinstance(old, dict) and isinstance(new, dict):
-        if old.keys() == new.keys():
+        if old.keys() == new.keys():  # both are the same kind of container: "struct", "list" or "map"
             ((container, inner),) = old.items()
             if container == "struct":
                 for name, kind in inner.items():

@@ -64,7 +64,10 @@ async def create_signing_key(context: Context) -> None:
 
 
 def issue_ticket(key: bytes, token_digest: bytes, path: bytes, query: bytes, expires_at_ms: int) -> bytes:
-    """Return a ticket for a stream. Raises ``AyderError`` (invalid_request) if the query is malformed."""
+    """Return a ticket for a stream. Raises ``AyderError`` (invalid_request) if the query is malformed.
+
+    The ticket is signed with ``key``, and grants the rights of the token whose hash is ``token_digest``.
+    """
     fields = _FIELDS.pack(expires_at_ms, _fingerprint(token_digest))
     selection = sorted(item for item in parse_query(query).items() if item[0] not in _UNSIGNED)
     signed = msgspec.msgpack.encode((fields, token_digest, path, selection))

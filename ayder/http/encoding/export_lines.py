@@ -23,7 +23,7 @@ _encoder = msgspec.json.Encoder()
 
 
 class _Line(msgspec.Struct, omit_defaults=True, gc=False):
-    """A line with metadata. It has either ``value``, or ``error`` and one of the two forms of the stored value."""
+    """A line with metadata. If decoding failed, ``value`` is replaced by ``error`` and ``value_text`` or ``value_b64``."""
 
     partition: int
     offset: int

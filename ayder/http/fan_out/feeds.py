@@ -44,8 +44,9 @@ class Feed(ABC, Generic[S]):
     """The source of one subscriber's events, starting at ``position``."""
 
     kind: Hashable
-    """Identifies the content: feeds with equal ``kind`` and position produce the same bytes. ``join`` sets it and ``pacer``."""
+    """Identifies the content: feeds with equal ``kind`` and position produce the same bytes. Set by ``join``."""
     pacer: Pacer[Any]
+    """The hub that wakes this feed's subscribers. Set by ``join``."""
 
     def __init__(self, position: S) -> None:
         self.position = position
@@ -122,10 +123,11 @@ def event(kind: str, details: Mapping[str, object]) -> bytes:
 def event_stream(feed: Feed[Any], slot: StreamSlot, start_id: bytes = b"", *, start_event: bool = False) -> Response:
     """Return an event stream of ``feed``. ``slot`` counts it against the limit on streams, and is released when it ends.
 
-    ``start_id`` is the event id of the start position. Pass it if the same URL would start at a later position next time, so
-    that a client that reconnects before its first record misses nothing. The id is sent without data, because scripts take
-    every ``data:`` line for a record. ``start_event`` sends it in a ``start`` event instead, for clients that ignore an id
-    without data.
+    ``start_id`` is the event id of the start position. Pass it if the URL has a relative start, such as the end of a topic. A
+    client that reconnects before its first record then resumes from that id and misses nothing.
+
+    By default the id is sent on its own, because simple scripts mistake any ``data:`` line for a record. Some clients ignore an
+    id without data; for them, ``start_event`` sends it in an event named ``start``.
     """
     opening = _RETRY
     if start_id:

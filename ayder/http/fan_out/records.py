@@ -30,7 +30,7 @@ from ayder.raft.driver import Driver
 
 MAX_BATCH_RECORDS: Final = 1000
 _MAX_ID_BYTES: Final = 256 << 10
-"""Maximum total size of the event ids in a batch. With 1,000 partitions, a cursor is longer than most records."""
+"""Maximum total size of the event ids in a batch. In a topic's stream, each id holds an offset for every partition."""
 
 
 class Skip(NamedTuple, Generic[S]):
@@ -89,7 +89,7 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
 
     @abstractmethod
     def has_more(self, position: S) -> bool:
-        """Return whether there are records between ``position`` and the frontier (the limit for subscribers' reads)."""
+        """Return whether a subscriber at ``position`` has records to read before the next wake-up."""
 
     @abstractmethod
     def id_before(self, position: S) -> bytes:
@@ -201,7 +201,7 @@ class PartitionHub(Hub[int, int]):
         return min(self.frontier - start, MAX_BATCH_RECORDS)
 
     def _with_ids(self, page: Page, start: int) -> Unencoded[int]:
-        if page.start_offset > start:
+        if page.start_offset > start:  # retention deleted the first records; ``skip`` reports that gap
             return Unencoded([], [], start)
         ids = [b"%b%d" % (self._id_prefix, offset) for offset in range(start, page.next_offset)]
         return Unencoded([page], ids, page.next_offset)
@@ -245,7 +245,7 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
         return TopicRead(self._cursors.partitions, start, self.frontier, records, limit_bytes)
 
     def _with_ids(self, page: TopicPage, start: TopicPosition) -> Unencoded[TopicPosition]:
-        if page.skipped:
+        if page.skipped:  # retention deleted some records; ``skip`` reports that gap
             return Unencoded([], [], start)
         offsets = start.within(len(self._cursors.partitions))
         ids: list[bytes] = []

@@ -3,8 +3,9 @@
 A request is *taken* only if every check passes and its handler adds records to the open *block*, the next batch for the node.
 Anything else has no effect here and is *relayed* (passed to the node unparsed), so only the node ever rejects a request.
 
-A block is sent once all readable sockets have been served, and the node accepts or rejects it in a *verdict*. While earlier
-records are being committed, it stays open a moment longer, because each message costs the node as much as dozens of records.
+A block is sent once all readable sockets have been served, or a moment later if earlier records are still being committed: each
+block costs the node as much as dozens of records. The node accepts or rejects it in a *verdict*, and reports the offsets in
+*results* after the commit. A *view* is the node state that the checks depend on. ``tick`` is called four times a second.
 """
 
 import re
@@ -32,7 +33,7 @@ _BLOCK_INTERVAL_S: Final = 0.0005
 _FULL_BLOCK_BYTES: Final = 256 << 10
 _MAX_PARTITIONS: Final = 20_000
 """A frontend forgets its topics, which may have been deleted, when they have more partitions than this."""
-_REJECTED: Final = (ErrorCode.NO_QUORUM.name, "the node rejected the block", dict[str, Any]())  # one of ``wire.RESUBMITTED``
+_REJECTED: Final = (ErrorCode.NO_QUORUM.name, "the node rejected the block", dict[str, Any]())  # makes requests get relayed
 
 
 class Producer:
@@ -50,9 +51,9 @@ class Producer:
         self._topics: dict[bytes, TopicView] = {}
         self._known_partitions = 0
         self._unserved_topics: set[bytes] = set()
-        """Topics whose summaries were requested, or that only the node serves. Cleared at each tick, to request them again."""
+        """Topics that the node has been asked to describe since the last tick, so that it is not asked for every request."""
         self._throttled_tokens: set[str] = set()
-        """Tokens over their limits. Until the next tick their requests are relayed, or the node would reject more blocks."""
+        """Tokens over their rate limits. Their requests are relayed until the next tick, so that no more blocks are rejected."""
         self._next_number = 0
         self._unanswered: dict[int, OpenBlock] = {}  # the blocks that have no verdict yet, by number
         self._waiters: dict[int, list[Any]] = {}  # by the number of the result that they wait for
@@ -61,7 +62,7 @@ class Producer:
 
     # -- the view -------------------------------------------------------------------------------------------------
     def use_view(self, view: wire.View, config: Config) -> None:
-        self._send_block()  # it has to name the view under which it was validated
+        self._send_block()  # the block carries the version of the view that its records were checked against
         self._authenticator.reload(config.auth, local_only=config.dev_is_local)
         self._view_version, self._accepts_writes = view.version, view.accepts_writes
 
@@ -74,8 +75,8 @@ class Producer:
                 self._topics, self._known_partitions = {}, 0
             self._known_partitions += summary.served_partitions
             self._topics[name] = TopicView(self._shared, update)
-        elif not summary.topic_id:
-            self._unserved_topics.discard(name)  # the relayed request may be creating it
+        elif not summary.topic_id:  # the topic does not exist, but the relayed request may be creating it, so ask again
+            self._unserved_topics.discard(name)
 
     def tick(self) -> None:
         self._templates.tick()
@@ -119,7 +120,7 @@ class Producer:
             return None
         request = Request(template.method, head[1], head[2], None, b"", "", monotonic_ns(), template.memo, head)
         limit = self._access.admit(request, template.memo)
-        if limit < 0 and self._authenticate(request):
+        if limit < 0 and self._authenticate(request):  # a negative limit means that the route or the token is not cached
             self._access.add(request, template.memo, self._shared.config.http.max_produce_body_bytes)
             limit = self._access.admit(request, template.memo)
         if not 0 < length <= limit or (self._throttled_tokens and request.principal.name in self._throttled_tokens):
@@ -187,7 +188,7 @@ class Producer:
         for token, (lines, remaining) in verdict.allowances.items():
             requests = [request for request in reversed(block.requests) if request.principal.name == token]
             for later_requests, request in enumerate(requests):
-                request.response_lines = lines % (remaining + later_requests)
+                request.response_lines = lines % (remaining + later_requests)  # the allowance left after this request
 
     def use_result(self, result: wire.Result) -> None:
         waiters = self._waiters.pop(result.number)

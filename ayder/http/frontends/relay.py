@@ -1,8 +1,8 @@
 """The node's side of the connections that a frontend (a helper process) holds. Each has an ordinary ``Connection`` here.
 
-The frontend *relays* their bytes over its channel, and the node parses, limits, times and handles them as usual. Flow control
-(``wire.WINDOW_BYTES``) takes the place of a socket's buffers. Each ``Output`` says whether the connection is between requests,
-which is when the frontend may handle the next request itself.
+The frontend *relays* their bytes to the node over a socket, its *channel*, and the node handles them like any other connection.
+A connection's *window* is the amount of output that the node may still send before the frontend confirms writing it. Each
+``Output`` message says whether the connection is between requests, which is when the frontend may handle the next one itself.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Relay:
         self.server, self.channel = server, channel
         self.transports: dict[int, _Transport] = {}
         self.changed: dict[_Transport, None] = {}
-        """The connections that may have something to report at the next flush. They hold ``queued_bytes`` of output."""
+        """The connections with output or a new state to send at the next flush. ``queued_bytes`` is their total output."""
         self.queued_bytes = 0
         self._numbers = count()
 
@@ -97,7 +97,7 @@ class _Transport:
                     self._consumed += len(data)
                     self._was_between_requests = False
                     connection.data_received(data)
-                else:
+                else:  # empty data marks the end of input
                     connection.eof_received()
         except Exception:
             self._relay.server.close_broken(connection)
@@ -138,7 +138,7 @@ class _Transport:
         return self.try_send([bytes(data[: self._window_bytes])])
 
     def has_input(self) -> bool:
-        """Return ``True``: the frontend may be handling requests, so only it can tell when the connection is idle."""
+        """Return ``True``, so that the node never closes the connection as idle. The frontend may be serving requests on it."""
         if not self._was_between_requests:
             self._report_soon()
         return True

@@ -1,7 +1,7 @@
-"""A stand-in ``Context`` for the produce handlers in a frontend, a helper process. Its broker only collects records.
+"""A stand-in ``Context`` that lets the node's produce handlers run in a frontend, a helper process that serves HTTP connections.
 
-The records go into a *block*, the next batch for the node. Only the attributes that those handlers use are provided. Whatever
-needs other state of the node raises an exception before anything is added to the block, and the node then gets the request.
+Its broker only collects records in a *block*, the next batch for the node. A request that needs any other state of the node
+raises an exception before anything is collected, and is then passed to the node. A ``uid`` identifies a partition.
 """
 
 from contextlib import suppress
@@ -43,7 +43,7 @@ class OpenBlock:
     """The records that a frontend has validated since it last sent a block."""
 
     commands: list[wire.Command] = attrs.field(factory=list)
-    waiters: list[list[Any]] = attrs.field(factory=list)  # the waiters of each result
+    waiters: list[list[Any]] = attrs.field(factory=list)  # one list for each result that the node will send
     requests: list[Request] = attrs.field(factory=list)
     topics: dict[str, wire.TopicSummary] = attrs.field(factory=dict)
     size_bytes: int = 0
@@ -91,6 +91,7 @@ class TopicView:
     def produce_value(self, topic: Topic, partition: int, value: bytes, ack: WriteAck, key: bytes, headers: bytes) -> None:
         block, uid = self._shared.block, topic.topic_id << 16 | partition  # ``partition_uid``, inlined
         run = block.open_runs.get(uid)
+        # Records share a command only if they have the same timeout as its first waiter, and default (``plain``) ack options.
         if run is None or not ack.ack.plain or ack.ack.timeout_ns != run[1][0].ack.timeout_ns:
             self._add(wire.Command("values", [uid], [value, key, headers], ack.deadline_ns), ack, [ack], is_idempotent=False)
             block.open_runs[uid] = block.commands[-1], block.waiters[-1]
@@ -113,7 +114,7 @@ class TopicView:
 
     def _add(self, command: wire.Command, ack: WriteAck, waiters: list[Any], *, is_idempotent: bool) -> None:
         if not ack.ack.plain or (is_idempotent and self.summary.has_grown):
-            raise NeedsNode
+            raise NeedsNode  # only the node handles ack options, or finds a retry's partition after partitions were added
         block = self._shared.block
         block.commands.append(command)
         block.size_bytes += sum(map(len, command.parts)) + _RECORD_SLACK_BYTES * len(waiters)
@@ -131,5 +132,5 @@ def _schema_check(update: wire.TopicUpdate) -> SchemaCheck | None:
     registry = SimpleNamespace(version=0, directory=tuple, find=lambda *_: registered, with_id={schema_id: registered}.get)
     check = SchemaCheck(cast("SchemaRegistry", registry))
     with suppress(AyderError):
-        check.check(schema, b"\0" + schema_id.to_bytes(4))  # builds the codec, whatever the framing
+        check.check(schema, b"\0" + schema_id.to_bytes(4))  # checking a dummy value builds the codec in advance
     return check

@@ -1,7 +1,7 @@
-"""Decides which forwarded requests are sent again after their response was lost, and what the second response proves.
+"""Decides whether a follower may resend a request that it forwarded to the leader, if the response was lost.
 
-The first attempt may have been applied. A request is therefore repeated only if that does no harm. If the repeat fails with an
-error that means "nothing happened", the client gets the 504 (outcome unknown) of the first attempt instead.
+The leader may have applied the first attempt, so a request is resent only if applying it twice does no harm. Most errors from the
+second attempt say nothing about the first. In that case the client gets a 504 (outcome unknown) in place of the error.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from ayder.model.errors import AyderError, ErrorCode
 _KEYED_ACTIONS: Final = frozenset(("produce", "kv"))
 """The scopes whose writes take an idempotency key from the query or from a header."""
 _CONCLUSIVE_ERRORS: Final = (409, 422)
-"""The statuses of a failed condition and of a reused key. The leader first checks for an earlier attempt with that key."""
+"""The statuses of a failed condition and of a reused idempotency key. They prove that the first attempt was not applied either.
+
+If it had been, the leader would have recognised the idempotency key and returned the original result.
+"""
 _WAIT_MS: Final = re.compile(rb"(?:^|(?<=&))wait_ms=([0-9]{1,9})(?=&|$)")
 
 
@@ -31,7 +34,7 @@ class ResponseLost(AyderError):
 
 
 class _Body(msgspec.Struct):
-    """The fields of a transaction and of a receive that decide whether it can be repeated."""
+    """The body fields that decide whether a transaction (``idempotency_key``) or a queue receive (``ack``) can be repeated."""
 
     idempotency_key: str = ""
     ack: list[str] | None = None
@@ -71,9 +74,9 @@ def is_conclusive(status: int) -> bool:
 def deduct_time_waited(request: Request) -> None:
     """Shorten a long poll's ``wait_ms`` before another attempt, so that it still ends when its client expects it to."""
     wait = _WAIT_MS.search(request.query)
-    if wait is None or b"ticket=" in request.query:  # a ticket's signature covers the query
+    if wait is None or b"ticket=" in request.query:  # changing the query would invalidate a ticket (a signed URL)
         return
     wait_ms = int(wait[1])
     waited_ms = min(wait_ms, (time.monotonic_ns() - request.received_ns) // 1_000_000)
     request.query = b"%b%d%b" % (request.query[: wait.start(1)], wait_ms - waited_ms, request.query[wait.end(1) :])
-    request.received_ns += waited_ms * 1_000_000  # the time limit, which includes wait_ms, ends when it did before
+    request.received_ns += waited_ms * 1_000_000  # the deadline is counted from received_ns and includes wait_ms, so it stays put

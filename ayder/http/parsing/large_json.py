@@ -27,9 +27,10 @@ _AT: Final = " - at `$"
 def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
     """Return ``decode(text)``, computed in short steps. ``decode`` must decode a msgspec struct that forbids unknown fields.
 
-    Raise the same errors as ``decode``, and ``AyderError`` (payload_too_large) for an array of more than ``max_operations``
-    objects. Only transactions have such an array. If it is small enough to decode in one call, the caller must check its
-    length.
+    Progress is reported to ``meter``. Raises the same errors as ``decode``.
+
+    ``max_operations`` limits the length of an array of objects, which in practice holds a transaction's operations. A longer one
+    raises ``AyderError`` (payload_too_large). The limit is enforced only for large documents, so the caller must check it too.
     """
     if _has_few_values(text):
         return decode(text)
@@ -64,7 +65,7 @@ class _Steps:
                 return self._struct(option, text, path)
             if origin is list and is_struct(element := get_args(option)[0]) and text.startswith(b"["):
                 return self._structs(element, text, path)
-            if origin in (list, dict) and _quotes(text) > 2 * _MAX_VALUES_PER_CALL:
+            if origin in (list, dict) and _quotes(text) > 2 * _MAX_VALUES_PER_CALL:  # two quotes per string
                 raise msgspec.ValidationError(f"Has too many entries{_AT}{path}`")
         return _decode(kind, text, path)
 
@@ -97,7 +98,7 @@ def _quotes(text: bytes) -> int:
 
 
 def _decode(kind: Any, text: bytes, path: str) -> Any:
-    """Decode in one call. A validation error names its location in the whole document."""
+    """Decode ``text`` as the type ``kind`` in one call. ``path``, its location in the whole document, is added to errors."""
     try:
         return _decoder(kind).decode(text)
     except msgspec.ValidationError as error:

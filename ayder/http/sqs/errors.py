@@ -1,7 +1,7 @@
 """SQS errors, and the translation of the node's own errors into them.
 
 Each error has two names. ``__type`` in the body selects the SDK's exception class. The header ``x-amzn-query-error`` has the
-name from the Query protocol, which SDKs report as the error code so that existing programs keep working.
+name from SQS's older Query protocol, which SDKs report as the error code so that existing programs keep working.
 """
 
 from __future__ import annotations

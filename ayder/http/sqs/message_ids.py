@@ -4,8 +4,9 @@ An id is not stored, so a retried send gets the same id and records written thro
 the topic's identity, the record's position, and the time at which the record was appended. The time distinguishes a record from
 one that had the same position before a restore.
 
-Release 0.3.0 left out the time. So that its ids stay the same, the time is included only for records that were appended after
-SQS was first used at feature level 3, which requires all nodes to be upgraded. One KV key holds that moment, and never changes.
+Release 0.3.0 derived ids without the time, and an upgrade must not change the id of an existing message. The time is therefore
+used only for records that were appended after a cut-off. The cut-off is the first use of SQS after all nodes were upgraded to
+0.4.0 (feature level 3). It is stored in a KV key and never changes.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class MessageIds:
         """Return the id that a dead letter had in its first queue, or ``None`` if that is unknown."""
         if (first := record.first_position) is not None:
             return self.of(first.partition, first.offset, first.appended_ms, first.topic_identity)
-        # A dead letter from below feature level 3 has only the name of its topic, which may have been created again since.
+        # Dead letters written before the upgrade to 0.4.0 identify their topic only by name. The id can be derived only if that
+        # name still refers to the same topic, and not to one that was deleted and created again.
         origin = self._broker.state.catalogue.by_name.get(record.origin.get(dead_letters.TOPIC, ""))
         if origin is None or self._is_timed(record.appended_ms):
             return None

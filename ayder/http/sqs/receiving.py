@@ -44,7 +44,7 @@ _SYSTEM_ATTRIBUTES: Final = ATTRIBUTE_NAMES | {
     "ApproximateFirstReceiveTimestamp", "ApproximateReceiveCount", "AWSTraceHeader", "DeadLetterQueueSourceArn",
     "MessageDeduplicationId", "MessageGroupId", "SenderId", "SentTimestamp", "SequenceNumber",
 }  # fmt: skip
-"""The names that a receive accepts. The API declares ``AttributeNames`` with the queue attributes' type, so those are valid."""
+"""The attribute names that a receive accepts. They include those of queue attributes, because Amazon's API allows them here."""
 _BASE64: Final = {"ayder.encoding": requests.AttributeValue("String", "base64")}
 """Marks a record that is not text. It is returned even if not requested, because the body is misleading without it."""
 _MAX_NAMES: Final = 100
@@ -134,7 +134,7 @@ class _Receive(msgspec.Struct):
                     raise
                 if not wait_s:
                     raise SqsError("OverLimit", error.message, 403) from None
-                # Amazon also returns nothing to a long poll here, and Celery's worker would stop on an error.
+                # Too many messages are in flight. Like Amazon, give a long poll an empty response; an error would stop Celery.
                 await trio.sleep(_FULL_QUEUE_PAUSE_S)
                 batch = empty_batch()
         return self.response(batch)
@@ -163,7 +163,7 @@ class _Receive(msgspec.Struct):
             for offset, appended_ms, receipt, value in columns
         ]
         if self.system_names or has_headers(page) or any(is_binary):
-            # Retention may have removed some of the records since they were leased, and their counts with them.
+            # Retention may have removed some of the records since they were leased. Their attempt counts are then unknown.
             attempts = leased.attempts if leased.attempts and len(leased.attempts) == page.count else [1] * page.count
             records = leased_records(page, leased.lease)
             for message, record, attempt, is_base64 in zip(messages, records, attempts, is_binary, strict=True):
@@ -173,7 +173,7 @@ class _Receive(msgspec.Struct):
         return messages
 
     def _sent_ms(self, record: LeasedRecord) -> int:
-        """Return a message's ``SentTimestamp``. As at Amazon, a dead letter keeps it, except in a FIFO queue."""
+        """Return a message's ``SentTimestamp``. As at Amazon, a dead letter keeps its original one, except in a FIFO queue."""
         if record.timestamp_ms is not None:
             return record.timestamp_ms
         first = None if self.queue.is_fifo else record.first_position
@@ -190,7 +190,7 @@ class _Receive(msgspec.Struct):
         headers, source = dict(record.headers), record.origin.get(dead_letters.TOPIC)
         system = {
             "ApproximateReceiveCount": str(attempt),
-            "ApproximateFirstReceiveTimestamp": str(clocks.wall_clock_ms()) if attempt == 1 else None,  # it is not stored
+            "ApproximateFirstReceiveTimestamp": str(clocks.wall_clock_ms()) if attempt == 1 else None,  # unknown later on
             "SentTimestamp": str(self._sent_ms(record)),
             "SenderId": ACCOUNT,
             "MessageGroupId": as_text(record.key),

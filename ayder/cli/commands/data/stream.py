@@ -83,7 +83,7 @@ def _definition(options: Options) -> Any:
     body, order, limit = translate(Node(options), text, options)
     if order or limit is not None:
         raise UsageError("a continuous query never ends, so it cannot use `order by` or `limit`")
-    if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
+    if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:  # the query has no `within` clause
         raise UsageError(
             "a continuous join needs a time limit; add the maximum time between matching records, such as `within 1h`"
         )

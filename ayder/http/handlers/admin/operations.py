@@ -5,9 +5,9 @@ The log consists of files called *segments*, which are *sealed* once they are fu
 have no retained records. The others are *packed* (grouped by partition and compressed) or, if they have few retained records,
 rewritten with only those.
 
-``max_age_ms`` (the age of a segment's newest entry) and ``max_bytes`` (the total size of all segments) are only targets. No
-retained record is deleted to meet them, and ``targets_met`` in the response says whether they were met. To keep less data, lower
-the retention limits first.
+A request to ``/admin/sealed/gc`` may give ``max_age_ms`` (the age of a segment's newest entry) and ``max_bytes`` (the total size
+of all segments). They do not affect what is deleted: the response only reports, in ``targets_met``, whether the log is within
+them afterwards. To keep less data, lower the retention limits first.
 
 Invariants: ``last_synced_batch_id`` never decreases, even across a restart. Metrics are rendered for one scrape at a time,
 off the event loop.
@@ -36,9 +36,9 @@ from ayder.runtime.clocks import wall_clock_ms
 INT64_MAX: Final = (1 << 63) - 1
 _ROLES: Final = {Role.LEADER: 0, Role.FOLLOWER: 1, Role.CANDIDATE: 2}
 _LEARNER: Final = 3
-"""Values of the gauge ``ayder_raft_role``."""
+"""``_ROLES`` and ``_LEARNER`` are the values of the gauge ``ayder_raft_role``."""
 _INITIALIZING, _READY, _DEGRADED = 0, 1, 3
-"""Values of the gauge ``ramforge_ha_state``."""
+"""Values of the gauge ``ramforge_ha_state``. The prefix ``ramforge_`` marks legacy metric names."""
 _ITEMS_PER_SLICE: Final = 2000
 """Number of topics or partitions that a scrape processes before it lets other tasks run."""
 _HEALTHY: Final = b'{"ok":1}'
@@ -61,8 +61,8 @@ def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...])
 def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /ready``: return 200 if the node can serve requests, or else 503 with the reasons.
 
-    A full disk is only a warning, because reads still work. So is a leader that this follower cannot forward to, because
-    all followers would otherwise leave the load balancer together.
+    Two problems are reported only as warnings. One is a full disk, because reads still work. The other is that this follower
+    cannot forward requests to the leader, because a 503 would make a load balancer drop all followers at once.
     """
     if is_forwarded(request) or not context.leader_probe.is_due:
         return _readiness(context)

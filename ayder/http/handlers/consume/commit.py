@@ -134,12 +134,12 @@ def _expand(context: Context, principal: Principal, bodies: list[CommitBody], re
                 "several requests",
                 max_operations=limit,
             )
-        yield 2 * len(requested[-1])
+        yield 2 * len(requested[-1])  # about 2 microseconds per commit
 
 
 def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> None:
     """Raise ``AyderError`` if a memory-only (rocket) topic was deleted or lost its records after its commits were checked."""
-    for first, *_ in requested:
+    for first, *_ in requested:  # the commits of one body all belong to the same topic
         if isinstance(first.partition, RocketPartition):
             topic = context.broker.topic(first.topic.name)
             partitions = topic_cursors(context, topic).partitions
@@ -192,8 +192,8 @@ def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[s
 def _is_high_watermark(body: CommitBody, partition: Partition) -> bool:
     """Return whether ``offset`` is the high watermark, and log a warning the first time that a group commits it.
 
-    The high watermark is the offset of the next record to be produced. Clients written for the earlier C server commit the offset
-    that they will read next, meaning that all earlier records are processed.
+    The high watermark is the offset of the next record to be produced. ``offset`` should be the last record processed, but some
+    older clients send the next one to read. Once they have read everything, that is the high watermark.
     """
     if body.offset != partition.next_offset:
         return False
@@ -208,12 +208,15 @@ def _is_high_watermark(body: CommitBody, partition: Partition) -> bool:
 
 
 def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> None:
-    """If a commit resets a group to the start, try to raise the cluster's feature level to one that can store such a group."""
+    """If a commit resets a group to the start, try to raise the cluster's feature level so that the group continues to exist.
+
+    At the lowest level, such a reset deletes the group's offset. The level cannot be raised while a node runs release 0.1.0.
+    """
     if any(commit.offset == AT_START for commit in commits):
         try:
             context.node.levels.propose(GROUPS_LEVEL)
         except AyderError:
-            return  # such groups are forgotten until the last old node is upgraded
+            return  # the reset still takes effect, by deleting the offset
 
 
 def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:

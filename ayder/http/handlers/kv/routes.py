@@ -163,7 +163,8 @@ def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Ha
 
 
 def post(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /kv/{ns}/{key}``, an alias of ``PUT`` for older clients. Its name is its OpenAPI operation id."""
+    """Handle ``POST /kv/{ns}/{key}``, an alias of ``PUT`` for older clients."""
+    # A separate function, because the handler's name is the OpenAPI operation id.
     return put(context, request, parameters)
 
 
@@ -320,7 +321,8 @@ def list_namespaces(context: Context, request: Request, _parameters: tuple[bytes
 async def _namespaces(context: Context, principal: Principal, page: NamePage) -> Response:
     """Return a page of the namespaces that the principal may access.
 
-    One accessible namespace beyond the page is also looked up, so that ``next_after`` never reveals an inaccessible one.
+    The search continues until it finds one more than fits, to learn whether there is a next page. ``next_after`` is always an
+    accessible name, so the response reveals nothing about other namespaces.
     """
     seen: list[str] = []
     after, limit, time_slice = page.after, page.limit, TimeSlice()
@@ -341,7 +343,7 @@ def _after(query: Query) -> bytes:
     encoded = query.raw("after_b64", max_bytes=_MAX_PARAMETER_BYTES)
     if not encoded:
         return query.raw("after", max_bytes=_MAX_PARAMETER_BYTES)
-    try:
+    try:  # msgspec decodes a JSON string as base64. Query parsing has turned any unescaped "+" into a space.
         return msgspec.json.decode(b'"%b"' % encoded.replace(b" ", b"+"), type=bytes)
     except msgspec.MsgspecError:
         raise invalid("after_b64", "must be base64") from None

@@ -1,11 +1,13 @@
 """Chooses the digest by which a retry is recognised when the request's body contains trace headers.
 
 A request is a retry if it has the idempotency key and the body digest of an earlier one. A retry usually runs under a new
-tracing span, so the digest leaves out the trace headers. Releases before 0.4.0 digest the whole body, however, and the log does
-not record how a digest was computed. The whole body is therefore still digested in two cases:
+tracing span, so the digest leaves out the trace headers.
 
-* the digest that is stored with the idempotency key is that of the whole body;
-* the key is new, and a member with an older release could become the leader and receive the retry.
+Releases before 0.4.0 digest the whole body. A request and its retry must be digested in the same way, even if different releases
+handle them. The whole body is therefore still used in two cases:
+
+* The key is known, and its stored digest equals that of the whole body. An older release may have handled the first attempt.
+* The key is new, and some member still runs an older release. That member could become the leader and receive the retry.
 """
 
 from __future__ import annotations

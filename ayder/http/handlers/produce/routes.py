@@ -2,7 +2,8 @@
 
 A batch of lines has one value per line, and goes to one partition. In a *typed* batch, each line is a JSON object that may also
 give the record's key, headers and partition. A *run* is the encoded records for one partition. *Rocket* topics, which are held
-only in memory, are handled in ``rocket.py``. A request's ``head`` is its parsed topic, query and headers.
+only in memory, are handled in ``rocket.py``. Only they accept the ``epoch`` parameter, which detects that their records were
+lost. A request's ``head`` is its parsed topic, query and headers, and ``producer`` is its body digest and idempotency key.
 
 The hot path is one record per request, for which no task is started or woken. The handler passes the broker a ``WriteAck``. Once
 the record's log entry is applied, the broker resolves that object and the connection sends the response directly.
@@ -66,8 +67,8 @@ def produce(context: Context, request: Request, parameters: tuple[bytes, ...]) -
         raise broker.not_ready()
     head = record_head(context, request, parameters[0])
     topic = broker.state.catalogue.by_name.get(head.topic)
-    # This is the common case of ``Submission.respond``, without the cost of creating that object. While partitions are being
-    # added (``growing``), a request with an idempotency key may have to wait, because its partition is not yet known.
+    # Fast path: submit the record directly, without creating a ``Submission``. A request with an idempotency key cannot take it
+    # while partitions are being added (``growing``), because its partition depends on the final partition count.
     if topic is not None and topic.schema is None and not (head.idempotency_key and broker.growing):
         return _submit_record(context, request, head, topic)
     record = _RecordSubmission(context, request, head)
@@ -210,6 +211,7 @@ async def _produce_csv(
     """Produce one record per CSV row. Conversion stops at ``raft.max_queued_bytes``, because nothing larger can be stored."""
     config = context.config
     convert = partial(csv_lines, request.body, config.topics.max_batch_records, config.raft.max_queued_bytes, decimals)
+    # With ``missing=null``, markers of missing values, such as NA, become null.
     drops_markers = Query(request.query).text("missing", choices=("text", "null")) == "null"
     warnings: list[str] = []
     lines = await parse_in_thread(
@@ -299,7 +301,7 @@ class _TypedSubmission(Submission):
                 lambda requested, key: choose_partition(broker, topic, requested, key, idempotency_key, count),
             )
             runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
-            self._untraced_body()  # cached now, because a large batch is encoded in a thread
+            self._untraced_body()  # fill its cache here, possibly in a thread, so that ``submit`` does not block the event loop
             # An empty string sorts first, so ``max`` returns a warning if there is one.
             warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
             self._encoded = _EncodedBatch(topic, count, runs, warning)
@@ -323,7 +325,7 @@ class _TypedSubmission(Submission):
         return write_ack
 
     def _untraced_body(self) -> bytes:
-        """Return the body without its records' trace headers, if the request has an idempotency key."""
+        """Return the body by which a retry is recognised: without the records' trace headers, which differ between attempts."""
         if self._untraced is None:
             body, values = self._request.body, (record.value for record, _ in self._records)
             has_headers = self._head.idempotency_key and any(record.headers for record, _ in self._records)
