@@ -64,7 +64,7 @@ class ArchiveCatalog:
         return SnapshotManifest.decode(name, self.read_content(name))
 
     def find_histories(self) -> list[HistorySummary]:
-        """Summarise every history that has a log object, oldest first, skipping damaged ones."""
+        """Summarise each of the archive's separate logs, oldest first. Those that are empty or damaged are skipped."""
         summaries = []
         for history_id in histories_of(self.bucket):
             try:

@@ -43,7 +43,7 @@ class HistoryListing:
 
 
 def expired_histories(histories: Sequence[HistoryListing], current: HistoryId, oldest_ms: int) -> list[HistoryId]:
-    """Return the histories that can be deleted entirely. ``current`` is the one being written."""
+    """Return the archived logs last written before ``oldest_ms``, provided that the ``current`` one has a snapshot."""
     if not any(history.snapshots for history in histories if history.name == current):
         return []
     return [history.name for history in histories if history.name != current and history.last_written_ms < oldest_ms]
@@ -59,13 +59,16 @@ def obsolete_log(log: Sequence[ObjectInfo], kept: Sequence[SnapshotId]) -> list[
     """Return the log objects that have no entry after the oldest retained snapshot."""
     if not kept:
         return []
-    first = min(kept).index + 1
+    first = min(kept).index + 1  # an object is obsolete if the following one starts at or before this index
     objects = [(index, info.name) for info in log if (index := log_index_of(info.name)) is not None]
     return [name for (_, name), (following, _) in pairwise(objects) if following <= first]
 
 
 def old_heads(heads: Sequence[ObjectInfo], now_ms: int) -> list[str]:
-    """Return the obsolete heads (completeness markers): all but the newest, plus the files of interrupted writes."""
+    """Return the names in ``heads`` that can be deleted: all but the newest, plus the old files of interrupted writes.
+
+    A head is a small object which records that the archived log was still complete at a certain time.
+    """
     return [info.name for info in heads if not info.name.endswith(INCOMPLETE_SUFFIX)][:-1] + temporary_files(heads, now_ms)
 
 

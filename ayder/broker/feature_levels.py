@@ -36,8 +36,8 @@ class FeatureLevels:
         self.markers: dict[int, Command] = {}
         """By feature level, a command that is written whenever that level is reached or passed.
 
-        The command for level 2 sets the idempotency policy. Release 0.2.0 accepts any ``RaiseLevel``, but does not know this
-        command, and so rejects the log as it should.
+        A marker stops older releases from reading a log that they do not support. Release 0.2.0 would apply ``RaiseLevel(2)``
+        and carry on, but it stops at the marker for level 2 (``SetIdempotencyPolicy``), because that command is unknown to it.
         """
 
     def members_below(self, level: int) -> list[NodeId]:
@@ -68,7 +68,7 @@ class FeatureLevels:
         markers = [self.markers[number] for number in passed if number in self.markers]
         if level < LEVEL_3:
             return RaiseLevel(level), *markers
-        return *markers, RequireLevel(level)  # last, so that no state has the level without its markers
+        return *markers, RequireLevel(level)  # the level comes last, so that it is never in effect without its markers
 
     def propose(self, level: int) -> None:
         """Raise the feature level ahead of all unproposed commands, unless it is that high already. Raises like ``require``."""

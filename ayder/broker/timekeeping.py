@@ -5,11 +5,11 @@ expire early. A record's timestamp is its log time plus a *correction*. A differ
 causes:
 
 * A clock was adjusted. The timestamps of new records are corrected, and nothing else changes.
-* Time passed while all machines were off. Counting it would age records and keys, so it is counted only once confirmed: by a
-  majority of agreeing clocks, by an administrator, or by a clock that has not been adjusted for a day. Until then it is treated
-  as a timestamp correction, and remembered in ``uncounted_ms``.
-* Log time was stopped deliberately, by a restore or a pause. That time is never counted, because doing so would rely on the
-  wall clocks of two machines and would also age everything written between startup and the confirmation.
+* Time passed while all machines were off. *Counting* this downtime means advancing log time by it, which ages records and keys.
+  That happens only once it is confirmed: by a majority of agreeing clocks, by an administrator, or by a clock that has not been
+  adjusted for a day. Until then only timestamps are corrected, and the downtime is remembered in ``uncounted_ms``.
+* Log time was stopped deliberately, by a restore or a pause. Only timestamps are corrected. The gap is never counted, because it
+  could be measured only by comparing the wall clocks of different machines, and counting it would age newly written data too.
 
 See guarantees TTL-5 and P-6, and ADR 0031.
 """
@@ -79,7 +79,10 @@ class Timekeeper:
         """The last proposed correction, and the log time until which it may still take effect."""
 
     def observe(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int) -> None:
-        """On a follower, note if timestamps already match the wall clocks, so that it does not count downtime again as leader."""
+        """On a follower, check whether record timestamps match the voters' wall clocks.
+
+        If they do, the leader has already dealt with any downtime, and this node must not count it again if it becomes leader.
+        """
         if self.resuming or not self._counts_all:
             common = common_difference(self._differences(timestamps, wall_clocks), voters)
             if common is not None and abs(common.median_ms) < STEP_MS:
@@ -102,13 +105,13 @@ class Timekeeper:
         if self.resuming:  # log time was stopped deliberately
             if abs(difference_ms) >= STEP_MS or uncounted_ms is not None:
                 self._correct(timestamps, difference_ms, None, oldest_ms)
-            else:  # only once the correction has been applied, because a proposal can be lost
+            else:  # the correction has taken effect; proposing it was not enough, because a proposal can be lost
                 self.resuming = False
         elif not self._counts_all and difference_ms >= STEP_MS:  # time may have passed while all machines were off
             if agreed_ms is not None:
                 self.clock.advance(max(agreed_ms, 0))
             else:
-                if uncounted_ms is None:
+                if uncounted_ms is None:  # if the clock was set back in the last day, undoing that does not count as downtime
                     uncounted_ms = timestamps.correction_ms - timestamps.latest_correction(now_ms - DAY_MS)
                 self._correct(timestamps, difference_ms, uncounted_ms + difference_ms, oldest_ms)
         elif abs(difference_ms) >= min_step_ms:  # a clock was adjusted
@@ -146,7 +149,9 @@ class Timekeeper:
         return False
 
     def _correct(self, timestamps: Timestamps, by_ms: int, uncounted_ms: int | None, oldest_ms: int) -> None:
+        # Log time advances by 1 ms, so that the new correction starts after all earlier entries. The ``- 1`` makes up for that.
         command = CorrectClock(timestamps.correction_ms + by_ms - 1, uncounted_ms, oldest_ms)
         self._propose(command)
-        self.clock.advance(1)  # so that no earlier entry has the log time at which the new correction starts
+        self.clock.advance(1)
+        # ``count`` passes a negative ``by_ms`` and then advances log time by as much, which must not use up the time limit.
         self._proposed = command, self.clock.now_ms() + _COMMIT_MS + max(0, -by_ms)

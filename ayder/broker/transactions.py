@@ -2,11 +2,12 @@
 
 The leader evaluates a transaction against the exact state to which it will be applied: it waits until its whole log is
 applied and then makes the transaction the next entry (ADR 0033). The log therefore contains the outcome, which every node
-applies unconditionally. Rejections are logged too, because a leader that has been deposed without knowing it must not reject
-anything.
+applies unconditionally. Rejections go through the log too. Otherwise a leader that has been deposed without knowing it could
+reject a transaction on the basis of stale state.
 
 The transactions in a *block* (the batch of commands in one log entry) are evaluated in order. One that reads state changed by an
-earlier transaction in the same block waits for the next block; only partition end offsets are tracked within a block.
+earlier transaction in the same block waits for the next block. The exception is a partition's end offset, which is kept up to
+date within the block.
 
 ``operations.py`` defines the conditions, and ``kv/transactions.py`` stores outcomes for retries.
 """
@@ -67,7 +68,7 @@ class Transaction:
     size_bytes: int
     """Estimated size, for admission control."""
     copies: Mapping[int, Sequence[Copy]] = attrs.field(factory=dict)
-    """The dead letters in ``runs``, by partition uid."""
+    """Which records in ``runs`` are copies of stored ones (dead letters), by partition. They are erased with their originals."""
 
     def must_wait(self, view: TransactionView) -> bool:
         """Return whether this transaction reads state that an earlier transaction in the same log entry changes."""
@@ -142,8 +143,8 @@ class TransactionQueue:
     def decide(self, state: StateMachine, now_ms: int, max_block_bytes: int, max_entry_bytes: int) -> list[Decided]:
         """Evaluate the transactions for one block. Every log entry must already be applied to ``state``.
 
-        Retries, transactions that need a damaged key and those that exceed ``max_entry_bytes`` are completed here, without an
-        entry.
+        Three kinds get their response here and write nothing to the log: retries, transactions that read a damaged KV key, and
+        those that exceed ``max_entry_bytes``.
         """
         view, decided, block_bytes = TransactionView(state, now_ms), list[Decided](), BLOCK_HEADER_BYTES
         while self._waiting and not self._waiting[0].must_wait(view):

@@ -1,4 +1,4 @@
-"""Takes a record's key from a field of its JSON value. CSV rows are JSON objects by then, so a column is a field too."""
+"""Takes a record's key from a field of its JSON value. This also works for CSV columns, once rows are converted to JSON."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ _decode_string = msgspec.json.Decoder(str).decode
 
 
 def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> bytes:
-    """Return the text of a string field, or a number or boolean as it is written. Raise ``ValueError`` if there is none.
+    """Return the field ``field`` of the JSON object ``value`` as a record key. The work done is reported to ``meter``.
 
+    A string gives its text, and a number or boolean its JSON form. Anything else, or an empty string, raises ``ValueError``.
     A dot in ``field`` selects a nested field, unless a field has that exact name.
     """
     rest = field

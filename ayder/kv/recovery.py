@@ -10,8 +10,8 @@ If LMDB is corrupt, marked as damaged, or at an index from which the log cannot 
 the newest valid export and the log after it. If it cannot be opened for any other reason (memory, descriptors, permissions or a
 full disk), startup fails and the store is left unchanged.
 
-Invariant: no entry that has been removed from the log changed a key after the newest export (``flusher.py``), so replay can
-start at the beginning of the log. See guarantees S-5 and S-6, and ADR 0020.
+Invariant: the log keeps every entry that changed a key after the newest export (``flusher.py``). Even if the log starts later
+than that export, replaying it therefore misses no change. See guarantees S-5 and S-6, and ADR 0020.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _REPLAY_BYTES: Final = 4 << 20
 _FLUSH_BYTES: Final = 8 << 20
 _ITEMS_PER_BATCH: Final = 20_000
 _HISTORY_SHARE: Final = 4
-"""The history may use one part in this many of ``kv.map_bytes``, so that frequent changes cannot fill a small store."""
+"""The change history may use at most a quarter of ``kv.map_bytes``, so that frequent changes cannot fill a small store."""
 K = TypeVar("K")
 
 
@@ -93,8 +93,8 @@ def prepare_kv(
     """Build a store as of ``index`` in a sibling of ``directory``, and return it with its path.
 
     The store is built from the file ``export`` and the later log entries that ``entries`` supplies. ``log_time_ms`` is the
-    log time at ``index``, whose entry may no longer be in the log. ``keys_mark`` is the KV fingerprint in the checkpoint at
-    ``index``. Raises ``CorruptLog``, ``StorageFull`` or ``OSError``.
+    log time at ``index``, whose entry may no longer be in the log. Unless ``keys_mark`` is 0, it is a hash of the KV
+    state that the finished store must match. Raises ``CorruptLog``, ``StorageFull`` or ``OSError``.
     """
     path = f"{directory}{suffix}{index:016x}"
     with _new_store(config, path) as backend:
@@ -221,8 +221,10 @@ def _numbers_aside(directory: str) -> Iterator[int]:
 def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> None:
     """Rebuild the KV store from the newest valid export file from which the log can be replayed.
 
-    If there is no such file, the store starts empty, unless ``CorruptLog`` is raised because a damaged export held data that
-    the log no longer has. The old store stays in place until the new one is complete.
+    If there is no such file, the store starts empty and the whole log is replayed into it. But if an export was damaged and the
+    start of the log has been removed, data is lost and ``CorruptLog`` is raised.
+
+    The old store stays in place until the new one is complete.
     """
     damaged: list[str] = []
     for index in exports.indexes():

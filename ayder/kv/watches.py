@@ -1,8 +1,10 @@
 """KV watches: each change wakes only the tasks that are watching its key.
 
-A watch covers one key or one prefix, and fires once, on the first matching change. Each change costs one lookup per distinct
-length of watched prefix, however many watchers there are. A watcher that wakes or times out knows the revision up to which
-its keys are unchanged, so it never has to scan unrelated history.
+A watch covers one key or one prefix, and fires once, on the first matching change. Each change costs one dict lookup for
+every prefix length that is being watched, however many watchers there are.
+
+The store's *revision* counts its changes. A watcher that wakes or times out learns the revision up to which its keys are
+unchanged, and so need not search the change history before that.
 
 Identical watches share one object, which is discarded when its last user leaves.
 """
@@ -59,7 +61,7 @@ class Watches:
         return len(self._of_keys) + len(self._of_prefixes)
 
     def join(self, stored: bytes, *, is_key: bool) -> Watch:
-        """Start watching for the next change. The caller must call ``leave`` afterwards."""
+        """Watch the key ``stored`` or, if ``is_key`` is false, all keys with that prefix. Call ``leave`` afterwards."""
         table = self._of_keys if is_key else self._of_prefixes
         watch = table.get(stored)
         if watch is None:

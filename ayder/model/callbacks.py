@@ -1,7 +1,8 @@
 """Keeps a bug in a response callback or a listener from stopping the apply loop that calls it (ADR 0043).
 
 These callbacks run after the replicated state has changed, and do not change it themselves, so the node can carry on without
-one. Loops on the hot path use their own ``try`` statement, which costs nothing, and call ``raised`` from its handler.
+one. To save a function call, loops on the hot path have their own ``try`` statement and pass any exception to ``raised``. A
+*waiter* is an object that waits for the outcome of a client's request.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class CallbackGuard:
                 self.report(error)
 
     def raised(self, error: Exception, failed: Callable[[AyderError], None]) -> None:
-        """Report a waiter's exception, and call its ``failed`` method so that its client gets a 500 instead of no response."""
+        """Report ``error``, which a response callback raised. Then call ``failed``, so that the client at least gets a 500."""
         self.report(error)
         try:
             failed(AyderError(ErrorCode.INTERNAL, "an internal error occurred; the operation may have taken effect"))

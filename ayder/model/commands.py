@@ -153,7 +153,7 @@ class TrimPartitions(msgspec.Struct, array_like=True, frozen=True):
 class BatchHead(msgspec.Struct, array_like=True, frozen=True):
     """Make the next ``runs`` RUN commands, each with records for one partition, an idempotent batch: all are appended or none.
 
-    ``producer`` is the request's digest and idempotency key. The first partition of the batch, ``uid``, remembers it.
+    ``producer`` is the request's digest and idempotency key. It is stored with the batch's first partition, whose id is ``uid``.
     """
 
     uid: int
@@ -164,7 +164,7 @@ class BatchHead(msgspec.Struct, array_like=True, frozen=True):
 class PutStream(msgspec.Struct, array_like=True, frozen=True):
     """Create a continuous query. Nothing changes if it already exists with the same spec.
 
-    ``incarnation`` distinguishes the query from earlier ones with the same name.
+    ``incarnation`` is an id that distinguishes the query from earlier ones with the same name.
     """
 
     name: str
@@ -181,7 +181,7 @@ class DeleteStream(msgspec.Struct, array_like=True, frozen=True):
 class SetStreamState(msgspec.Struct, array_like=True, frozen=True):
     """Set a continuous query's state to running, paused, or failed with a reason.
 
-    Unless ``incarnation`` is 0, it must equal the one with which the query was created.
+    The command applies only if ``incarnation`` is 0 or the query's id, so that it cannot affect a later query with the same name.
     """
 
     name: str
@@ -219,15 +219,16 @@ class RaiseLevel(msgspec.Struct, array_like=True, frozen=True):
 class RequireLevel(RaiseLevel, array_like=True, frozen=True):
     """Raise the feature level to 3 or higher. A release that does not support ``level`` stops at this command.
 
-    Releases before 0.4.0 accept any ``RaiseLevel`` and could misread what follows it, but they do not know this command.
+    ``RaiseLevel`` cannot serve here: releases before 0.4.0 apply it even for a level that they do not support, and could then
+    misread later entries. They do stop at an unknown command, such as this one.
     """
 
 
 class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
     """From here on, partitions store new idempotency keys in compact form.
 
-    Topics that are configured to remember ``window_entries`` keys also remember every key for at least ``minimum_ms``. Once the
-    keys kept only for that reason take ``memory_bytes``, new ones are rejected.
+    A partition remembers a fixed number of recent keys. In topics where that number is ``window_entries``, older keys are kept
+    too, until they are ``minimum_ms`` old. Once these extra keys take up ``memory_bytes``, writes with new keys are rejected.
     """
 
     window_entries: int
@@ -238,9 +239,10 @@ class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
 class CorrectClock(msgspec.Struct, array_like=True, frozen=True):
     """From this entry on, a record's timestamp is its log time plus ``correction_ms``.
 
-    Log time misses any downtime that no node could measure, as when all of them reboot. Up to ``uncounted_ms`` of the correction
-    may be such downtime; ``None`` means that there was none. No record is older than ``forget_before_ms``, so corrections that
-    ended before then can be dropped.
+    Log time is the clock for retention and expiry. It misses downtime that no node could measure, as when all machines reboot.
+    ``uncounted_ms`` is the part of the correction that may be due to such downtime, or ``None`` if there was none.
+
+    ``forget_before_ms`` is the log time of the oldest record. Corrections that ended before then are no longer needed.
     """
 
     correction_ms: int
@@ -251,9 +253,9 @@ class CorrectClock(msgspec.Struct, array_like=True, frozen=True):
 class Erase(msgspec.Struct, array_like=True, frozen=True):
     """Erase the records with the given keys that were appended to the topics before this entry.
 
-    ``digests`` holds ``digest_of`` each record key and ``digest_of_stored`` each KV key. If ``deleted`` is true, deleted keys
-    are also purged from the KV store's files. Erasures up to log index ``forget_until`` are complete on every member and can
-    be dropped.
+    ``digests`` holds salted hashes of the record keys and KV keys to erase (``erasure.py``). If ``deleted`` is true, deleted KV
+    keys are also purged from the KV store's files. Earlier erasures up to log index ``forget_until`` are complete on every
+    member, and need not be remembered.
     """
 
     topic_ids: tuple[int, ...]

@@ -59,7 +59,7 @@ class Erasure(msgspec.Struct, array_like=True, frozen=True):
     ends: dict[int, int]
     """Exclusive end offsets, keyed by partition uid. Partitions that never held a record are omitted."""
     deleted: bool = False
-    """Whether deleted KV keys (those that a user named, or continuous query state) are also purged from the KV files."""
+    """Whether the KV files must be purged too, because the erasure deletes KV keys: the user's, or a continuous query's."""
 
     @property
     def topic_ids(self) -> set[int]:
@@ -74,7 +74,7 @@ class Mask:
 
     def __init__(self, erasures: Iterable[Erasure] = ()) -> None:
         self.deleted = False
-        """Whether any of the erasures covers deleted KV keys, so that commands that may contain them must be removed."""
+        """Whether any of the erasures also deletes KV keys. The log's KV commands may hold those keys, and must be removed."""
         self._ends: dict[int, int] = {}
         """The highest end offset of any erasure, keyed by partition uid."""
         self._by_salt: dict[bytes, dict[bytes, list[Mapping[int, int]]]] = {}
@@ -101,7 +101,7 @@ class Mask:
         return offset < self._ends.get(uid, 0)
 
     def erased_among(self, uid: int, base_offset: int, keys: Sequence[bytes]) -> list[int]:
-        """Return the indexes of the erased records among consecutive records with these keys."""
+        """Return the indexes of the erased records among ``keys``, which start at ``base_offset`` of partition ``uid``."""
         if not self.covers(uid, base_offset):
             return []
         return self._matching(keys, lambda ends, index: base_offset + index < ends.get(uid, 0))
@@ -146,7 +146,7 @@ def _without(run: Run, erased: set[int], producer: bytes = b"") -> bytes:
     columns = zip(run.values(0, count), run.keys(0, count), run.headers(0, count), times, strict=True)
     records, sizes = [], run.erased_sizes()
     for index, (value, key, headers, time_ms) in enumerate(columns):
-        own_ms = None if time_ms == -1 else time_ms
+        own_ms = None if time_ms == -1 else time_ms  # -1 means that the producer gave no timestamp
         if index in erased:
             sizes.setdefault(index, len(key) + len(value))
             records.append(Record(b"", b"", ERASED_HEADERS, own_ms))

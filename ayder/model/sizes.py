@@ -4,9 +4,10 @@ A record's *size* is the length of its key plus the length of its value, as it w
 record is erased. A record's *byte position* is the total size of all earlier records of its partition. The offset index stores
 the position of each *run* (a stored batch of records), and ``RunSizes`` gives the positions within a run.
 
-Releases before 0.4.0 did not store the sizes of the records that they erased, so only the total of such a run is known. The
-missing bytes count towards the first of those records, and the others have size 0. This is exact for a run with one erased
-record. With several, no suffix of the partition counts as larger than it was written, so retention keeps every record that fits.
+Erasing a record removes its key and value, so the run stores the record's size separately. Releases before 0.4.0 did not do that.
+For a run that they rewrote, only the combined size of the erased records is known. All of it is attributed to the first erased
+record, and the others get size 0. Retention keeps the newest records that fit a size limit, and attributing the bytes to the
+oldest candidate ensures that it never deletes a record too early.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ class RunSizes:
         return self._run.bytes_until(count) + self._erased_until[bisect_left(self._erased, count)]
 
     def count_reaching(self, size: int) -> int:
-        """Return the smallest number of leading records whose total size is at least ``size``, or else the number of records."""
+        """Return the smallest number of leading records whose total size is at least ``size``.
+
+        If the whole batch is smaller than ``size``, return its number of records.
+        """
         return bisect_left(range(self._run.count), size, key=self.until)
 
 
@@ -47,7 +51,7 @@ def lacks_sizes(run: Run) -> bool:
 
 
 def _first_without_size(run: Run, sizes: dict[int, int]) -> int | None:
-    """Return the index of the first erased record that is not in ``sizes``, if any."""
+    """Return the index of the first erased record in the batch ``run`` whose size is missing from ``sizes``, if any."""
     for index, headers in enumerate(run.headers(0, run.count)):
         if headers == ERASED_HEADERS and index not in sizes and run.bytes_until(index + 1) == run.bytes_until(index):
             return index

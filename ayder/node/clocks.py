@@ -3,6 +3,9 @@
 *Log time* is the clock of log entries, by which retention, TTLs and leases are measured. It advances with the machine's
 uptime, so setting the wall clock does not move it (``model/clocks.py``). A record's timestamp is its log time plus a
 *correction*, which the leader changes when timestamps differ from the members' wall clocks (``broker/timekeeping.py``).
+
+A *stretch* is a period with one correction. ``uncounted_ms`` is apparent downtime that has not been added to log time yet. The
+clock is *resuming* after a restore or a pause, until timestamps have been corrected for the time that it stood still.
 """
 
 from __future__ import annotations
@@ -42,7 +45,8 @@ After a reboot, log time resumes from the last saved reading or from the newest 
 def start_log_clock(saved: ClockReading | None, newest_entry_ms: int, *, paused: bool = False) -> tuple[LogClock, bool]:
     """Return the log clock for a starting node, and whether it accounts for all the time elapsed since the newest entry.
 
-    See ``log_time_at_start`` for the rules. A ``paused`` clock stays at the last log time known to this node.
+    ``saved`` is the last clock reading of the previous run, and ``newest_entry_ms`` is the time of the newest log entry. A
+    ``paused`` clock stays at the later of the two. Otherwise ``log_time_at_start`` decides.
     """
     now = _reading(system_clocks.boot_id(), 0)
     log_time_ms, counts_all = log_time_at_start(saved, now, newest_entry_ms, now.wall_ms)
@@ -59,7 +63,8 @@ def _reading(boot_id: str, log_time_ms: int) -> ClockReading:
 class NodeClocks:
     """Saves log time periodically and compares it with the members' wall clocks.
 
-    ``clock`` and ``counts_all`` are the results of ``start_log_clock(saved, ...)``. Nothing is saved if ``data_dir`` is empty.
+    ``counts_all`` says whether ``clock`` accounts for all the time since the newest log entry. ``saved`` is the last reading of
+    the previous run. Nothing is saved if ``data_dir`` is empty.
     """
 
     def __init__(
@@ -254,8 +259,8 @@ class NodeClocks:
         stretches = self._state.timestamps.stretches
         if not stretches or stretches[-1].since_ms <= max(self._explained_until_ms, self._log_clock.now_ms() - DAY_MS):
             return 0
-        if self._expects_correction and self._state.timestamps.uncounted_ms is None:  # applied since the last check
-            return 0
+        if self._expects_correction and self._state.timestamps.uncounted_ms is None:
+            return 0  # the correction was expected, but ``_note_expected_correction`` has not seen it yet
         before_ms = stretches[-2].correction_ms if len(stretches) > 1 else 0
         return stretches[-1].correction_ms - before_ms
 

@@ -3,13 +3,13 @@
 The source and the configuration decide the identity of the restored node:
 
 * *A standalone node* keeps the cluster id of its log.
-* *A member of the same cluster* may have voted or acknowledged entries after the backup was taken. Its restored
-  directory therefore starts out marked as *damaged*, with a later *incarnation* (the id of a data directory), as after a disk
-  replacement (ADR 0019). The node does not vote until the leader has brought it up to date; the backup only reduces the amount of
-  data to transfer.
+* *A member of the same cluster* may have voted or acknowledged entries after the backup was taken, and has now forgotten that.
+  It is therefore marked as *damaged*, which means that it does not vote until the leader has brought it up to date (ADR 0019).
+  Its data directory gets a higher *incarnation* number, by which the other members notice the loss. The backup only reduces the
+  amount of data to transfer.
 * *A new cluster* (``--new-cluster``) gets a different cluster id, so that no node of the old cluster can connect to it. Its
   members come from the configuration, and it continues from the backup's term without a vote. Every initial member must be
-  restored from the same source. A data directory can only be restored this way (``restore_directory.py``).
+  restored from the same source. A source that is a data directory always needs this option.
 
 The whole backup is verified before the directory is touched (ADR 0024).
 """
@@ -60,6 +60,7 @@ def restore(path: str, config: Config, *, new_cluster: bool, incarnation: int) -
         if findings.damages:
             raise CorruptLog(f"{path} is a backup of damaged data, so nothing was restored: " + "; ".join(findings.damages[:3]))
         identity = identity_for(archive.manifest, config, new_cluster, incarnation)
+        # The last argument rewrites the checkpoint's state; ``bytes`` leaves it unchanged.
         restore_archive(archive, config.storage.data_dir, identity, without_membership if new_cluster else bytes)
     findings.report.append(MEMBER_NOTICE if identity.damaged else EXPIRY_NOTICE)
     return findings

@@ -107,11 +107,11 @@ class NodeSnapshots:
     def _known_position(self, index: LogIndex) -> tuple[Term, int, bytes] | None:
         """Return the term, log time and membership at ``index``, or ``None`` if the checkpoint must be decoded to get them.
 
-        Decoding holds the GIL and stalls the event loop, for about a tenth of a second per million keys.
+        Decoding is avoided because it stalls the event loop, for about a tenth of a second per million keys.
         """
         state = self._broker.state
         membership = state.membership
-        if state.membership_index > index:
+        if state.membership_index > index:  # the membership has changed since
             return None
         try:
             (last,) = self._broker.store.read_entries(index, index, 0)

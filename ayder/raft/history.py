@@ -1,7 +1,7 @@
 """Detects that two logs belong to different histories, although their indexes and terms match.
 
 Raft assumes that one index and term identify one entry. That fails when a cluster is created twice under one name, or when its
-initial members are restored from different sources. Each of these *histories* counts its terms from the same number.
+initial members are restored from different sources. The resulting logs, or *histories*, use the same numbers for other entries.
 
 Within one history, all entries of a term come from one leader process, whose timestamps (*log time*) never decrease. So two
 entries of the same term cannot share a history if the one with the lower index has the later log time, or if they have the same
@@ -40,7 +40,7 @@ class HistoryMarks:
         self._keep(marks[:1] + marks[1:][1 - MAX_MARKS :])
 
     def appended(self, entry: LogEntry) -> None:
-        """Mark an appended entry if it is the first of its term. No-ops are skipped, because they repeat an earlier log time."""
+        """Remember a new entry if it is the first of its term. No-ops are skipped, because they repeat an earlier log time."""
         if entry.term != self._marked_term and entry.kind is not EntryKind.NOOP:
             self.add(entry)
 

@@ -1,13 +1,17 @@
 """Detects that this node was started on a stale data directory: its peers remember more about it than its disk does.
 
 A restored disk snapshot contains a valid log, so the node cannot tell by itself that its latest votes and acknowledgements
-are missing. Its peers did receive them, so the node queries its peers at startup. It does not vote until it forms a majority
-with the peers that replied, and each remaining peer is unreachable or has had half an election timeout to reply. A reply that
-shows the directory to be stale makes the node *damaged*: it does not vote until it is repaired (``repair.py``). Each such loss of
-data increases the node's *incarnation* number.
+are missing. Its peers did receive them, so the node queries its peers at startup, and they reply with a *report*. The node does
+not vote until both of these conditions hold:
 
-If a majority was stale, nothing may reveal that in time, and the cluster loses entries. This node notices that later, when the
-leader's log conflicts with its own committed entries. It records the ``contradiction`` and stops participating.
+* The node and the peers that have replied form a majority.
+* Every other peer is unreachable, or has had half an election timeout to reply.
+
+A reply that shows the directory to be stale makes the node *damaged*: it does not vote until it is repaired (``repair.py``). Each
+such loss of data increases the node's *incarnation* number.
+
+If a majority of the nodes start on stale directories, the check can miss it, and the cluster loses entries. A node that still
+has them notices when the leader's log conflicts with its own. It records the ``contradiction`` and stops participating.
 
 Invariants: a reply counts only if it is addressed to this process. What a peer saw before this process started is compared
 with what the disk held at startup. See guarantee R-16 and ADR 0030.
@@ -84,13 +88,13 @@ class RollbackCheck:
     def spoke(self, peer: NodeId) -> None:
         """Note that a peer sent a message other than a report. If it has never sent a report, stop waiting for its reply.
 
-        Every release that records its peers starts each connection with a report, so this peer runs an older release.
+        Current releases start each connection with a report. This peer therefore runs an old release, which will never reply.
         """
         if not self._passed and peer not in self._reported:
             self._replied.add(peer)
 
     def knows_nothing(self, peer: NodeId) -> None:
-        """Count a peer as having replied, because it runs a release that does not record its peers."""
+        """Count a peer as having replied, because it runs an old release that remembers nothing about other nodes."""
         self._replied.add(peer)
         self.unrelated.discard(peer)
 

@@ -1,11 +1,12 @@
 """A schedule's definition and progress, and the rules by which it advances.
 
-All times are timestamps: the cluster's wall clock, in milliseconds since the Unix epoch.
+An *occurrence* is one of the times at which a schedule produces a record. All times are on the cluster's wall clock, in
+milliseconds since the Unix epoch.
 
 * Occurrences that are at most ``catch_up_ms`` late are all produced, in order. Older ones are skipped and counted as missed,
   except that the latest occurrence is always produced. A clock that is set forward has the same effect as downtime.
-* If the clock is set back, the schedule waits for its next occurrence, so no occurrence is repeated. A step of more than
-  ``MAX_CLOCK_STEP_MS`` is taken to correct a wrong clock, and the schedule starts again from the present.
+* If the clock is set back, the schedule waits for its next occurrence, so no occurrence is repeated. If it is set back by more
+  than ``MAX_CLOCK_STEP_MS``, it is assumed to have been wrong before, and the schedule starts again from the present.
 * Replacing a schedule keeps its next occurrence if the timing is unchanged or that occurrence is already due.
 """
 
@@ -103,7 +104,7 @@ def define(definition: Definition, old: Schedule | None, now_ms: int) -> Schedul
         return Schedule(definition=definition, next_ms=definition.first_after(now_ms), planned_at_ms=now_ms)
     if definition.has_timing_of(old.definition) or old.next_ms <= now_ms:
         return replace(old, definition=definition)
-    start_ms = max(now_ms, old.planned_at_ms)
+    start_ms = max(now_ms, old.planned_at_ms)  # if the clock was set back, do not repeat a period
     return replace(old, definition=definition, next_ms=definition.first_after(start_ms), planned_at_ms=start_ms)
 
 

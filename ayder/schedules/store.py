@@ -1,8 +1,8 @@
 """Keeps each schedule in one key of an internal KV namespace, which clients can neither read nor write.
 
-Every write is conditional on the key's version, and the records of an occurrence are appended in the transaction that moves
-the schedule past it. An occurrence is therefore stored exactly once, whichever leader tries and however often. Snapshots,
-backups and the archive contain the key and the records as of the same log entry.
+An *occurrence* is one of the times at which a schedule produces a record. One transaction both appends the record and advances
+the stored schedule to its next occurrence, on condition that the key's version is unchanged. Each occurrence is therefore
+produced exactly once, even if the leader changes or retries. Backups also hold either both changes or neither.
 """
 
 from __future__ import annotations

@@ -84,9 +84,10 @@ def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Des
 def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
     """Return the package and relative name of the message that a Confluent header selects, or raise ``Undecodable``.
 
-    The first index is a message's position in the file, and each further one is a position among its nested messages. The entry
-    types that protoc generates for map fields have a position too, but are never a payload's type. An index that points at one
-    shows that the producer does not count them, so it is applied again without them.
+    The first index is a message's position in the file, and each further one is a position among its nested messages.
+
+    protoc generates a nested entry type for each map field. Some producers count these types and others do not. An entry type is
+    never the type of a payload, so if an index selects one, the position is counted again without them.
     """
     names: list[str] = []
     nested: Sequence[Any] = file.message_type

@@ -1,10 +1,12 @@
 """Converts Protobuf messages to plain (JSON-like) values, and limits the number of values per payload.
 
 The output follows canonical JSON (lowerCamelCase names, enums by name, Base64 bytes, RFC 3339 timestamps), except that 64-bit
-integers stay integers so that they compare and join with other formats. A field that the request refers to by its ``.proto``
-name keeps that name. Unset fields are omitted. Proto3 does not encode scalars, lists and maps that hold their default:
-``apply_defaults`` restores all of them, and otherwise only the scalars that the request needs are restored. See Protocol
-Buffers, "ProtoJSON Format" and "Field Presence".
+integers stay integers, so that queries can compare them with numbers from other formats. If the query refers to a field by its
+``.proto`` name, the field keeps that name.
+
+Unset fields are omitted. In proto3, a scalar, list or map that holds its default value is not encoded, and so looks unset. With
+``apply_defaults``, all such fields are added to the output. Without it, only the scalars that the query needs are added. See
+Protocol Buffers, "ProtoJSON Format" and "Field Presence".
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ class PlainMessages:
         self._values = 0
 
     def names_of(self, field: descriptor.FieldDescriptor) -> list[str]:
-        """Return a field's output names. There are two only if the request uses both its ``.proto`` and its JSON name."""
+        """Return a field's output names. There are two only if the query uses both its ``.proto`` and its JSON name."""
         kind = field.containing_type
         assert kind is not None
         has_proto_name = field.name in self._names or (self._proto_names and field.json_name not in self._names)
@@ -74,7 +76,7 @@ class PlainMessages:
             return [field.json_name]
         if kind.full_name not in self._json_names:
             self._json_names[kind.full_name] = {sibling.json_name for sibling in kind.fields}
-        if field.name in self._json_names[kind.full_name]:  # the two names are equal, or it would clash with another field
+        if field.name in self._json_names[kind.full_name]:  # the .proto name is the JSON name of this field or of another one
             return [field.json_name]
         return [field.name, field.json_name] if field.json_name in self._names else [field.name]
 
@@ -100,6 +102,7 @@ class PlainMessages:
         second_names: list[tuple[str, str]] = []  # both names of each field that appears under two
 
         def convert(value: message.Message) -> dict[str, Any]:
+            # Without ``apply_defaults``, all the restored fields are scalars, which cost less.
             self._count(1 + (len(missing) if self._apply_defaults else len(missing) // _SCALARS_PER_VALUE))
             plain: dict[str, Any] = {name: default() if callable(default) else default for name, default in missing}
             for field, item in value.ListFields():
@@ -126,7 +129,7 @@ class PlainMessages:
         return convert
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
-        """Return whether the request needs this scalar field even when it holds its default."""
+        """Return whether this is a scalar field that the query needs in the output even when it holds its default."""
         return not field.is_repeated and not self._needs_default.isdisjoint((field.name, field.json_name))
 
     def _scalars(self, values: Any) -> list[Any]:

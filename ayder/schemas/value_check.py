@@ -1,8 +1,8 @@
 """Validates produced values against their topic's schema. Topics without a schema are not validated.
 
 A JSON value may omit fields that have a default, so that producers can keep using the previous version. Versions and schema
-ids are looked up in the state applied on this node, which is the leader. A *framed* value starts with a Confluent header, and is
-checked against the schema version whose id that holds.
+ids are looked up in the state applied on this node, which is the leader. A *framed* value starts with a Confluent header that
+holds a schema id, and is checked against the version with that id.
 
 Invariants: if one value in a request is invalid, none is accepted; validation yields to the event loop about every millisecond.
 """
@@ -70,7 +70,7 @@ class SchemaCheck:
         self._checkers: OrderedDict[tuple[int, str, str], _Checker] = OrderedDict()
         """Checkers by schema id, encoding and framing. Versions are immutable, so these survive registry changes."""
         self._chosen: dict[tuple[TopicSchema, int | None], _Checker] = {}
-        """Checkers by topic schema and framed schema id, valid for ``_registry_version``."""
+        """Checkers by the topic's schema setting and the id in the value's header. Cleared whenever the registry changes."""
         self._registry_version = -1
         self._slice_lock = trio.Lock()
         self._worker_lock = trio.Lock()
@@ -138,8 +138,8 @@ class SchemaCheck:
         return self._checker(schema, schema_id_of(value)) if schema.framing == "confluent" else checker
 
     def _checker(self, schema: TopicSchema, schema_id: int | None) -> _Checker:
-        """Return the checker for the version with this id, or without an id for the version that the topic specifies."""
-        self._registry.directory()  # brings ``version`` up to date
+        """Return the checker for the schema version with ``schema_id``. If that is ``None``, use the version in ``schema``."""
+        self._registry.directory()  # called for its side effect of updating ``_registry.version``
         if self._registry.version != self._registry_version or len(self._chosen) > _MAX_CHECKERS:
             self._chosen.clear()
             self._registry_version = self._registry.version

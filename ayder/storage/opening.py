@@ -57,7 +57,10 @@ def open_directory(
 def _recover_member(
     reader: SegmentReader, names: list[str], meta: MetaFile, incarnation: int, warnings: list[str]
 ) -> tuple[DroppedSegments, Recovered]:
-    """Recover a member's whole log, or else its longest valid prefix, or else start an empty log. Appends to ``warnings``."""
+    """Recover a member's whole log, or else its longest valid prefix, or else start an empty log.
+
+    If data is lost, the node's incarnation number is raised, so that its peers repair it, and ``warnings`` gets the reason.
+    """
     files, directory = reader.files, reader.directory
     is_marked_corrupt = damage.is_marked_corrupt(names)
     if damage.is_marked_unusable(names):

@@ -68,8 +68,9 @@ class SlotFile(abc.ABC, Generic[_State]):
                 raise LostBytes(f"{path}: {cls.lost_message}")
             stable = max(valid, key=lambda slot: valid[slot][0])
             sequence, state = valid[stable]
-            # The slot may exist only in the page cache: the previous process was killed before syncing it, or a failed sync left
-            # the page marked clean. Rewriting makes the sync effective, and identical bytes cannot tear the copy on disk.
+            # The slot may exist only in the page cache, if the previous process was killed or its sync failed. After a failed
+            # sync the kernel considers the page clean, so it must be written again before another sync has any effect. Writing
+            # the same bytes cannot damage the copy on disk.
             write_exactly(files, fd, data[stable], stable * cls.slot_step)
             files.fsync(fd)
         except BaseException:

@@ -25,7 +25,8 @@ Assigner = Callable[[int], tuple[tuple[int, int], ...]]
 def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWEST, time_zone: str | None = None) -> TimeOf:
     """Return a function that reads event time from ``field``, or from the record timestamp if ``field`` is ``None``.
 
-    ``time_zone`` applies to strings that do not specify one.
+    ``unit`` is the unit of numeric times, and ``time_zone`` applies to strings that do not specify one. ``rules`` is the version
+    of the query semantics.
     """
     if field is None:
         return lambda _record, timestamp_ms: timestamp_ms
@@ -35,7 +36,7 @@ def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWE
 
 
 def count_early_1970(times: Sequence[int]) -> int:
-    """Count the times that fall in early 1970 when read as Unix milliseconds, which suggests that their unit is another."""
+    """Count the times that fall in early 1970 when read as Unix milliseconds, which suggests that the unit is wrong."""
     if min(times) >= EARLY_1970.stop:
         return 0
     return sum(map(EARLY_1970.__contains__, times))
@@ -51,6 +52,7 @@ def assigner(window: Window) -> Assigner:
 
     def assign(time_ms: int) -> tuple[tuple[int, int], ...]:
         last_start = time_ms - time_ms % slide
+        # Go back by as many whole slides as possible while the window still contains ``time_ms``.
         first_start = last_start - (size - 1 - time_ms % slide) // slide * slide
         return tuple([(start, start + size) for start in range(first_start, last_start + 1, slide)])
 

@@ -4,11 +4,11 @@ A *pass* first indexes one side: it divides the records into *blocks* of consecu
 event times. It then reads the other side, the *driving side*, in log order. Whenever a record's possible matches are not in
 memory, it pauses to load their blocks. A full join makes a second pass with the sides swapped.
 
-A large result is returned in *pages*, one per request. Each would have to index the same records, so the node keeps the indexes
-of the last few unfinished joins. They only save time: a node that lacks one builds it again, and returns the same rows.
+A large result is returned in *pages*, one per request. To avoid indexing the same records for every page, the node caches the
+indexes of the last few unfinished joins. A node that lacks an index builds it again, and returns the same rows.
 
-A full join numbers its rows from the start, so all its pages must stop reading at the same offsets. The caller passes these
-back as ``end_offsets``. For callers that do not, the node keeps them with the indexes.
+Each page of a full join recomputes the join from the start and skips the rows already returned. All its pages must therefore stop
+reading at the same offsets. The client should send these back as ``end_offsets``; in case it does not, they are cached too.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ayder.streams.windowed_join import LEFT, RIGHT, Block, TimeIndex, WindowedJ
 
 _MAX_UNFINISHED_JOINS: Final = 8
 _FEW_PARTITIONS: Final = 32
-"""Maximum partition count at which ``_SCALE`` also enlarges blocks. Each partition keeps at least one block in memory."""
+"""With more partitions than this, blocks are not enlarged by ``_SCALE``, because each partition keeps a block in memory."""
 _SCALE: Final = 4
 """Factor by which a join's reads and batches are larger than usual."""
 
@@ -148,11 +148,11 @@ class JoinScan:
                 await drain(others.release(), self.scheduler)
 
     async def _index(self, side: int, others: WindowedJoin) -> str | None:
-        """Index the records of a side that an earlier page has not indexed. Return the limit that prevents this, if any."""
+        """Add the records of ``side`` that are not indexed yet to ``others.index``. If a limit stops this, return its name."""
         machine, index = self.machine, others.index
         indexer = Indexer(machine.sides[side], others, counts=side != machine.driver)
         scale = _SCALE if len(self.cursors[side]) <= _FEW_PARTITIONS else 1
-        # A full join ends a page only after a row, because the next page has to repeat the first pass.
+        # A full join ignores the deadline here. Its next page starts over, so a page without a row would make no progress.
         deadline = math.inf if machine.is_full_join else self.deadline
         for original in self.cursors[side]:
             cursor = self._cursor(original, index.ends.get(original.partition, self._start(original)), original.end_offset)
@@ -185,9 +185,10 @@ class JoinScan:
         return None
 
     def _note_read(self, block: Block, others: WindowedJoin) -> None:
-        """Note that a range of records has been loaded, and double their cache if too many are loaded repeatedly.
+        """Note that ``block``, a range of records, was loaded into the cache ``others``. Double the cache if it is too small.
 
-        That happens when the records whose matches are being looked up have event times that are far out of order.
+        It is too small if more records have been reloaded than the other side of the join has consumed. That happens when the
+        other side's event times are far out of order.
         """
         if block in self._blocks_read:
             self._records_read_again += block.end_offset - block.first_offset

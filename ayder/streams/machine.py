@@ -34,7 +34,7 @@ _SAMPLE_BYTES: Final = 4096
 
 
 never: Final[Callable[[], bool]] = bool
-"""A function that returns false, for use as the ``slice_ended`` of work that must not pause. ``bool()`` is the fastest one."""
+"""The ``slice_ended`` function for work that must not pause. ``bool()`` returns ``False``, and is faster than a lambda."""
 
 
 @attrs.frozen(slots=True)
@@ -86,9 +86,9 @@ class FallbackCodec:
 
 
 def is_framed(value: bytes) -> bool:
-    """Return whether a value starts with a Confluent header, assuming that its schema id is below 2^24.
+    """Return whether a value starts with a Confluent header, which is a zero byte followed by a 32-bit schema id.
 
-    Two zero bytes are required, because JSON in big-endian UTF-16 starts with one.
+    JSON in big-endian UTF-16 also starts with a zero byte. So the id's first byte must be zero too, as it is for ids below 2^24.
     """
     return value.startswith(b"\0\0")
 

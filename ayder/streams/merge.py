@@ -27,7 +27,7 @@ _READ_RECORDS: Final = 1000
 """Number of records to read ahead, shared among all partitions."""
 _MIN_READ_RECORDS: Final = 16
 _MIN_SCAN_RECORDS: Final = 64
-"""Minimum number of records per read, if the source's budget allows that many from every partition."""
+"""Replaces ``_MIN_READ_RECORDS`` as the minimum read size if the source's record limit allows this many from each partition."""
 _READ_BYTES: Final = 256 << 10
 _MIN_READ_BYTES: Final = 16 << 10
 
@@ -106,7 +106,7 @@ class Merge:
         self.cursors = list(cursors)
         self._without_chunk = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
         self._heap: list[tuple[int, int]] = []
-        """Heap of ``(next record's log time, cursor index)``. A cursor that is yet to be read has its lower bound."""
+        """Heap of ``(next record's log time, cursor index)``. Before a cursor's first read, the time is its ``not_before``."""
         partitions = max(len(self._without_chunk), 1)
         budget = min((cursor.budget.records for cursor in self.cursors), default=0)
         minimum = max(_MIN_READ_RECORDS, min(_MIN_SCAN_RECORDS, budget // partitions))
@@ -150,7 +150,10 @@ class Merge:
             cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
 
     def take(self, slice_ended: Callable[[], bool] = never) -> Batch | None:
-        """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next."""
+        """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next.
+
+        ``slice_ended`` is stored in the batch, and tells its consumer when to pause for other tasks.
+        """
         assert not self._without_chunk
         if not self._heap:
             return None
@@ -184,5 +187,5 @@ class Merge:
             cursor.chunk = None
             if cursor.has_more and cursor.budget.records > 0:
                 self._without_chunk.append(self._taken_from)
-        if cursor.budget.records <= 0:  # this ends all partitions of the source
+        if cursor.budget.records <= 0:  # the source's record limit is reached, so drop all its cursors
             self._heap = sorted([entry for entry in self._heap if self.cursors[entry[1]].budget.records > 0])

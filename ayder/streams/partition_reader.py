@@ -17,7 +17,7 @@ from ayder.streams.machine import ERASED
 from ayder.streams.merge import Chunk, Cursor, Merge
 
 _FEW_PARTITIONS: Final = 16
-"""Number of partitions up to which reading the first records of each costs less than looking up their log times."""
+"""With at most this many partitions, a merge reads from all at the start. That is cheaper than finding out which come first."""
 
 
 class PartitionReader:
@@ -58,8 +58,8 @@ async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
     """Convert the records of a page below ``end_offset`` to parallel lists of values, times and keys.
 
-    An erased record gets the value ``ERASED``, which queries skip. So does a copy that was redriven from a dead-letter topic,
-    because queries already count the original.
+    An erased record gets the value ``ERASED``, which queries skip. So does a record that was moved back from a dead-letter
+    topic, because queries already count the original.
     """
     values: list[bytes] = []
     times: list[int] = []

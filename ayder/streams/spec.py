@@ -52,7 +52,7 @@ Kind = Literal["inner", "left", "right", "full"]
 
 
 DEFAULT_DECODE: Final = Decode()
-"""The ``decode`` of a source that omits it. Compare by identity, because an explicit ``{"type": "json"}`` is equal."""
+"""The default ``decode`` of a source. Test for it with ``is``, because ``==`` also matches an explicit ``{"type": "json"}``."""
 
 
 class Source(Struct, frozen=True, forbid_unknown_fields=True):
@@ -287,7 +287,7 @@ def read_query(body: Any) -> QueryRequest:
 
 
 def query_violations(request: QueryRequest, *, is_continuous: bool = True) -> list[Violation]:
-    """Return the violations of a query's cross-field rules."""
+    """Return the violations of a query's cross-field rules. Continuous queries (``is_continuous``) have stricter ones."""
     violations = [*_source(request.source, "source"), *_window(request.window), *_aggregate(request)]
     violations += _order(request, is_continuous=is_continuous)
     if request.max_ms > MAX_PAGE_MS and (is_continuous or not request.is_whole_topic):

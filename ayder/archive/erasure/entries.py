@@ -5,9 +5,9 @@ An *erasure* permanently removes the records and KV values with given keys. It n
 A restore applies archived entries again, so each entry keeps all its commands and their effects on offsets, counters,
 revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
 
-An erasure applies to the entries that precede it. Indices are not comparable between the archive's *histories* (its separate
-gapless logs), so in histories other than the erasure's own the timestamp decides. An entry's timestamp is its log time plus
-``correction_ms``, which accounts for changes of the wall clock.
+An erasure applies to the entries that precede it. The archive may hold several separate logs, called *histories*. Within the
+erasure's own history, "precede" is decided by log index. Indexes cannot be compared across histories, so in the others it is
+decided by timestamp. An entry's timestamp is its log time plus ``correction_ms``, which accounts for changes of the wall clock.
 
 A *run* is a batch of one partition's records inside an entry. In a compressed (*packed*) segment, records are stored in
 *chunks* instead, and no longer have a log index.
@@ -80,7 +80,7 @@ class EntryMasks:
         """The arguments and result of the last call to ``of()``, kept in one tuple so that threads replace both at once."""
 
     def of(self, history_id: HistoryId, correction_ms: int) -> EntryMask:
-        """Return the ``EntryMask`` for one history, whose timestamps are log time plus ``correction_ms``."""
+        """Return the object that applies the erasures to one archived log, whose timestamps are log time + ``correction_ms``."""
         cached_for, mask = self._cached
         if mask is None or cached_for != (history_id, correction_ms):
             mask = EntryMask(self.erasures, history_id, correction_ms, self._on_scanned)
@@ -162,7 +162,7 @@ class EntryMask:
         self._on_scanned(len(payload))
         changed: dict[int, bytes] = {}
         passed: list[tuple[bytes, ...]] = []
-        """The erasures seen so far in this log entry. They do not apply to the commands that follow them."""
+        """The key digests of each ``Erase`` command so far in this entry. It does not apply to the commands that follow it."""
         for tag, at, length, command in decode_block(payload):
             if tag == RUN:
                 flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
@@ -185,8 +185,8 @@ class EntryMask:
     def erased_in(self, chunk: Chunk, last_index: LogIndex) -> set[int]:
         """Return the indexes of the records to erase in ``chunk``, a compressed group of records from one log segment.
 
-        ``last_index`` is that segment's last entry. An erasure that was logged up to there was already applied when the segment
-        was compressed (``interface.Packing``), so of the erasures from the same log, only later ones count.
+        ``last_index`` is the index of that segment's last entry. Compressing the segment already applied all erasures up to that
+        index, so the records are treated as if they were at ``last_index + 1``, which only later erasures cover.
         """
         topic_id = topic_of(chunk.uid)
         if topic_id not in self._topics:

@@ -29,11 +29,11 @@ from ayder.storage.snapshots.checkpoints import read_checkpoint
 
 _DIGESTS_PER_ENTRY: Final = 2000
 _TERMS_PER_KEY: Final = 1000
-"""Amount by which each erased key raises the Raft term of the repeated erasures.
+"""The repeated erasures get the Raft term of the restored point plus this much for each erased key.
 
-The initial members of a new cluster may be restored at different times, and so find different erasures. Raft assumes that
-entries with the same index and term are equal, so different erasures must get different terms. The gap is larger than the
-term increase that a new cluster's elections cause.
+The initial members of a new cluster may be restored at different times, and so append different erasures. Raft assumes that
+entries with the same index and term are equal, so those members need different terms. The step is large so that the new
+cluster's elections cannot take one member's term up to another's.
 """
 
 
@@ -67,7 +67,7 @@ class LaterErasures:
         erasures, so if even its oldest one comes after the restore point, an earlier snapshot is searched too.
         """
         known_from: LogIndex | None = None  # the checkpoints read so far list every erasure from this index on
-        until_ms: int | None = None
+        until_ms: int | None = None  # the log after this log time has been searched already
         for snapshot in reversed(history.snapshots):
             if (manifest := history.read_snapshot(snapshot)) is None:
                 continue
@@ -88,7 +88,7 @@ class LaterErasures:
     def _search_from(
         self, history: History, snapshot: SnapshotRef, files: ArchivedSet, until_ms: int | None
     ) -> ArchivedErasure | None:
-        """Collect the erasures in a snapshot's checkpoint and the log after it.
+        """Collect the erasures in a snapshot's checkpoint and in the log after it, up to log time ``until_ms`` if given.
 
         Return the oldest erasure recorded in the checkpoint, or ``None`` if it has none.
         """

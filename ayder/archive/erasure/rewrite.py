@@ -53,7 +53,7 @@ _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
 """Pause, in seconds, after scanning ``_PAUSE_BYTES``. Hashing keys holds the GIL, so the event loop needs these pauses."""
 _Described = tuple[BackupPart, ChunkedFile]
-"""A file's two entries in a snapshot manifest."""
+"""What a snapshot manifest says about one file: its name, size and checksum, and the chunks that hold its contents."""
 
 
 class ErasurePass:
@@ -104,7 +104,7 @@ class ErasurePass:
             time.sleep(_PAUSE_S)
 
     def _erase_log(self, history_id: HistoryId) -> Iterator[None]:
-        mask = self._masks.of(history_id, 0)
+        mask = self._masks.of(history_id, 0)  # used only to compare indexes, so the clock correction can be 0
         done = self._log_done.get(history_id, 0)
         listed = [info for info in self._catalog.bucket.objects(f"{history_id}/{LOG}") if log_index_of(info.name) is not None]
         wanted = [
@@ -150,7 +150,7 @@ class ErasurePass:
         return True
 
     def _deduplicate_snapshots(self, history_id: HistoryId) -> list[SnapshotId]:
-        """Return the history's snapshots, after deleting duplicates left by an interrupted pass."""
+        """Return the snapshots of an archived log. If an interrupted rewrite left two copies of one, first delete one copy."""
         snapshots = snapshots_of(self._catalog.bucket, history_id)
         for snapshot, following in pairwise(tuple(snapshots)):
             if (snapshot.index, snapshot.timestamp_ms) == (following.index, following.timestamp_ms):
@@ -197,7 +197,7 @@ class ErasurePass:
                 new[file_info.name] = described
         if not new:
             return
-        if mask.names_keys:
+        if mask.names_keys:  # KV keys are erased, so the checkpoint's checksum of the KV store no longer matches
             clear_kv_checksum(files, "", manifest.backup.set.checkpoint, replace)
         files_now = [new.get(file_info.name, (file_info, part)) for file_info, part in manifest.files]
         backup = msgspec.structs.replace(manifest.backup, parts=tuple(file_info for file_info, _ in files_now))
@@ -222,7 +222,8 @@ class ErasurePass:
     def _is_older(self, chunk: str) -> bool:
         """Return whether the object named ``chunk`` belongs to no snapshot, or to one taken before this rewrite began."""
         snapshot = SnapshotId.read(chunk.split("/")[2])  # <history>/pieces/<snapshot>/<number>
-        began = self._began  # the index decides for a snapshot taken while the clock was ahead
+        # The index is compared too, because an old snapshot has a future timestamp if the clock was wrong when it was taken.
+        began = self._began
         return snapshot is None or snapshot.timestamp_ms <= began.timestamp_ms or snapshot.index <= began.index
 
 

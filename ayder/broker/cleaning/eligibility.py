@@ -2,7 +2,8 @@
 
 Rewriting or deleting a segment destroys its log entries. A segment is therefore *eligible* only if it precedes both retained
 checkpoints (``sealing.py``) and no one else needs those entries: the archive, a lagging follower, or a follower that is
-installing a snapshot. The KV store is asked last, in ``released``, because it may have to write an export file.
+installing a snapshot. The KV store may need them too, to rebuild itself. It is asked last, in ``released``, because it may have
+to write a full copy of its data before it can do without them.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Eligibility:
     # -- segments -------------------------------------------------------------------------------------------------
     @property
     def may_collect(self) -> bool:
-        """Whether garbage collection is allowed: not if a follower may need old entries and snapshots are unavailable."""
+        """Whether old segments may be removed. In a cluster, this requires that a lagging follower can be sent a snapshot."""
         return self._driver.alone or self._driver.snapshots is not None
 
     def segments(self) -> list[SegmentInfo]:
@@ -99,8 +100,9 @@ class Eligibility:
     def packing_limit(self) -> LogIndex:
         """Return the log index up to which segments may be rewritten only in order to pack (compress) them.
 
-        Packing can wait, so it never leaves a gap in the archive, and a leader keeps ``storage.follower_lag_bytes`` for a
-        follower that needs them even if a snapshot would be smaller. It keeps nothing that every voter already has.
+        Packing is never urgent, so this limit is stricter than ``limit``. Entries that are not archived yet are always kept.
+        A leader also keeps the entries that some voter lacks, up to ``storage.follower_lag_bytes``, even if sending that voter
+        a snapshot would be cheaper.
         """
         limit, driver = self.erasure_limit(), self._driver
         if self.confirmed_in_archive is not None:
@@ -115,7 +117,10 @@ class Eligibility:
         return None if snapshots is None else snapshots.sender.pinned_index
 
     def _follower_limit(self, snapshot_bytes: float) -> LogIndex:
-        """Return the index after which entries are kept for followers: ``follower_lag_bytes``, but at most ``snapshot_bytes``."""
+        """Return the log index after which entries are kept for lagging followers.
+
+        About ``storage.follower_lag_bytes`` of log are kept, but no more than ``snapshot_bytes``, the cost of a snapshot.
+        """
         kept_bytes = 0
         for info in reversed(self._store.segments()):
             has_enough = kept_bytes >= self._config.storage.follower_lag_bytes

@@ -1,16 +1,16 @@
 """Decides when segments are packed: rewritten with their records grouped by partition and compressed (ADR 0044).
 
-Packing is *on* if ``storage.pack`` is set and both retained checkpoints are at feature level 3. No restart, snapshot or backup
-can then combine a packed file with a state that an earlier release would accept. While it is on, every rewrite of a segment
-packs it, whether for retention, a merge or an erasure.
+Releases before 0.4.0 cannot read packed segments, but they refuse to start from a checkpoint at feature level 3. Packing is
+therefore *on* only if ``storage.pack`` is set and both of the node's two checkpoints have that level. While it is on, every
+rewrite of a segment also packs it, whether the rewrite is for retention, a merge or an erasure.
 
 The ``Packer`` also rewrites each segment once it is *old*, which means that its last entry is ``storage.pack_after_ms`` old.
 One round takes these steps:
 
 1. It packs the old segments that nothing else needs (``Eligibility.packing_limit``), oldest first.
-2. In a slow log, an old record may still be in the open segment, lack its checkpoints, or be needed to rebuild the KV store.
-   If the segments that *begin* with such records are large enough to justify the cost, the KV store is exported and the log is
-   *covered* early: both checkpoints are moved past those segments. A later round packs them.
+2. If there are few writes, segments with old records may stay ineligible for a long time, because a restart or a rebuild of the
+   KV store would still replay them. If they are large enough to justify the cost, the round *covers* them: it exports the KV
+   store and moves both checkpoints past them. A later round packs them.
 
 A full disk postpones all of this. Packing that is not urgent yields to writes, as ``Pacer`` describes.
 """
@@ -49,9 +49,9 @@ _ROUND_INTERVAL_S = 10.0
 _ROUND_S = 8.0
 """A background round starts no segment after this many seconds, so that deleted records do not wait for a long backlog."""
 _MIN_EARLY_BYTES = 256 << 10
-"""Less log than this is not worth covering early."""
+"""Minimum size of the waiting segments that justifies writing checkpoints ahead of schedule."""
 _EXPORT_RATIO = 2
-"""Bytes of log that must become packable for each byte of KV export."""
+"""The KV store is exported only if that makes this many times its size in segments eligible for packing."""
 
 _SLICE_S = 0.0005
 """Time for which a paced rewrite works between two pauses."""
@@ -162,11 +162,11 @@ class Packer:
 
     @property
     def awaits_level(self) -> bool:
-        """Whether packing will be on as soon as the feature level is durable."""
+        """Whether packing is enabled but must wait until both checkpoints have the required feature level."""
         return self._is_wanted and not self.is_on
 
     async def check_level(self) -> None:
-        """Turn packing on if the feature level has become durable."""
+        """Turn packing on if both checkpoints now have the feature level that it requires."""
         index = self._sealer.collectable_index
         if self._is_wanted and not self.is_on and index != self._checked_index:
             self._checked_index = index
@@ -182,14 +182,14 @@ class Packer:
     def prepare_store(self) -> None:
         """Tell the store whether its next rewrites pack, and which records are erased.
 
-        Call this after choosing the segments, so that the mask includes every erasure in them.
+        Call this after choosing the segments, so that every erasure that is logged in them is included.
         """
         if self._packing_store is not None:
             self._packing_store.set_packing(Packing(self.is_on, self._erased.mask, self.pacer.pause))
 
     # -- old segments ---------------------------------------------------------------------------------------------
     async def pack_old(self) -> int:
-        """Make a background round if one is due, and return the number of segments that it packed."""
+        """Pack (compress) the old segments if a background round is due, and return how many were packed."""
         now, age_ms = trio.current_time(), self._config.storage.pack_after_ms
         if now < self._next_round_at:
             return 0
@@ -262,7 +262,8 @@ class Packer:
     async def _cover(self, waiting: Sequence[SegmentInfo], *, for_level: bool) -> None:
         """Write the KV export and the checkpoints that make the ``waiting`` segments eligible, if packing them saves enough.
 
-        With ``for_level``, write the checkpoints in any case, because packing stays off until they have the feature level.
+        ``for_level`` means that packing is off only because the checkpoints lack the required feature level. New ones are then
+        written however little they save.
         """
         sealer = self._sealer
         waiting_bytes = sum(info.size_bytes for info in waiting)
@@ -271,7 +272,7 @@ class Packer:
         if not is_worthwhile and not for_level:
             return
         if sealer.awaits_checkpoints and not self._driver.ready:
-            return  # a follower is still waiting for the entries that an earlier request needs
+            return  # checkpoints were already requested, and a follower cannot write them until it gets more entries
         if self._kv is not None and is_export_cheap:
             try:
                 await self._kv.export_changes(sealer.collectable_index)

@@ -1,4 +1,7 @@
-"""Notices when the last entry of a segment has been applied, and keeps the state at that point for ``sealing.py``."""
+"""Notices when the last entry of a segment has been applied, and keeps the state at that point.
+
+A segment is one file of the log. ``sealing.py`` uses that state to *seal* it (append its indexes) and to write a checkpoint.
+"""
 
 from collections import deque
 

@@ -42,13 +42,15 @@ GROUP: Final = "ayder-dead-group"
 ATTEMPTS: Final = "ayder-dead-attempts"
 REASON: Final = "ayder-dead-reason"
 TOPIC_CREATED: Final = "ayder-dead-topic-created"
-"""The log index that created the original topic. Needed only if the dead-letter topic is older, and so may have dead letters
-of a deleted topic with the same name.
+"""The index of the log entry that created the original topic, which tells it apart from a deleted topic with the same name.
+
+It is written only if the dead-letter topic is older than the original topic. A newer one cannot hold such a topic's records.
 """
 FIRST_POSITION: Final = "ayder-dead-first-position"
 """The fields of ``FirstPosition``, separated by spaces. Only the dead letters of SQS queues have it.
 
-It needs feature level 3, because release 0.3.0 would copy it to a redriven message, which would then repeat an id.
+It is written only once every node runs release 0.4.0 or later (feature level 3). A redrive must remove this header, so that the
+redriven message gets an id of its own. Release 0.3.0 does not know the header and would leave it in place.
 """
 _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
@@ -85,7 +87,7 @@ class LeasedRecord:
     timestamp_ms: int | None = None
     """The timestamp that the producer gave the record, if any."""
     appended_ms: int = 0
-    """The time at which the record was appended, as a timestamp."""
+    """The time at which the record was appended, in Unix milliseconds."""
 
     @property
     def first_position(self) -> FirstPosition | None:
@@ -120,17 +122,17 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
 
 
 def append_times(piece: Slice) -> list[int]:
-    """Return the time at which each record was appended, as a timestamp."""
+    """Return the time at which each record in ``piece`` was appended, in Unix milliseconds."""
     return piece.cached.written_times_of(piece.first, piece.last)
 
 
 def is_redrive_queue(queue: Queue) -> bool:
-    """Return whether a queue only records the progress of redrives, and has no workers."""
+    """Return whether a queue only tracks which dead letters were moved back to their topic, and has no workers."""
     return queue.group.endswith(_REDRIVE_SUFFIX)
 
 
 def redrive_group(group: str) -> str:
-    """Return the name of the group that records the progress of this group's redrives."""
+    """Return the name of the internal group that tracks which of this group's dead letters were moved back to their topic."""
     return group[:_MAX_GROUP_CHARACTERS] + _REDRIVE_SUFFIX
 
 
@@ -152,9 +154,12 @@ def can_dead_letter(queue: Queue, catalogue: TopicCatalogue, settings: TopicsCon
 def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
     """Return the partition to which a dead letter is redriven: the one that now receives new records with its key.
 
-    That is the original partition, unless the key's hash chose it and partitions have been added since. The log does not record
-    how it was chosen, so this checks whether the hash gives the original partition under an earlier partition count. A topic
-    remembers only its recent counts. With ``by_key``, where a wrong guess breaks the order, all smaller ones are tried too.
+    Normally that is the original partition. It differs only if the record was placed by the hash of its key and the topic has
+    gained partitions since. The log does not say how a record was placed, so the hash is tried with the topic's earlier partition
+    counts: a match with the original partition is taken to mean that the key placed it.
+
+    A topic remembers only its most recent partition counts. ``by_key`` says that the queue is ordered by key, so that a missed
+    match would break the order. All the counts that the topic may have forgotten are then tried as well.
     """
     original, count = letter.number(PARTITION), len(topic.partitions)
     if not letter.key or (original < count and not topic.growths):
@@ -237,13 +242,14 @@ class DeadLetterWriter:
     async def move_to_origin(self, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
         """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many moved.
 
-        ``queue`` is the queue on the dead-letter topic that holds their leases. An SQS move task may choose another ``target``,
-        in which the records are new to every reader.
+        ``queue`` is the queue on the dead-letter topic that holds their leases. If ``target`` is not the original topic, which
+        SQS allows, the records are appended as ordinary records that every group receives.
         """
         records, time_slice = [], TimeSlice()
         receiver = self._state.queues.by_name.get((target.topic_id, group))
         by_key = receiver is not None and receiver.settings.order == BY_KEY
         dead = self._state.catalogue.by_id.get(queue.topic_id)
+        # A dead-letter topic that is older than ``target`` may hold records from a deleted topic with the same name.
         may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
         for letter in chosen:
             headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
@@ -302,8 +308,10 @@ class DeadLetterWriter:
         )
         body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
         commands = [(QUEUE_OPS, body), *runs]
-        copies_by_command = dict(enumerate(copies.values(), 1))
+        # ``copies`` links each new record to its original, so that a concurrent erasure of the original also erases the copy.
+        copies_by_command = dict(enumerate(copies.values(), 1))  # command 0 is QUEUE_OPS
         verdict = await self._proposer.execute_guarded(Guard(conditions, len(commands)), commands, copies=copies_by_command)
-        if verdict.failed:  # the index of the failed condition: 0 is a lost lease, and any other is a missing partition
+        # ``failed`` is the index of the failed condition, if any. Index 0 means a lost lease, and the others a deleted target.
+        if verdict.failed:
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
         return verdict.failed is None

@@ -1,7 +1,7 @@
 """Samples all queues for a metrics scrape, at a cost that does not grow with their number.
 
-The first queues are reported individually. Of the others, each scrape measures the next ``_OTHERS_PER_SCRAPE`` in rotation,
-and reports the total of the latest measurements of all of them.
+Queues up to a limit are measured and reported individually. The rest are reported as one total. Each scrape measures only
+``_OTHERS_PER_SCRAPE`` of them, in rotation, and the total uses the latest measurement of each.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ class SampledQueue(NamedTuple):
 
     stats: QueueStats
     lease_ms: int
-    """How long the oldest record that is leased has been held. It may be too high by the time between two measurements."""
+    """How long the oldest leased record has been held. It is an overestimate, by at most the interval between measurements."""
 
 
 class _Measured(NamedTuple):
     sampled: SampledQueue
     at_ms: int
     leases: dict[int, int]
-    """The first lease of each partition, with the earliest log time at which it can have begun."""
+    """Maps the lease number of each partition's first leased record to the earliest time at which that lease can have begun."""
 
 
 class QueueSampler:
@@ -49,7 +49,7 @@ class QueueSampler:
         """The position of the rotation among the queues that are not reported individually."""
         self._dead = 0
         self._removed = 0
-        """Running totals of ``dead`` and ``removed`` for those queues. A plain sum would fall when a queue is deleted."""
+        """Counters of those queues' dead-lettered and removed records. Unlike sums, they do not fall when a queue is deleted."""
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
         """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""
@@ -76,6 +76,7 @@ class QueueSampler:
             if last is not None and queue in summed:
                 self._dead += max(0, stats.dead - last.sampled.stats.dead)
                 self._removed += max(0, stats.removed - last.sampled.stats.removed)
+            # The start of a lease is not stored. One that is new since the last measurement is assumed to have begun then.
             begun_ms, known = (now_ms - 1, {}) if last is None else (last.at_ms, last.leases)
             leases = {lease: known.get(lease, begun_ms) for lease in _first_leases(queue.in_flight.values(), now_ms)}
             sampled = SampledQueue(stats, now_ms - min(leases.values(), default=now_ms))

@@ -1,10 +1,11 @@
 """Counts a queue's records by whether a worker could receive them now.
 
-``stats.py`` reports the stored state instead, in which an expired lease is still in flight, a record that waits for an earlier
-one with its key is delayed, and an unread record is ready even if it has a delay. An autoscaler needs the counts given here.
+Autoscalers need these counts, rather than the stored state that ``stats.py`` reports. The two differ in three ways. Here, a
+record whose lease has expired is visible, so is one that only waits for an earlier record with its key, and an unread record with
+a delay is not.
 
 Autoscalers poll, so a count must not cost more for a longer backlog. Only a record's headers say whether it is delayed, so each
-unread record is examined once and the exceptions are remembered. Records are counted in *chunks* of a few thousand
+unread record is examined once and the hidden ones are remembered. Records are counted in *chunks* of a few thousand
 (``state/in_flight.py``), and the count of a chunk is kept until the chunk changes or one of its deadlines passes.
 """
 
@@ -27,14 +28,14 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
 
 _SCAN_RECORDS: Final = 20_000
-"""Number of new records that one count examines for delays. Any before them are assumed to be due."""
+"""Maximum number of unread records that one count examines for delays. It takes the newest, and treats the rest as due."""
 _SCAN_BYTES: Final = 32 << 20
 """Number of bytes that one count reads. The next count continues from there."""
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 _NEVER: Final = (1 << 63) - 1
 _SKIPPED: Final = 1
-"""The placeholder lease number of an unread record that the queue will skip."""
+"""The placeholder lease number of an unread record that the queue will skip, because it is meant for another group."""
 
 
 @attrs.define
@@ -73,7 +74,7 @@ class _HiddenUnread:
                 chunk.offsets.append(offset)
                 chunk.until.append(_NEVER if is_skipped else min(until_ms, _NEVER))
                 chunk.leases.append(_SKIPPED if is_skipped else 0)
-                chunk.hidden = None
+                chunk.hidden = None  # discard the cached count
 
     def count(self, now_ms: int) -> tuple[int, int]:
         """Return how many of the records will be skipped and how many are delayed, leaving out cancelled ones."""
@@ -82,11 +83,12 @@ class _HiddenUnread:
         if not self.chunks:
             return 0, 0
         first = self.chunks[0]
-        if read := bisect_left(first.offsets, frontier):
+        if read := bisect_left(first.offsets, frontier):  # the queue has read the records before ``frontier`` by now
             del first.offsets[:read], first.until[:read], first.leases[:read]
             first.hidden = None
         totals = [chunk.count_hidden(now_ms) for chunk in self.chunks]
         skipped, delayed = map(sum, zip(*totals, strict=True))
+        # A record no longer counts as delayed once it is cancelled or expedited (set to run now), nor as skipped once cancelled.
         for offset in self.records.cancelled | self.records.expedited:
             chunk = self.chunks[bisect_left(self.chunks, offset, hi=len(self.chunks) - 1, key=lambda chunk: chunk.offsets[-1])]
             at = bisect_left(chunk.offsets, offset, hi=len(chunk.offsets) - 1)
@@ -123,6 +125,7 @@ class VisibilityCounter:
             unread = await self._examine(queue, partition)
             records, now_ms = unread.records, self._now_ms()
             skipped, delayed = unread.count(now_ms)
+            # Start by counting all in-flight records as visible. The loop below subtracts those that are leased or delayed.
             counts.visible += records.unread(partition.next_offset) + records.size - skipped - delayed
             counts.delayed += delayed
             for chunk in list(records.chunks):

@@ -27,7 +27,7 @@ class ErasureBegun(NamedTuple):
 
 
 class Erasures:
-    """All recorded erasures, oldest first. Each change replaces ``known``, so that it can be shared with snapshots."""
+    """All recorded erasures, oldest first. The tuple ``known`` is immutable, so snapshots can share it."""
 
     __slots__ = ("known",)
 
@@ -46,7 +46,7 @@ class Erasures:
         kept = self.known
         partitions = len(ends) + sum(len(erasure.ends) for erasure in self.known)
         while kept and (len(kept) >= MAX_ERASURES or partitions > _MAX_PARTITIONS):
-            if kept[0].index > command.forget_until:
+            if kept[0].index > command.forget_until:  # some member has not completed even the oldest erasure
                 return AyderError(
                     ErrorCode.OVERLOADED, "too many erasures are in progress; retry after one has completed", retry_after=60
                 )

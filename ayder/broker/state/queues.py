@@ -59,8 +59,9 @@ class QueueChanged(NamedTuple):
 class OpsApplied(NamedTuple):
     """Result of a ``QUEUE_OPS`` command, with one outcome per operation.
 
-    The outcome of a ``LEASE`` is its lease number, and that of a ``PARK`` or ``SKIP`` is 1. For all three, it is 0 if they are
-    rejected. For other operations it is the offset and reason of each rejected record.
+    * ``LEASE``: the lease number, or 0 if the operation was rejected.
+    * ``PARK`` (hold records back) and ``SKIP``: 1, or 0 if the operation was rejected.
+    * All others: the offset and reason of each rejected record.
     """
 
     outcomes: list[int | tuple[Refused, ...]]
@@ -77,9 +78,9 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     removed: int
     in_flight: dict[int, InFlightImage]
     growths: list[list[int]] = []
-    """``Queue.growths``, written only if not empty. Release 0.2.0 can ignore it: it affects only what the leader delivers."""
+    """See ``Queue.growths``. Release 0.2.0 ignores this field, which is safe because applying the log never depends on it."""
     is_paused: bool = False
-    """Written only if true, which needs feature level 3."""
+    """Written only if true. Older releases never see it, because a queue can be paused only once all nodes run 0.4.0."""
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -105,7 +106,10 @@ class Queue:
     in_flight: dict[int, InFlightRecords] = attrs.field(factory=dict)
     """The in-flight records of every partition, keyed by partition uid."""
     growths: list[list[int]] = attrs.field(factory=list)
-    """For each time that partitions were added, the end offsets of the old ones. Kept until all records before them finish."""
+    """One list for each time that partitions were added, with the end offsets that the existing partitions had then.
+
+    A list is dropped once all records before its offsets are finished.
+    """
     is_paused: bool = False
     """Whether the leader must not deliver records. Leases that were granted earlier can still be settled."""
 
@@ -203,13 +207,13 @@ class QueueTable:
             moved.add(partition)
             if kind in _READS:
                 outcomes.append(0 if records is None else _park_or_skip(queue, records, op, catalogue))
-            elif is_each:
+            elif is_each:  # each record has its own lease, numbered upwards from ``lease``
                 outcomes.append(_settle_each(queue, records, op, now_ms))
             elif kind >= _FIRST_CONTROL:
                 outcomes.append(_control(queue, records, op, now_ms, catalogue))
             elif records is None:
                 outcomes.append(tuple(_rejections(None, first, count, lease)))
-            elif kind == _ACK and count == 1 and not in_order and records.finish_one(first, lease):
+            elif kind == _ACK and count == 1 and not in_order and records.finish_one(first, lease):  # fast path
                 outcomes.append(())
             else:
                 outcomes.append(_settle(queue, records, op, now_ms))
@@ -231,7 +235,7 @@ class QueueTable:
             return 0
         else:
             if queue.settings.order == BY_PARTITION and records.is_free(op.first, now_ms):
-                records.end_leases(op.first + 1)
+                records.end_leases(op.first + 1)  # to keep the order, all later records are redelivered too
             if not records.lease_again(op.first, op.count, now_ms, now_ms + op.ms, lease):
                 return 0
         self.last_lease = lease + op.count - 1 if op.is_each else lease
@@ -347,7 +351,8 @@ class QueuesSnapshot:
 
     def pieces(self) -> Iterator[bytes]:
         """Yield the encoded ``QueuesImage`` in small pieces, so that the encoding thread can pause between them."""
-        # The array lengths are numbers of fields: 3 in ``QueuesImage``, 7 or more in ``QueueImage``, 4 or 7 in ``InFlightImage``.
+        # A struct is encoded as an array of its fields. ``QueuesImage`` has 3, and ``QueueImage`` has 7 plus the optional ones.
+        # ``InFlightImage`` has 4, or 7 with the optional fields in ``controls``.
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
         for fields, in_flight, trailing in self._queues:
             yield ARRAY.head(7 + len(trailing)) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
@@ -369,7 +374,7 @@ def _trailing_fields(queue: Queue) -> tuple[object, ...]:
 
 
 def _copy_of_controls(records: InFlightRecords) -> tuple[list[int], list[int], object] | None:
-    """Return copies of the cancelled offsets, the run-now offsets and the failure reasons, or ``None`` if all are empty."""
+    """Copy the cancelled offsets, the offsets whose delay was ended, and the failure reasons; ``None`` if all are empty."""
     if records.cancelled or records.expedited or records.failures:
         return list(records.cancelled), list(records.expedited), records.failures.copy()
     return None
@@ -391,7 +396,7 @@ def _start_partition(queue: Queue, partition: Partition, groups: ConsumerGroups)
 
 
 def _reordered(records: InFlightRecords, order: str) -> InFlightRecords:
-    """Return the replacement for a partition without in-flight records, after its queue's order has changed."""
+    """Return a copy of ``records``, a partition's state with nothing in flight, for a queue whose order is now ``order``."""
     replacement = InFlightRecords(records.frontier, keyed=order == BY_KEY)
     replacement.cancelled, replacement.expedited = records.cancelled, records.expedited
     return replacement
@@ -404,9 +409,9 @@ def _covers_cancelled(records: InFlightRecords, op: QueueOp) -> bool:
 def _control(
     queue: Queue, records: InFlightRecords | None, op: QueueOp, now_ms: int, catalogue: TopicCatalogue
 ) -> tuple[Refused, ...]:
-    """Apply a pause, a cancellation, a run-now or a failure note, and return the records that were rejected."""
+    """Apply ``op``, which pauses the queue, cancels records, ends their delay or notes a failure. Return the rejected records."""
     if op.kind == QueueOpKind.PAUSE:
-        queue.is_paused = bool(op.ms)
+        queue.is_paused = bool(op.ms)  # 1 pauses and 0 resumes
         return ()
     offsets = range(op.first, op.first + op.count)
     if records is None or not _records_exist(queue, op, catalogue):

@@ -64,13 +64,13 @@ class Meta(NamedTuple):
 class Steps:
     """Validates the leaf pages of a tree before a cursor reaches them. Call ``take`` before each move of the cursor.
 
-    Advancing ``leaves`` validates one more leaf and yields its number of keys. It starts at the cursor's leaf.
+    ``leaves`` is an iterator that validates one leaf per step and yields its number of keys, starting with the cursor's leaf.
     """
 
     __slots__ = ("_leaves", "_left")
 
     def __init__(self, leaves: Iterator[int]) -> None:
-        next(leaves, 0)  # the cursor may be at the end of this leaf, or already past it
+        next(leaves, 0)  # this leaf's keys are not counted, because the cursor may already be past all of them
         self._leaves = leaves
         self._left = next(leaves, _FAR)
         """The number of moves that are certain to stay within validated leaves."""
@@ -119,7 +119,7 @@ class PageReader:
     def records(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the ``(key, value)`` pairs of tree ``name`` as of the latest commit. Raises ``KvDamaged``.
 
-        At most one further commit may happen during the iteration.
+        The caller must not allow more than one commit during the iteration, because LMDB may then reuse the pages.
         """
         root = self._root_of(name, self.newest_meta().transaction)
         return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH)
@@ -196,7 +196,10 @@ class PageReader:
         raise KvDamaged(f"{self._path}: page {number} is damaged")
 
     def _page(self, number: int, depth: int) -> tuple[bytes, bool, int]:
-        """Return a page, whether it is a leaf, and its node count. Raises ``KvDamaged`` if its header is invalid."""
+        """Return page ``number``, whether it is a leaf, and its node count. Raises ``KvDamaged`` if its header is invalid.
+
+        ``depth`` is how many more levels the caller may descend. At 0 the tree must have a cycle, which also counts as damage.
+        """
         size = self._page_bytes
         data = self._read(size, number * size) if depth and number * size < _FAR else b""
         if len(data) == size:
@@ -216,7 +219,10 @@ def _meta_in(data: bytes) -> Meta | None:
 
 
 def _node(page: bytes, at: int) -> tuple[bytes, int, int]:
-    """Return node ``at``'s key, its value's position, and its child's page number (in a leaf, the value's length and flags)."""
+    """Return the key of node number ``at``, the position of its value, and its first three header fields as one integer.
+
+    In a branch page, that integer is the child's page number. In a leaf, it holds the value's length and the node's flags.
+    """
     (offset,) = _OFFSET.unpack_from(page, _HEADER.size + _OFFSET.size * at)
     if offset > len(page) - _NODE.size:
         raise KvDamaged(f"node offset {offset} is outside a page of {len(page)} bytes")

@@ -39,7 +39,7 @@ _BACKLOG = 128
 
 @attrs.frozen(slots=True)
 class PeerClocks:
-    """A peer's clock readings from its latest ``PeerReport``, in milliseconds since the Unix epoch."""
+    """A peer's clock readings from its latest ``PeerReport``: its wall clock, and the clock that stamps its log entries."""
 
     wall_ms: int
     log_time_ms: int
@@ -95,14 +95,15 @@ class PeerNetwork:
     * ``receive`` is called with each message, one at a time per peer. If it returns an async function, that function is
       awaited before the peer is read again.
     * ``receiving`` is called when more bytes of an incomplete message arrive.
-    * ``next_append`` returns the next append for a peer, or an async function that reads it from disk. After it returns
-      ``None``, it is called again following ``wake``.
+    * ``next_append`` returns the next ``AppendEntries`` message for a peer, or an async function that reads it from disk.
+      Once it has returned ``None``, it is not called again until ``wake`` is.
     * ``greet`` is called with the peer and protocol version of a new outgoing connection, and returns its first message.
     * ``lost`` is called when an outgoing connection ends. Messages in flight may have been lost.
     * ``unreachable`` is called when a connection attempt fails.
-    * ``log_time_ms`` returns the log time, and ``erased_index`` the latest erasure that is complete in this node's files.
-    * ``foreign_cluster`` is called with a peer and its cluster id if that id is the only reason to reject the peer. The
-      callback may call ``join`` before it returns.
+    * ``log_time_ms`` returns the time on the clock that stamps log entries.
+    * ``erased_index`` returns the log index of the latest request to erase data that this node has completed.
+    * ``foreign_cluster`` is called with a peer and its cluster id if the peer would be accepted except that it belongs to another
+      cluster. The callback may call ``join`` to adopt that id.
 
     Raises ``ValueError`` if the cluster id is not 16 bytes long or a connection without TLS would leave this machine, and
     ``OSError`` if the certificate cannot be used.
@@ -304,6 +305,7 @@ class PeerNetwork:
             self._nursery.start_soon(outbound.run, name=f"stream to {peer}")
 
     def _heard(self, peer: NodeId) -> None:
+        """Handle a peer's handshake with this node. The peer is evidently up, so it is dialled without further delay."""
         self._outbound[peer].newest_version = self._inbound.newest_version(peer)
         self._outbound[peer].skip_backoff()
 

@@ -5,8 +5,8 @@ failed. The backoff doubles with each failure, and is cut short when the peer co
 
 Small messages wait in a queue with limits on bytes and count. When the queue is full, the oldest are dropped: Raft retries
 whatever matters, and the newest message is the most useful. The queue is also cleared when the peer is unreachable, because
-its messages would be stale. Appends are never queued. The next one is requested only after the previous one has been written,
-so a slow peer delays only its own appends.
+its messages would be stale. *Appends* (``AppendEntries`` messages) are never queued. The next one is requested only after the
+previous one has been written, so a slow peer delays only its own appends.
 
 While the task is connected and idle, ``send`` and ``wake`` write to the socket directly, which saves a task switch per message.
 The task sends whatever the socket does not accept immediately.
@@ -79,7 +79,7 @@ class OutboundPeer:
         self.connected = False
         self.rtt_s: float | None = None
         self.refusal = ""
-        self.has_duplicate = False
+        self.has_duplicate = False  # whether the peer rejects this node because another process is connected with its node id
         self.newest_version = 0
         self.queued_bytes = 0
         self.counters = counters
@@ -115,7 +115,7 @@ class OutboundPeer:
         self._version = OLDEST_VERSION
         """The negotiated protocol version, or the oldest version while disconnected."""
         self._oversized_bytes = 0
-        """Size in bytes of the latest append if it exceeded the frame limit, otherwise 0. Only a single entry may exceed it."""
+        """Size in bytes of the latest append if it exceeded the frame limit, as one with a single entry may. Otherwise 0."""
         self._logged_oversized_bytes = 0
 
     # -- non-blocking interface
@@ -290,7 +290,10 @@ class OutboundPeer:
             both.cancel()
 
     def _log_oversized_entry(self) -> None:
-        """Warn if the connection ended after an oversized entry, because older releases disconnect without giving a reason."""
+        """Warn if the connection ended after an entry larger than the frame limit was sent.
+
+        Releases up to 0.2.0 respond to such an entry by disconnecting without a reason, so this warning is the operator's clue.
+        """
         if self._oversized_bytes not in (0, self._logged_oversized_bytes):
             self._logged_oversized_bytes = self._oversized_bytes
             logger.warning(
@@ -374,7 +377,7 @@ class OutboundPeer:
             count, pieces = self._take_next()
             if not pieces:
                 return self._read_append is None
-            if len(pieces[-1]) > self._limits.max_frame_bytes:  # copying it would stall the event loop
+            if len(pieces[-1]) > self._limits.max_frame_bytes:  # joining so large an entry would stall the event loop
                 self._sent(0, count)
                 self._unsent = pieces
                 return False

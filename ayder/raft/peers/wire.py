@@ -4,7 +4,8 @@ Each message class has one frame type. Infrequent messages that consist only of 
 ``_PLAIN_MESSAGES``. Each of the others has its own encoder and decoder.
 
 Messages do not contain their sender, which the handshake has established, so a node cannot impersonate another. Entries do
-not contain their index, because they follow ``prev_index`` without gaps.
+not contain their index, because they follow ``prev_index`` without gaps. ``raft/messages.py`` explains the fields, including an
+append's *barrier* (the entry up to which a follower must be repaired) and a report's *marks* (entries that identify a log).
 
 Invariants: a frame either is the exact encoding of one message or raises ``ProtocolError``; a payload is copied once when
 decoded and not at all when encoded.
@@ -51,8 +52,8 @@ __all__ = ["MAX_FRAME_BYTES", "PING", "FrameReader", "ProtocolError", "encode", 
 MAX_FRAME_BYTES = 16 << 20
 """Maximum size of a frame, except for one that carries a single log entry.
 
-An entry that is in a log must reach every member, whichever settings or release it was written under, so its size is limited
-where it is proposed and not here.
+Single entries are exempt because every entry in the log must reach every member, even one that was written under a higher limit.
+The size of an entry is checked when it is proposed instead.
 """
 _MAX_ENTRY_FRAME_BYTES = 1 << 31
 """Maximum size of a frame that carries a single log entry: twice the maximum of ``raft.max_block_bytes``."""

@@ -1,4 +1,4 @@
-"""Two bounded caches shared by all reader threads: open file descriptors and footer pages.
+"""Two bounded caches shared by all reader threads: open segment files, and pages of the indexes in their footers.
 
 A descriptor is closed only when no thread is reading from it, even if its file has been replaced or removed. At most
 ``limit`` idle descriptors and ``limit_bytes`` of pages are kept. Each cache has a lock, which is never held during a read.
@@ -103,7 +103,7 @@ class PageCache:
         self._pages: OrderedDict[tuple[int, int], memoryview] = OrderedDict()
 
     def get(self, key: tuple[int, int]) -> memoryview | None:
-        """Return a cached page or ``None``. ``key`` is (segment generation, page position)."""
+        """Return a cached page or ``None``. ``key`` is (a number that identifies the file's version, page position)."""
         with self._lock:
             page = self._pages.get(key)
             if page is not None:

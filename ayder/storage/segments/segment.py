@@ -6,7 +6,8 @@ A segment is one file of the log. It is *unsealed* until it is full and its inde
 A frame whose index is not greater than the previous one replaces that entry and all later ones. Replacing a suffix of the log
 is therefore an ordinary append, which a crash cannot leave half done. Only torn tails are ever truncated.
 
-The header is 64 bytes, little-endian, and its CRC seeds the first frame::
+Each frame's checksum includes the previous one, forming a *chain* that starts from the header's checksum. The header is 64 bytes,
+little-endian::
 
     u32 magic "AYSG" | u16 version | u16 flags | u64 segment_id | u64 next_index | u32 chain_in | u32 0
     16 bytes cluster id | i64 log_time_ms | u32 0 | u32 crc32c of the preceding 60 bytes
@@ -50,7 +51,7 @@ _UNLIMITED = 1 << 62
 _SMALL_BYTES = 256 << 10
 """Zeros are written ahead only after appends of up to this many bytes.
 
-Doing so saves a file system journal commit, whose cost is negligible for larger appends.
+Writing them spares the next append a file system journal commit (see ``fill_ahead``). A large append would gain little.
 """
 _MIN_FILL_BYTES = 128 << 10
 _APPENDS_FILLED = 4
@@ -85,7 +86,7 @@ class SegmentHeader:
     flags: int = 0
 
     def encode(self) -> bytes:
-        """Return the encoded header. Its last four bytes are the checksum, which seeds the first frame."""
+        """Return the encoded header. Its last four bytes are its checksum, which the first frame's checksum includes."""
         version = PACKED_VERSION if self.flags & PACKED else FORMAT_VERSION
         body = _HEADER.pack(
             _MAGIC, version, self.flags, self.segment_id, self.next_index, self.chain_in, bytes.fromhex(self.cluster_id),
@@ -115,16 +116,16 @@ class SegmentHeader:
 
 
 def _total_length(packed: bytes | bytearray) -> int:
-    """Return the total size of the runs that these entries of an offset index describe."""
+    """Return the total size in bytes of the record batches that ``packed``, a series of offset index entries, points to."""
     return sum(array("q", bytes(packed))[LENGTH::RUN_ENTRY_WORDS])
 
 
 class UnsealedSegment:
     """The in-memory index of an unsealed segment.
 
-    The writer thread adds entries, the event loop adds runs, and any thread may read. Each read method copies what it needs
-    in a single operation under the GIL, such as a slice or ``dict.copy``. ``list(d.items())`` is not atomic, because CPython
-    3.11 may collect garbage and switch threads while allocating each tuple.
+    The writer thread adds log entries, the event loop adds record batches, and any thread may read. There is no lock: each read
+    method copies what it needs in one atomic operation, such as a slice or ``dict.copy``. Avoid ``list(d.items())``, during
+    which CPython 3.11 may collect garbage and switch threads.
     """
 
     generation = 0
@@ -189,9 +190,9 @@ class UnsealedSegment:
         self.run_bytes += entry.length
 
     def forget_runs(self, log_starts: Mapping[int, int]) -> None:
-        """Drop the record runs that are no longer retained from the offset index.
+        """Drop the index entries of record batches that lie before their partition's first retained offset in ``log_starts``.
 
-        Each partition's newest run is kept, because the footer needs its time and byte count.
+        Each partition's newest batch is kept, because its time and byte count are needed when the segment is sealed.
         """
         for uid, log_start in log_starts.items():
             packed = self.runs.get(uid)
@@ -290,9 +291,9 @@ class SegmentWriter:
             poison.raise_for(f"removing {path}", error)
 
     def use(self, files: Files, step: int) -> None:
-        """Set the file access and the preallocation unit for later writes.
+        """Make later writes go through ``files`` and preallocate ``step`` bytes at a time.
 
-        ``files`` determines whether those writes may use the reserved disk space.
+        The choice of ``files`` determines whether they may use the space that is held in reserve for a full disk.
         """
         self._files, self.step = files, step
 

@@ -1,5 +1,8 @@
 """Segment verification: reads every byte and checks every checksum, either all at once or incrementally.
 
+A segment is one file of the log. It holds a header and *frames* (log entries), each of whose checksums includes the previous one.
+A full segment is *sealed* by appending a *footer* with its indexes and a fixed-size *trailer* with the final checksums.
+
 An incremental verification, or scrub, is an iterator. Each step reads about 1 MiB and yields the number of bytes read, so the
 caller (``broker/scrubber.py``) controls the rate. Scrubs bypass the page cache (``files.FreshReads``). An entry's checksum
 covers all the records in it. In a *packed* segment, which holds compressed *chunks* of records instead of entries, a chunk's
@@ -26,7 +29,7 @@ from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, S
 
 
 def verify_view(reader: SegmentReader, view: View) -> list[str]:
-    """Read all the segments of a log and return a description of each problem found."""
+    """Read all the log segments that ``view`` lists and return a description of each problem found."""
     problems = [problem for segment in view.sealed for problem in verify_sealed(segment)]
     for segment in view.unsealed:
         problems += verify_unsealed(reader.files, f"{reader.directory}/{segment.name}", segment.tail)

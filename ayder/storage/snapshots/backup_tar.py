@@ -116,7 +116,9 @@ def _number(value: int, width: int) -> bytes:
 def _header(name: str, size: int, created_ms: int) -> bytes:
     """Return the tar header of a regular file that is owned by user 0 and readable by its owner and group."""
     zero = b"0000000\0"
+    # The fields before the checksum: name, mode, user id, group id, size and modification time.
     before = (name.encode(), b"0000640\0", zero, zero, _number(size, 12), _number(created_ms // 1000, 12))
+    # After it: file type, link name, magic, version, user name, group name, two device numbers and the name's prefix.
     after = (b"0", b"", b"ustar\0", b"00", b"", b"", zero, zero, b"")
     blank = _HEADER.pack(*before, b" " * 8, *after)  # the checksum is computed with spaces in its place
     return _HEADER.pack(*before, b"%06o\0 " % sum(blank), *after)
@@ -127,7 +129,7 @@ def _padding(size: int) -> bytes:
 
 
 def _trailer(size: int, crc: int, created_ms: int) -> bytes:
-    """Return the end of a backup: the ``ayder-backup.complete`` file and tar's end-of-archive blocks."""
+    """Return the end of a backup: a file with the ``size`` and ``crc`` of all preceding bytes, then tar's end marker."""
     text = b"ayder backup, complete\nbytes %d\ncrc32c %08x\n" % (size, crc)
     return _header(COMPLETE, len(text), created_ms) + text + _padding(len(text)) + _END
 

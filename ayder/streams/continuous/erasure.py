@@ -47,7 +47,7 @@ from ayder.streams.state_codec import pack, unpack
 _STEP_TIMEOUT_MS: Final = 10_000
 _ITEMS_AT_ONCE: Final = 200
 _BYTES_AT_ONCE: Final = 256 << 10
-_PART: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")
+_PART: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
 _ESCAPED: Final = re.compile(rb"\\(.)")
 
 
@@ -96,7 +96,7 @@ def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]
 
 
 def operator_state(store: KvStateMachine, incarnation: int) -> Iterator[list[tuple[int, bytes]]]:
-    """Yield the number and the value of each entry of a query's stored state, in pages. May raise ``KvDamaged``."""
+    """Yield the stored state of the query with id ``incarnation``, as pages of (entry number, value). May raise ``KvDamaged``."""
     marker = mark_key(incarnation)
     for entries in state_pages(store, state_prefix(incarnation)):
         yield [(int.from_bytes(entry.key[-STATE_KEY_BYTES:], "big"), entry.value) for entry in entries if entry.key != marker]
@@ -155,7 +155,7 @@ class StateEraser:
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
         """Delete or rewrite the stored groups that hold an erased key. ``ops`` names the query's aggregate functions."""
-        kept_owners = set[int]()  # the group numbers whose chunks must be kept
+        kept_owners = set[int]()  # the groups whose chunks must be kept; all groups are visited before the first chunk
         for page in operator_state(self.store, self.stream.incarnation):
             pause_at = time.perf_counter() + SLICE_S
             for number, state in page:
@@ -172,7 +172,8 @@ class StateEraser:
     async def _search_events(self, spec: StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
         """Delete the records that a join has buffered, if they match an erased key.
 
-        Those stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
+        Release 0.1.0 buffered records without their keys, so there is no telling whether those match. They are all deleted if
+        they came from one of ``topic_ids``, the topics that the erasures apply to.
         """
         erased_sides = self.stream.sides_of(topic_ids)
         numbers = []
@@ -189,7 +190,7 @@ class StateEraser:
         counters, watermark, created, *paired = unpack(self._metadata)
         deletions = [self._state_command(number, None) for number in numbers]
         # If the join stopped partway through the matches of its newest event, ``paired`` holds how many it has emitted. Deleting
-        # events changes that count, so both must change in one step.
+        # events can change that count, so the join is loaded to recompute it. The count and the deletions go in the same step.
         if numbers and paired:
             machine = ContinuousJoin(spec, JsonCodec(Decode()), JsonCodec(Decode()))
             for page in operator_state(self.store, self.stream.incarnation):
@@ -262,8 +263,9 @@ def _clean_chunk(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: se
 def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
     """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
     match op:
-        case "distinct" | "approx_distinct" if type(state) is tuple:  # a large sketch is bytes, and holds only hashes
-            return tuple([value for value in state if type(value) is tuple or not erased.matches_value(value)])  # (bool,) stays
+        case "distinct" | "approx_distinct" if type(state) is tuple:  # otherwise it is a sketch, which holds only hashes
+            # A value that is a tuple is a wrapped boolean, and is always kept.
+            return tuple([value for value in state if type(value) is tuple or not erased.matches_value(value)])
         case "first" | "last":
             return (None, None) if erased.matches_value(state[1]) else state
         case "min" | "max":

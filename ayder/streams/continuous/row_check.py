@@ -1,8 +1,9 @@
 """Validates a continuous query's rows against the output topic's schema, at creation and before each write.
 
 Rows are JSON. A query is rejected at creation if none of its rows could match. At that point the rows' field names are known,
-but most of their values are not. Example rows are therefore checked, one for each JSON type of those values. The query is
-rejected if every example fails and they reveal one mismatch that does not depend on the input, such as an unknown field.
+but most of their values are not. Several example rows are therefore checked, with a null, a string, a number and so on in place
+of the unknown values. The query is rejected if all the examples fail for a reason that no input can change, such as a field that
+the schema lacks.
 Mismatches that depend on values are found when the real rows are checked.
 
 Invariant: rows are validated against the schema that the topic has when they are proposed to the Raft log.
@@ -52,10 +53,10 @@ class RowCheck:
             raise _impossible({"topic": topic, "schema": schema.name, "path": "$", "reason": reason})
         unknown = _unknown_paths(spec)
         mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
-        if None in mismatches:
+        if None in mismatches:  # an example matches
             return
         certain = {_path_and_reason(details): details for details in mismatches if details and _is_certain(details, unknown)}
-        if len(certain) == 1:  # if they differ between examples, they depend on the values after all
+        if len(certain) == 1:  # a mismatch that differs between examples depends on the values after all
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
     async def check_rows(self, topic: str, rows: Sequence[bytes]) -> None:
