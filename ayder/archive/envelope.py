@@ -6,7 +6,7 @@ The layout is little-endian:
     | u8 encryption (0 = none, 1 = AES-256-GCM) | u32 0 | u64 length of the content | content
 
 The content is compressed first. Encrypted content is a 12-byte nonce, the ciphertext and a 16-byte tag. The associated data
-is the preceding 16 bytes plus the object's name, so an object stored under another object's name is rejected.
+is the 16 header bytes after the checksum, plus the object's name, so an object stored under another name is rejected.
 """
 
 from __future__ import annotations

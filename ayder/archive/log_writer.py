@@ -51,7 +51,7 @@ class LogWriter:
         self._clock_ms = clock_ms
         self._new_nonce = new_nonce
         self._known = known
-        self.erasures = ErasureList(catalog.allowing_unencrypted())  # erasures outlive a change of the key setting
+        self.erasures = ErasureList(catalog.allowing_unencrypted())  # some may date from before encryption was enabled
         self.cursor: ArchiveCursor | None = None
         """The writer's position, or ``None`` before it has read the archive and after leadership is lost."""
 
@@ -75,14 +75,15 @@ class LogWriter:
     def archived_by_leader(self, applied: Position) -> LogIndex:
         """Return the index of the last entry that the leader has archived, which this follower therefore need not retain.
 
-        If no history matches this node's log, return the last applied index. May raise ``BucketError``.
+        If the archive does not match this node's log, return ``applied.index``: as the leader, this node would start afresh with
+        a snapshot, and need no earlier entries. May raise ``BucketError``.
         """
         lookup = self._entry_lookup(applied)
         ends = [history.end for history in self._own_histories(applied)]
         self._catalog.damages.clear()  # the leader reports them
         # Keep the histories that match this node's log, and those that are ahead of it and so cannot be compared yet.
         ends = [end for end in ends if end.index > applied.index or lookup(end.index) == end]
-        return max((end.index for end in ends), default=applied.index)  # no history could be continued from this log anyway
+        return max((end.index for end in ends), default=applied.index)
 
     def write_head(self, applied: Position) -> None:
         """If every applied entry has been archived, store a marker (a head) that says so. Raises ``BucketError``."""
@@ -99,7 +100,8 @@ class LogWriter:
         is_readable = self._store.first_index <= applied.index
         before = self._entry_lookup(applied)(applied.index - 1) if is_readable else None
         cursor = ArchiveCursor(history_id, before or applied.last_entry, None, self._limits)
-        missed = [  # their entries will not be archived
+        # The new history will not contain the entries of earlier erasures, so list those erasures as pending now.
+        missed = [
             archived_erasure(erasure, history_id, correction_at(applied.stretches, erasure.log_time_ms))
             for erasure in self._known()
             if erasure.index <= cursor.end.index

@@ -5,8 +5,8 @@
 * On the leader, it uploads the applied entries and then a *head*, a small object that says the archive is complete up to now.
   If no background task is running, it starts one: a snapshot upload, an *erasure pass* (a scan that removes erased data from
   the archive) or pruning, in that order of priority.
-* On any other node, it forgets its position in the archive. A follower reads how far the leader has archived only when it needs
-  to know, because it is erasing or ``confirmed_index`` was called.
+* On any other node, it discards the *cursor*, which records how far the archive has been written. A follower asks the bucket how
+  far the leader has got in only two cases: while it is erasing data from its own log, and after a call of ``confirmed_index``.
 
 Blocking calls run in worker threads, and every wait is bounded. Clients never wait for the archive: a bucket error is logged
 once and retried, and only the archive's lag grows. An unexpected exception in a snapshot upload, an erasure pass or pruning
@@ -43,7 +43,7 @@ _PAUSE_DIVISOR: Final = 4
 """While catching up, pause after each object for a quarter of the time that it took, to leave CPU time for clients."""
 _MAX_RETRY_S: Final = 10.0
 _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
-"""Bounds and divisor for the interval between heads (completeness markers), which is an eighth of the log's idle time."""
+"""While the log is idle, the interval between heads is the idle time divided by ``_HEAD_BACKOFF``, within these bounds."""
 
 
 class _LastHead(NamedTuple):
@@ -96,9 +96,9 @@ class ArchiveWriter:
     def reach(self) -> LogIndex | None:
         """Return the index after which this node must retain its log for the archive, or ``None`` if it need not retain any.
 
-        A node that has not been able to read the archive yet, for example after a restart during an outage, retains as much
-        as it may. A follower returns an index only during an erasure. An erasure rewrites the newest segments, and the
-        follower would need their unarchived entries if it became the leader.
+        The leader retains what it has not archived. If it has not been able to read the archive yet, it retains up to
+        ``archive.max_lag_bytes``. A follower retains entries only while it is erasing data: that rewrites its newest segments,
+        whose unarchived entries it would have to upload if it became the leader.
         """
         if (cursor := self._log.cursor) is not None:
             return cursor.end.index
@@ -116,7 +116,7 @@ class ArchiveWriter:
         return self._seen_archived or 0
 
     def has_erased(self, index: LogIndex) -> bool:
-        """Return whether the erasure at ``index`` is known to be complete in the archive."""
+        """Return whether the data that the log entry at ``index`` erased is known to be gone from the archive too."""
         cursor = self._log.cursor
         return cursor is not None and cursor.end.index >= index and not self._log.erasures.has(index)
 
@@ -199,7 +199,8 @@ class ArchiveWriter:
     def _start_background_work(self, nursery: trio.Nursery, cursor: ArchiveCursor) -> None:
         """Start the first background task that is due: uploading a snapshot, removing erased data, or pruning."""
         is_due = partial(self._supervisor.is_due, _TASK)
-        # ``should_yield`` means that a snapshot is due. ``is_due`` is false while a task that raised waits for its retry.
+        # The eraser's ``should_yield`` is set when a snapshot is due, because snapshots have priority. Clear it if the last
+        # snapshot upload raised an exception and it is too soon to retry, which is when ``is_due`` returns false.
         self._eraser.should_yield &= is_due("snapshot")
         if self._eraser.should_yield:
             self._uploader.busy = True

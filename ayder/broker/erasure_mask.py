@@ -1,7 +1,8 @@
 """Hides erased records from readers while this node's files may still contain them.
 
-Tracks how far this node has rewritten its files, builds the mask that filters reads from disk, and evicts erased records from
-caches. ``model/erasure.py`` defines which records an erasure matches. An erasure is identified by the log index of its command.
+An *erasure* is a request to remove records or KV keys permanently (``model/erasure.py``), identified by the log index of its
+command. Each node then rewrites its files without that data. This module tracks how far the node has got, builds the *mask* that
+filters reads from disk meanwhile, and evicts erased records from caches. Erasures hold salted digests of keys, never the keys.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class ErasedRecords:
         self.kv_export_index: LogIndex = 0
         """Log index of the KV export file that was written when the KV store's files were last rewritten for an erasure."""
         self.holders: list[Callable[[Collection[int]], None]] = []
-        """One callback for each cache that holds records. It evicts the records of the partitions whose uids it is given."""
+        """One callback for each cache that holds records. It evicts the records of the partitions whose ids it is given."""
         self.leftovers: list[Callable[[], bool]] = []
         """Callbacks that free the memory of evicted records a little at a time, and return whether any is left to free."""
 
@@ -64,12 +65,13 @@ class ErasedRecords:
 
     @property
     def clean_index(self) -> LogIndex:
-        """The progress reported to other nodes: no data from erasures up to this index remains, even in partial snapshots."""
+        """``done_index`` as reported to other nodes. It is 0 while a partly received snapshot may still hold erased data."""
         return 0 if self.has_stale_partial_snapshot else self.done_index
 
     def forget(self, erasures: Sequence[Erasure]) -> None:
         """Start hiding the data of these erasures by evicting it from caches and from the KV history."""
-        if erasures and erasures[0].index <= self.done_index:  # the log was truncated or replaced and is being replayed
+        # A completed erasure is applied again only if the log was truncated or replaced, so the files must be checked again.
+        if erasures and erasures[0].index <= self.done_index:
             self.reach(0)
         uids = {uid for erasure in erasures for uid in erasure.ends}
         if uids:

@@ -3,7 +3,7 @@
 The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the
 same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
 disk space afterwards. A record's *byte position* is the total size of all earlier records of its partition (``model/sizes.py``).
-The index stores the position and the time of each *run*, which is a stored batch of records.
+The index stores the position and the time of each *run*, which is a stored batch of records. A ``uid`` is a partition's id.
 
 A node may have many thousands of partitions with a limit, so all of them are examined only every few seconds, or when a
 policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between
@@ -57,6 +57,7 @@ class _Extent:
     uid: int
     next_offset: int
     bytes_taken: int
+    """The total size of all records ever appended to the partition."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -122,7 +123,8 @@ class RetentionEnforcer:
     async def _measure_log_starts(self) -> None:
         """Recompute ``measured_start``, the total size of the trimmed records, for partitions that were trimmed and erased.
 
-        A leader that ran an earlier release may have logged a wrong size when it trimmed among erased records.
+        A trim command carries this size, in which erased records must count with their original size. A leader that ran an
+        earlier release may have counted them wrongly, which would distort the size limit.
         """
         affected = dict[int, Partition]()
         for erasure in self._state.erasures.known:
@@ -153,7 +155,9 @@ class RetentionEnforcer:
         if not due:
             return
         trims = await trio.to_thread.run_sync(self._plan, due)
-        if self._lookahead_ms > _LOOKAHEAD_MS:  # planning has found out the age of records, most of which are far from the limit
+        # Planning has cached the age of each partition's oldest record. If full checks are rare, use those ages now to stop
+        # checking the partitions that cannot reach a limit before the next one.
+        if self._lookahead_ms > _LOOKAHEAD_MS:
             for excess in due:
                 entry = self._with_policy.get(excess.uid)
                 if entry is not None and not self._may_exceed(*entry, self._full_check_at_ms):
@@ -237,7 +241,7 @@ class RetentionEnforcer:
             del self._oldest_run_ms[uid]
 
     def _may_be_older(self, partition: Partition, horizon_ms: int) -> bool:
-        """Return whether the oldest retained record may be older than ``horizon_ms``. This is True unless its time is cached."""
+        """Return whether the oldest retained record is older than ``horizon_ms``, or ``True`` if its time is not cached."""
         offset, oldest_ms = self._oldest_run_ms.get(partition.uid, (-1, 0))
         return offset != partition.log_start_offset or oldest_ms < horizon_ms
 

@@ -1,15 +1,18 @@
-"""Decides which single records with idempotency keys share a run, from feature level 3 on (ADR 0011).
+"""Decides whether records that were produced one by one, each with an idempotency key, can be stored as one batch (ADR 0011).
 
-A *run* is an encoded batch of one partition's records, and a *block* is the batch of commands in one log entry. A run is appended
-whole, so the state machine cannot leave out one duplicate. The leader therefore lets records share a run only if it can prove
-that all their keys are new. Just before it proposes a block, it looks each key up in the applied state, in its unapplied blocks
-and earlier in the block itself. Those hold everything that precedes the run in the log, on every node that ever applies it.
+A *run* is an encoded batch of one partition's records, and a *block* is the batch of commands in one log entry. The state machine
+appends a run whole, and cannot leave out a duplicate within it. Records therefore share a run only if all their idempotency keys
+are new. The leader checks this just before it proposes a block. It looks for each key in everything that precedes the run in the
+log: the applied state, the blocks that are proposed but not applied, and the earlier commands of the same block.
 
-A shared run is an ordinary run that follows a ``RECORD_KEYS`` command, which the state machine applies without a lookup. If any
-key may be known, each record becomes a run of its own, in the same place, and the state machine decides about it as usual.
+* If all the keys are new, the run is preceded by a ``RECORD_KEYS`` command, which tells the state machine to remember them.
+  That command needs feature level 3.
+* Otherwise each record becomes a run of its own, and the state machine checks each for a duplicate as usual.
 
-Invariants: records keep their order, and no record is submitted twice. A shared run holds no retry, so it cannot bring back
-erased data (``retries.py``).
+A record's ``producer`` is a digest of its body followed by its idempotency key.
+
+Invariants: records keep their order, and no record is submitted twice. A shared run never holds a retried request, which could
+write data again that has been erased since the first attempt (``retries.py``).
 """
 
 from __future__ import annotations
@@ -62,7 +65,7 @@ def _idempotency_key_of(command: Encoded) -> bytes:
 
 
 def _record_keys(run: OpenRun, keys: Sequence[bytes], state: StateMachine, now_ms: int) -> bytes:
-    """Return the body of the run's ``RECORD_KEYS`` command, or ``b""`` if the applied state knows any of its keys."""
+    """Encode the idempotency ``keys`` of a batch as a ``RECORD_KEYS`` command body, or return ``b""`` if any was used before."""
     partition = state.catalogue.partition(run.uid)
     if partition is None:
         return b""

@@ -1,4 +1,7 @@
-"""The HTTP transport of the blocking client. It waits for sockets in the calling thread."""
+"""The HTTP transport of the blocking client. It waits for sockets in the calling thread.
+
+While a node is silent, the transport can call ``is_gone``, which sends probe requests to find out whether to stop waiting for it.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class BlockingTransport:
         origin, request = encode_request(exchange)
         is_gone = None if exchange.is_gone is None else partial(self._run_probes, exchange.is_gone)
         connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s, is_gone)
-        if not exchange.is_repeatable:  # it could not be retried on another node, so wait for the response
+        if not exchange.is_repeatable:  # giving up early is useless for a request that must not be sent again
             is_gone = None
         try:
             with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
@@ -103,7 +106,7 @@ def _connect_tcp(host: str, port: int, timeout: float, is_gone: _Check) -> socke
 def _run(steps: Steps[T], connected: socket.socket, timeout: float, is_gone: _Check) -> T:
     """Run a socket operation to completion, waiting whenever the socket is not ready.
 
-    Raises ``TimeoutError`` if a single wait exceeds ``timeout``, or if ``is_gone`` reports that the node has been replaced.
+    Raises ``TimeoutError`` if a single wait exceeds ``timeout``, or if ``is_gone``, which is polled meanwhile, returns true.
     """
     while True:
         try:

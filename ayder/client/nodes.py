@@ -22,7 +22,7 @@ REDIRECT_PAUSE_S = 0.1
 FORWARD_S = 10.0
 """Time, in seconds, for which followers are asked to forward requests when the client cannot reach the leader."""
 AVOID_S = 30.0
-"""Time, in seconds, after a failed request to a node during which a follower that forwards to it is preferred."""
+"""After a request to the leader fails, the client keeps using a follower that forwards to it for this many seconds."""
 
 
 class Nodes:
@@ -98,7 +98,7 @@ class Nodes:
         self._leader = leader
 
     def replace(self, gone: str, successor: str, now: float) -> None:
-        """Record that a node is silent, and that the node at ``successor`` knows a different leader."""
+        """Back off from the silent node ``gone``, and try ``successor`` next, which reports that the leader has changed."""
         self._back_off(gone, now, GONE_PAUSE_S)
         self._leader = successor
 
@@ -109,10 +109,10 @@ class Nodes:
     def unreachable(self, node: str, now: float) -> None:
         """Record that no connection to a node could be made."""
         if node in self.given:
-            # a stale connection was not the cause, so do not retry at once
+            # Count this as at least the second failure, because ``failed`` does not back off after the first.
             self._failures[node] = max(1, self._failures.get(node, 0))
             self.failed(node, now)
-        else:  # the given nodes may still be able to reach it
+        else:  # a leader learned from a redirect: forget it, and ask the given nodes to forward requests to it
             self._forward_until = now + FORWARD_S
             self._free_at = {given: self._free_at[given] for given in self.given}
             if self._leader not in self.given:

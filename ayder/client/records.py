@@ -203,6 +203,7 @@ def records_of(topic: str, page: bytes, factory: Callable[..., R]) -> list[R]:
 
 def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
     """Decode one frame of a binary page: a header, arrays of end positions and timestamps, then the keys, headers and values."""
+    # ``value_at``, ``key_at`` and ``header_at`` are the positions from which each array of end positions counts.
     _, partition, base, log_time, count, flags, gap, _, value_at, key_at, header_at = _FRAME.unpack_from(frame)
     at = _FRAME.size
 
@@ -228,7 +229,8 @@ def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
 def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> list[bytes]:
     """Split the column of a binary page that begins at byte ``at`` into its items.
 
-    ``ends`` are the items' end positions, numbered so that the first item begins at ``start``. Items are ``gap`` bytes apart.
+    ``ends`` has the end position of each item, on a scale on which byte ``at`` is position ``start``. ``gap`` is the length of
+    the separator between items.
     """
     shift = at - start
     starts = [at, *(end + gap + shift for end in ends[:-1])]

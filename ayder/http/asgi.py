@@ -2,13 +2,17 @@
 
 The node starts and stops with the ASGI lifespan. This is the only module that imports hypercorn.
 
-Hypercorn 0.18 on Trio has four problems: any client can crash the process with three small packets; it keeps serving after
-the lifespan task fails; it never shuts down while a client is not reading; and it closes a whole HTTP/2 connection when one
-request is rejected before its body has arrived. Importing this module therefore replaces hypercorn's ``TCPServer`` and
-``H2Protocol`` with subclasses. With them, an exception closes only the affected connection, and both writes and shutdown have
-deadlines. HTTP/1.1 (plain or over TLS) is served by ``connection/http1.py``; HTTP/2 and Upgrade are left to hypercorn. If
-hypercorn's internals are not what the subclasses expect, nothing is replaced, a warning is issued, and all requests use plain
-ASGI.
+Hypercorn 0.18 on Trio has four problems:
+
+* Any client can crash the process with three small packets.
+* It keeps serving after the lifespan task fails.
+* It never shuts down while a client is not reading.
+* It closes a whole HTTP/2 connection when one request is rejected before its body has arrived.
+
+Importing this module therefore replaces hypercorn's ``TCPServer`` and ``H2Protocol`` with subclasses. With them, an exception
+closes only the affected connection, and both writes and shutdown have deadlines. HTTP/1.1 (plain or over TLS) is served by
+``connection/http1.py``; HTTP/2 and Upgrade are left to hypercorn. If hypercorn's internals are not what the subclasses expect,
+nothing is replaced, a warning is issued, and all requests use plain ASGI.
 
 Invariants: the process exits if the node's tasks fail (``LifespanFailureError``), and no client can make it exit.
 
@@ -250,7 +254,7 @@ class GuardedServer(TCPServer):
         else:
             sock = self._take_socket()
             stopped = await serve_socket(server, sock, peer, takes_over=True)
-            if stopped is None:
+            if stopped is None:  # otherwise the client wants HTTP/2 or an upgrade, and ``handover`` has the bytes read so far
                 return
             self.stream = _Prefixed(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), stopped.handover or b"")
         launch.hypercorn_connections.add(self)
@@ -453,7 +457,7 @@ async def _worker_serve(app: Any, config: Any, *arguments: Any, **kwargs: Any) -
         return
     launch.certificate = config.certfile or ""
     if kwargs.get("shutdown_trigger") is None and threading.current_thread() is threading.main_thread():
-        # Only --workers 0 preserves the exit status, and in that mode hypercorn does not handle signals on Trio.
+        # With `--workers 0`, the only mode that passes on the node's exit status, hypercorn installs no signal handlers on Trio.
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             await launch.run_worker(partial(serve, shutdown_trigger=partial(anext, signals)))
     else:

@@ -2,7 +2,7 @@
 
 A write is validated, encoded as a command and submitted to the replicated log. Its caller passes a *waiter*, which receives the
 result once the command has been applied. A read uses this node's applied state (``state_machine.py``), in which a namespace and
-a key are joined into one *stored key*.
+a key are joined into one *stored key*. Applied changes wait in memory, in the *overlay*, until they are flushed to LMDB.
 
 Anything that could fail on one node but not on another is rejected here, before it reaches the log (guarantee S-7). If an
 operation raises ``AyderError``, nothing was added to the log. A waiter is notified exactly once. No method blocks.
@@ -139,9 +139,9 @@ class KvApi:
     def _without_erased(self, namespace: str, key: bytes, expected: int, body: bytes) -> bytes:
         """Return the command body to log for a conditional put. This is ``body``, unless that would log erased data again.
 
-        A client may repeat a put after its key was erased. Versions are never reused, so if the put expects an outdated one it
-        is certain to fail, and its value need not be logged. If the key is absent, even its name is left out: the command then
-        names the empty key, which never exists, and fails in the same way.
+        A client may repeat a put after its key was erased. If the ``expected`` version is outdated, the put is certain to fail,
+        so it is logged without its value. If the key no longer exists, the put is logged without the key too. It then refers to
+        the empty key, which never exists, so the client gets the same error.
         """
         store, stored = self._store, self.stored_key(namespace, key)
         if expected > store.revision or not self.was_erased(stored):  # a future version may exist when the put is applied
@@ -195,7 +195,7 @@ class KvApi:
     ) -> None:
         """Submit a command with an idempotency key. A full store accepts only retries, because a new key takes space.
 
-        The digest that identifies retries is computed from ``body``, but the log gets ``logged`` (see ``_without_erased``).
+        Retries are recognised by a digest of ``body``. The log gets ``logged``, which is ``body`` without any erased data.
         """
         prefix = self._prefix(namespace)
         is_new = self.is_new_idempotency_key(prefix + retry_key)
@@ -208,7 +208,7 @@ class KvApi:
         self._log.submit(KV_ONCE, once, waiter)
 
     def is_new_idempotency_key(self, identity: bytes) -> bool:
-        """Return whether ``identity`` (namespace and idempotency key as one stored key) is unused. Raises ``AyderError``."""
+        """Return whether ``identity``, an idempotency key with its namespace prefix, is unused. Raises ``AyderError``."""
         try:
             window_ms = self._log.config.topics.idempotency_window_ms
             return not is_remembered(self._store, identity, window_ms, self._store.log_time_ms)

@@ -22,7 +22,7 @@ def has_expired(expires_at_ms: int, log_time_ms: int) -> bool:
 
 
 class ExpiryQueue:
-    """Upcoming expiries, earliest first, from the backend's index and a heap of those that are not yet flushed.
+    """Upcoming key expiries, earliest first. Flushed ones come from the backend's index, and newer ones from a heap in memory.
 
     Both may contain obsolete entries for keys that were since overwritten or deleted. ``is_current`` filters those out.
     """

@@ -10,8 +10,8 @@ fails verification. Layouts, little-endian::
     change:  u32 crc32c of the revision and all that follows | u8 kind | u8 0 | u16 key length
              u64 log index | u64 log time | key | item
 
-A record with several changes from one entry has the same header, with kind 4, the first change's revision in the checksum,
-and the number of changes in place of the key length. Each change then follows as::
+A history record holds either one change, as above, or several changes from one log entry. In the second case ``kind`` is 4,
+``key length`` is the number of changes, and the checksum covers the first change's revision. After the log time, each change is::
 
     u8 kind | u8 0 | u16 key length | u32 item length | key | item
 """
@@ -107,9 +107,9 @@ class ChangeRun:
     def effects(self) -> bytes:
         """Return the bytes that these changes add to the state hash, which nodes use to compare their KV state.
 
-        Each change gives: u8 kind, u64 revision, u64 expiry, u32 item checksum, key.
+        Each change gives: u8 kind, u64 revision, u64 expiry, u32 item checksum (omitted for a removal), key.
         """
-        # Bytes 0-3 of an item are its checksum, and bytes 4-19 its version (the revision) and expiry. A removal has no checksum.
+        # Bytes 0-3 of an item are its checksum, and bytes 4-19 its version (the revision) and expiry.
         return b"".join(
             [
                 _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _METADATA.pack(revision, 0)) + key

@@ -1,8 +1,8 @@
 """The KV part of a transaction: its puts and deletes, and the record of its idempotency key.
 
-The leader has already evaluated the transaction's conditions (ADR 0033), so none are checked here. A rejected transaction
-with an idempotency key records its rejection and changes nothing, so that a delayed duplicate cannot succeed (guarantee
-API-0).
+The leader has already evaluated the transaction's conditions (ADR 0033), so none are checked here. If a condition failed and the
+transaction has an idempotency key, the rejection is stored under that key. A duplicate that arrives later then gets the same
+rejection, even if the condition holds by then (guarantee API-0).
 
 Command body, little-endian::
 
@@ -11,7 +11,8 @@ Command body, little-endian::
     identity (if empty, nothing is recorded) | outcome (opaque to this module)
     per change: u8 tag (8: put, 9: delete) | 3 zero bytes | u32 length | body
 
-The *identity* is the idempotency key with its namespace. The window and minimum lifetime limit how long it is remembered.
+The *identity* is the idempotency key with its namespace. The two *window* fields say for how long, and how many, such keys are
+remembered; each is kept for at least the minimum lifetime. A ``Use`` holds these four values and the digest.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ _decode_outcome = msgspec.msgpack.Decoder(_StoredOutcome).decode
 
 
 def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, bytes]]) -> bytes:
-    """Encode a transaction command. ``changes`` lists the (tag, body) of unconditional puts and deletes."""
+    """Encode the KV command of a transaction.
+
+    ``use`` is its idempotency key, ``outcome`` its encoded result, and ``changes`` the (tag, body) of each put and delete.
+    """
     identity, digest, window_ms, window_entries, minimum_s = use
     parts = [_HEAD.pack(digest, window_ms, window_entries, len(outcome), len(identity), minimum_s), identity, outcome]
     for tag, body in changes:
@@ -55,7 +59,7 @@ def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, by
 
 
 def transaction_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
-    """Return a transaction's body with ``change`` applied to the body of each put and delete."""
+    """Return an encoded transaction in which the body of each put and delete is replaced by ``change(tag, its body)``."""
     _, _, _, outcome_length, identity_length, _ = _HEAD.unpack_from(body)
     at = _HEAD.size + identity_length + outcome_length
     parts = [body[:at]]
@@ -111,6 +115,7 @@ def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Rem
     first = find(store, use.identity, use.window_ms, log_time_ms) if use.identity else None
     if first is None:
         return None
+    # For a transaction, ``first.identity`` holds the identity followed by the encoded outcome.
     identity_length = first.first_value
     if first.identity[:identity_length] != use.identity:
         return None

@@ -1,9 +1,9 @@
 """The clock that timestamps log entries, and aligned wake-up times for periodic tasks.
 
 **Log time** (``LogClock``) drives record retention and key expiry, so it must advance with real time and ignore changes to
-the wall clock. It continues from the time of the newest entry, using the *boot clock* (time since boot). When the time since
-that entry is unknown, log time falls behind, so that nothing expires too soon. Between two readings, it advances by exactly the
-elapsed time, unless the clock is paused, ``advance`` is called or the leader sets it (guarantees TTL-1 and TTL-5; ADR 0031).
+the wall clock. It is therefore measured with the *boot clock* (time since boot). After a reboot the length of the downtime is
+unknown, so log time continues where it stopped, and nothing expires too soon. The *timestamps* that clients see are log time
+plus a *correction*, which keeps them close to the wall clock (guarantees TTL-1 and TTL-5; ADR 0031).
 
 **Wake-up times** (``next_wake``). Waking an idle process costs 60 to 300 µs, and tasks that wake at the same moment share
 that cost. A periodic task therefore sleeps *until* the next multiple of its interval on Trio's clock, not *for* its interval,
@@ -65,7 +65,7 @@ class ClockReading:
     boot_ns: int
     log_time_ms: int
     wall_ms: int = 0
-    """The wall-clock time, or 0 in readings saved by release 0.2.0."""
+    """The wall-clock time. Release 0.2.0 did not save it, so in its readings this is 0 and ``log_time_ms`` is used instead."""
     resuming: bool = False
     """Whether log time was stopped on purpose, by a restore or a pause, and timestamps have not been corrected for that yet."""
     explained_until_ms: int = 0
@@ -79,8 +79,8 @@ class ClockReading:
     def elapsed_ms(self, now: ClockReading, wall_ms: int) -> int | None:
         """Return the time from this reading to ``now``, or ``None`` if the boot clock cannot tell, as after a reboot.
 
-        Without two boot ids to compare, the boot clock is trusted if the wall clock has advanced by the same amount. A reboot
-        or a move to another machine shifts only one of the two, and so does setting the wall clock.
+        ``wall_ms`` is the current wall-clock time. If either boot id is unknown, a reboot is ruled out by checking that the boot
+        clock and the wall clock have advanced by the same amount.
         """
         if self.boot_ns > now.boot_ns or not (self.boot_id or self.boot_ns):
             return None
@@ -95,9 +95,11 @@ class ClockReading:
 def log_time_at_start(saved: ClockReading | None, now: ClockReading, newest_entry_ms: int, wall_ms: int) -> tuple[int, bool]:
     """Return the log time at which a node starts, and whether it accounts for all the time that has passed.
 
-    ``saved`` is the last reading from a previous run. It is ``None`` for a new directory and for one written by release
-    0.1.0, whose log time was the wall clock. ``newest_entry_ms`` is 0 for an empty log. Only the boot clock of ``now`` is
-    used.
+    ``saved`` is the last clock reading before the node stopped, and ``now`` has the current boot clock. ``newest_entry_ms`` is
+    the log time of the last entry, or 0 for an empty log.
+
+    Release 0.1.0 saved no reading, because it used the wall clock as log time. If ``saved`` is ``None``, log time therefore
+    starts at ``wall_ms``, but at most a day after the last entry, in case the wall clock is wrong.
     """
     if not newest_entry_ms and (saved is None or not saved.log_time_ms):
         return wall_ms, True

@@ -8,9 +8,11 @@ A *lease* gives records to one worker for a time. The worker gets a *receipt* fo
 record or *nacks* it (reports a failure). A record is *finished* once it is acknowledged, dead-lettered, cancelled or deleted.
 
 The body is ``u64 queue id`` followed by the operations, little-endian: ``u8 kind | u8 flags | u16 partition | u32 count | u64
-first | u64 lease | i64 milliseconds``. With flag 1, ``count`` 64-bit hashes of the records' keys follow. With flag 2, each
-record has its own lease, numbered upwards from ``lease``, so that workers that receive one record each can share an
-operation. With flag 4, ``u16 length`` and that many bytes of data follow.
+first offset | u64 lease | i64 milliseconds``. At most one flag is set:
+
+* 1: ``count`` 64-bit hashes of the records' keys follow.
+* 2: each record has its own lease, numbered upwards from ``lease``. One operation can then serve many single-record workers.
+* 4: ``u16 length`` and that many bytes of data follow.
 
 A receipt is 32 hexadecimal digits: the offset (16), the partition (4) and the lease number (12). Lease numbers are never
 reused, so a stale receipt is detected without a lookup table.
@@ -71,16 +73,16 @@ class QueueOpKind(enum.IntEnum):
     DEAD_LETTER = 7
     """Remove records after their last attempt. Their dead letters are appended in the same log entry."""
     RELEASE = 8
-    """Make the records available at once, without counting the attempt. With partition ordering, all later records too."""
+    """End the lease without counting the attempt. With partition ordering, also release all later records."""
     END_DELAY = 9
     """Make the records that are not leased due at once. Used for erased records, so that they can be removed."""
     # The remaining kinds need feature level 3.
     PAUSE = 10
     """Pause the whole queue if ``ms`` is 1, or resume it if ``ms`` is 0. The range of records is ignored."""
     CANCEL = 11
-    """Finish the records, read or unread, that have no unexpired lease."""
+    """Finish the records, except those that a worker currently holds. The queue need not have read them yet."""
     RUN_NOW = 12
-    """End the delay or backoff of the records, read or unread, that have no unexpired lease."""
+    """End the records' delay or backoff. It selects records as ``CANCEL`` does."""
     NOTE_FAILURE = 13
     """Keep ``data`` as the reason why the current attempt of the leased record ``first`` failed. A ``NACK`` follows."""
 

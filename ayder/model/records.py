@@ -21,7 +21,7 @@ PartitionUid = NewType("PartitionUid", int)
 MAX_PARTITIONS = 1024
 NO_OFFSET = -1
 NO_PARTITION = -1
-"""Means "no partition specified" in a request. The C version of ayder returns this value, and its clients send it back."""
+"""Means "no partition specified" in a request. Clients of ayder's predecessor, which was written in C, send this value."""
 
 TOPIC_NAME: Final = "[A-Za-z0-9_][A-Za-z0-9._:-]{0,127}"
 """Pattern for topic and group names."""
@@ -70,7 +70,7 @@ class TopicPosition:
     turn: int = 0
 
     def within(self, partitions: int) -> list[int]:
-        """Return the next offsets, padded with zeros to ``partitions`` items."""
+        """Return the next offset to read in each of a topic's ``partitions``, with 0 for those that were added since."""
         return [*self.offsets, *[0] * (partitions - len(self.offsets))]
 
     def is_before(self, ends: tuple[int, ...]) -> bool:

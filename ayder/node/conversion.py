@@ -212,7 +212,8 @@ class ClusterConversion:
     async def _maintain_member_file(self) -> None:
         """Keep the ``member`` file up to date until cancelled.
 
-        The file lists the other members and says whether any of them votes, and could therefore repair this node's log.
+        The file lists the other members. It also says whether any of them is a voter, because only then can this node count on
+        another to repair its log.
         """
         consensus, store = self._driver.consensus, self._store
         assert self._member_file is not None and can_join_cluster(store)

@@ -27,7 +27,7 @@ _MAX_TRACKED_TOPICS: Final = 16_384
 _MAX_REQUEST_SERIES: Final = 2048
 
 OLD_BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5)
-"""The latency buckets, in seconds, of ayder's predecessor written in C. Some metrics keep them for compatibility."""
+"""The latency buckets, in seconds, that ayder's predecessor used. Metrics that it also had keep them, for existing dashboards."""
 LATENCY_BOUNDS: Final = (0.0001, 0.00025, *OLD_BOUNDS, 1.0, 2.5, 5.0, 10.0, 60.0)
 SIZE_BOUNDS: Final = tuple(float(1 << power) for power in range(8, 25, 2))
 """Size buckets in bytes, from 256 B to 16 MiB."""
@@ -70,7 +70,7 @@ class PeerSample:
 
 @attrs.frozen(slots=True)
 class QueueSample:
-    """A queue's record counts, and the ages in seconds of its oldest record, its oldest due record and its oldest lease."""
+    """A queue's record counts, and the ages of its oldest record (``oldest_s``), due record (``lag_s``) and lease."""
 
     ready: int
     in_flight: int
@@ -184,7 +184,7 @@ GAUGES: Final[dict[str, str]] = {
     "ramforge_ha_joint_active": "1 while a membership change is in progress",
     "ramforge_ha_fresh_quorum": "1 when this node has heard from a majority recently",
 }
-"""Help text for each gauge."""
+"""Help text for each gauge. The ``ramforge_`` names come from ayder's predecessor. Rocket topics are held only in memory."""
 
 COUNTERS: Final[dict[str, str]] = {
     "ayder_http_frontend_exits": "Frontend processes that exited or hung, and whose clients were disconnected",
@@ -206,7 +206,7 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_scrub_damages": "Corrupt files found by the scrubber",
     "ayder_kv_changes_sent": "KV changes sent to watchers, counted once per watcher",
 }
-"""Help text for each unlabelled counter. The exported name ends in ``_total``."""
+"""Help text for each unlabelled counter, which is exported with ``_total``. A rocket topic starts an epoch when it is emptied."""
 
 
 class LabelledMetric(NamedTuple):
@@ -314,7 +314,7 @@ class Metrics:
         self._series_suppliers[name] = read
 
     def sample(self, sample: Sample) -> Sample:
-        """Add copies of the counters and the values of the registered gauges to ``sample``."""
+        """Add copies of the histograms and the current values of the registered metrics to ``sample``, and return it."""
         sample.requests = {key: histogram.copy() for key, histogram in self._requests.items()}
         sample.append = self._append.copy()
         sample.block_bytes = self._block_bytes.copy()

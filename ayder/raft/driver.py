@@ -1,9 +1,13 @@
 """Runs the consensus module: ticks it, writes its log to disk, sends its messages and applies committed entries.
 
-Three tasks share the driver. The poller calls back when a write finishes and at the end of each iteration, the ticker counts
-time, and the apply loop reads and applies committed entries that are no longer in memory. The *peer streams*, which are the
-connections to the other nodes, call ``receive`` and ``next_append``. Everything between two awaits is one atomic step, and
-``advance`` handles the effects of each step.
+Three tasks share the driver:
+
+* The *poller* waits for sockets. It calls the driver when a write finishes, and after each round of socket events.
+* The *ticker* advances Raft's election and heartbeat timers.
+* The *apply loop* reads and applies committed entries that are no longer in memory.
+
+The *peer streams*, which are the connections to the other nodes, call ``receive`` and ``next_append``. Everything between two
+awaits is one atomic step, and ``advance`` handles the effects of each step.
 
 On the leader, a *block* of client commands takes this path: ``next_batch`` proposes it as one log entry, the writer thread syncs
 it while the peer streams replicate it, ``batch_written`` reports it to consensus, and ``apply_committed`` applies it.
@@ -12,8 +16,8 @@ it while the peer streams replicate it, ``batch_written`` reports it to consensu
 
 * 0: there is space.
 * A time: a write failed on a full disk. Client writes are rejected, and at that time the driver tries to write again.
-* ``_UNTIL_SPACE_NS``: a cluster member's write fitted only by using the disk reserve (``disk_calls.py``). Client writes are
-  rejected until a write fits without the reserve, or ``space_recovered`` is called.
+* ``_UNTIL_SPACE_NS``: a cluster member's write fitted only by using the *reserve*, space that is set aside for a full disk
+  (``disk_calls.py``). Client writes are rejected until a write fits without the reserve, or ``space_recovered`` is called.
 
 Invariants:
 
@@ -23,7 +27,7 @@ Invariants:
 * A message that depends on a write is sent only after that append has returned.
 * An exception in any of these tasks stops the node, unless a listener or a response callback raised it.
 
-References: thesis 3.8, 6.4, 10.2.1; guarantees R-6, D-1.
+References: Ongaro's Raft thesis 3.8, 6.4, 10.2.1; guarantees R-6, D-1.
 """
 
 from __future__ import annotations
@@ -98,8 +102,8 @@ class _Broadcast:
 class HalfApplied:
     """An ``Applier`` that raises ``failure`` on every use. It replaces the real one after an entry was only partly applied.
 
-    The state is then invalid, but the driver's caller, such as a request handler, may catch the exception. The next use is soon
-    in one of the driver's own tasks, where the exception stops the node.
+    The state is then invalid and the node must stop, but the original exception may be caught, for example by a request handler.
+    Raising it on every use ensures that it soon reaches one of the driver's own tasks, which stops the node.
     """
 
     def __init__(self, failure: BaseException) -> None:
@@ -134,7 +138,7 @@ class Driver:
     entry_received: Callable[[int], None] | None
     """Called with the log time of the newest entry received from a leader."""
     poller: Poller
-    """The socket poller, which runs as long as the driver. An iteration that receives records starts the next write."""
+    """The socket poller, which runs as long as the driver. After a round of socket events, it starts the next log write."""
     applying: trio.Lock
     """Held while entries are read from disk and applied, and while a snapshot replaces the log."""
     ready: bool
@@ -285,7 +289,7 @@ class Driver:
         if not self._is_for_consensus(peer, message):
             return None
         if isinstance(message, AppendEntries):
-            # A leader resends an entry whose write takes an election timeout. The copies are dropped, so they do not count.
+            # Count only new entries. If a write is slow, the leader sends its entries again, and those copies are discarded.
             term_at = self.consensus.log.term_at
             self._unwritten_bytes += sum([len(entry.payload) for entry in message.entries if term_at(entry.index) != entry.term])
         self.step(message)
@@ -422,7 +426,8 @@ class Driver:
 
     # -- writing: see ``batch_writer.BatchSource`` ---------------------------------------------------------------------
     def append_call(self, batch: Ready) -> Callable[[], list[Placement]]:
-        # After a full disk, a cluster member is retrying entries that other nodes may have, so it cannot drop them.
+        # A cluster member cannot drop entries that failed on a full disk, because other nodes may have them. Their retry
+        # may therefore use part of the reserve (``cannot_wait``).
         cannot_wait = not self.alone and self.refuse_until_ns > 0 and not self._probing_for_space
         return partial(self._write_calls.append, batch, self.snapshots, self._may_use_reserve(batch), cannot_wait=cannot_wait)
 
@@ -457,7 +462,7 @@ class Driver:
         self.advance()
 
     def _may_use_reserve(self, ready: Ready) -> bool:
-        """Return whether a batch may use the disk reserve: it has no client commands, or only ones that free disk space."""
+        """Return whether a batch may use the space reserved for a full disk. Its client commands, if any, must free space."""
         if ready.snapshot is not None:
             return True
         if self._probing_for_space:

@@ -5,12 +5,12 @@ C(new). Adding or removing a learner changes no majority and needs only one entr
 is *appended*, and is rolled back if the log is truncated.
 
 A MEMBERSHIP payload is a u8 version (1, or 2 with addresses) followed by three lists: voters, outgoing voters and learners.
-Each list is a u8 count and, for each name, a u8 length and UTF-8 text. Version 2 continues with the members that no
-configuration file lists: a u8 count and, for each member, its name as above, its peer address and its client URL (each a u16
-length and UTF-8 text), and a u16 priority.
+Each list is a u8 count and, for each name, a u8 length and UTF-8 text. Version 2 adds a fourth list, of the members that were
+added at run time and so appear in no settings file. It is a u8 count and, for each member, its name as above, its peer address
+and its client URL (each a u16 length and UTF-8 text), and a u16 priority.
 
 Invariants (guarantee R-14): the names in a list are sorted and unique; a learner never votes; the newest configuration at or
-before the end of the log is the one in effect. References: thesis 4.1 - 4.3; paper section 6.
+before the end of the log is the one in effect. References: Raft thesis 4.1 - 4.3; Raft paper section 6.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Membership:
     outgoing: tuple[NodeId, ...] = attrs.field(converter=_names, default=())
     learners: tuple[NodeId, ...] = attrs.field(converter=_names, default=())
     addresses: tuple[MemberAddress, ...] = attrs.field(converter=_addresses, default=())
-    """The addresses of the members that no configuration file lists."""
+    """The addresses of the members that were added at run time."""
 
     def __attrs_post_init__(self) -> None:
         assert not set(self.learners) & {*self.voters, *self.outgoing}, self
@@ -224,10 +224,10 @@ class MembershipHistory:
                 self.appended(index, membership)
 
     def may_campaign(self, node_id: NodeId, commit_index: LogIndex) -> bool:
-        """Return whether a node may campaign: it is a voter in the current configuration or in one that may be restored.
+        """Return whether a node may start an election: it is a voter in the last committed configuration or in a later one.
 
-        A node removed by an entry that is not known to be committed may be the only one whose log is long enough (thesis
-        4.2.2).
+        A node whose removal is not committed yet must still campaign, because it may be the only one whose log is long enough to
+        win (Raft thesis 4.2.2).
         """
         return any(membership.is_voter(node_id) for membership in self.possible(commit_index))
 

@@ -7,7 +7,7 @@ This module never reads entries from disk. It looks up only their terms, which t
 
 Invariants: ``commit_index <= last_index``, and it never decreases; ``persisted_index <= _taken_index <= last_index``; every
 entry after ``persisted_index`` is in memory; nothing at or before ``commit_index`` is ever truncated; terms never decrease
-along the log. References: paper figure 2 (AppendEntries); thesis 3.5, 5.1 (snapshots).
+along the log. References: Raft paper figure 2 (AppendEntries); Raft thesis 3.5, 5.1 (snapshots).
 """
 
 from __future__ import annotations
@@ -133,10 +133,11 @@ class RaftLog:
         return next((index for index, term in claimed if self.term_at(index) not in (None, term)), None)
 
     def forked_before(self, prev_index: LogIndex, entries: Sequence[LogEntry]) -> LogIndex | None:
-        """Return the index of an entry that differs from the leader's despite having the same term, or ``None``.
+        """Return the index of a local entry that cannot be in the leader's log, although the terms match, or ``None``.
 
-        Timestamps never decrease within a log. If the leader's ``entries`` are older than an entry that precedes them here,
-        two nodes must have been leader in the same term, because a member lost the record of its vote.
+        ``entries`` are those that the leader sent to follow ``prev_index``. Timestamps never decrease within a log, so if they
+        are older than a local entry before them, the logs differ. That needs two leaders in one term, which is possible only if
+        a member lost the record of its vote.
         """
         index, log_time_ms = self._newest_time
         if index <= prev_index and entries and entries[0].log_time_ms < log_time_ms:

@@ -2,12 +2,13 @@
 
 Collecting the oldest generation visits every container and stops all threads, for 10 to 20 ms with 10,000 partitions and
 50,000 keys. Nearly all of these objects live as long as their topic or key and are freed by reference counting, so they are
-frozen and the next collection visits only newer objects. Frozen cycles that later become garbage are missed, so everything is
-unfrozen for one full pass whenever the number of frozen objects has doubled (plus ``_SLACK``). Garbage can therefore at most
-double a node's memory use.
+frozen and the next collection visits only newer objects.
 
-A task polls for finished collections. A function in ``gc.callbacks`` would be notified immediately, but CPython 3.11 collects
-inside C functions, and a Python callback would allow a thread switch there, which few of them expect.
+A frozen reference cycle is never collected, even if it becomes garbage. Whenever the number of frozen objects has doubled (plus
+``_SLACK``), everything is therefore unfrozen for one collection, so garbage can at most double a node's memory use.
+
+A task polls for finished collections instead of using ``gc.callbacks``. CPython 3.11 can start a collection in the middle of a C
+function. A Python callback could then switch threads at that point, which most C code is not written to survive.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from ayder.supervision import Supervisor
 
 MAX_SCHEDULES: Final = 10_000
 MAX_DEFINITION_BYTES: Final = 64 << 10
-"""A definition is written again with each occurrence, so it must be small."""
+"""A definition is written again each time the schedule fires, so it must be small."""
 
 Authorize = Callable[[Definition], None]
 """Raises ``AyderError`` unless the caller may change the existing schedule with this definition."""
@@ -112,7 +112,7 @@ class Schedules:
     async def _prepare(self, name: str, definition: Definition) -> None:
         """Check that the schedule could fire, raise the feature level, and create the topic as a produce request would.
 
-        Older releases can store schedules, but would not fire them as the leader, hence the feature level.
+        A leader that runs an older release would never fire the schedule. Feature level 3 ensures that no node runs one.
         """
         settings = self._config.topics
         if settings.auto_create and definition.topic not in self._state.catalogue.by_name:
@@ -134,7 +134,7 @@ class Schedules:
                 authorize(old.schedule.definition)
                 write = Write(partial(self.scheduler.written, name))
                 self.store.delete(old, write)
-                self._proposals.fence()  # an erasure covers the whole entry, so no later write may share it
+                self._proposals.fence()  # end the log entry here, so that erasing the schedule cannot affect a later write
                 if (log_index := await _applied_at(write)) is not None:
                     return log_index
         return None

@@ -105,7 +105,8 @@ class AofLogStore:
         self._watermark_needs_sync = False
         """Whether the log's synced position (the watermark) must be saved durably before the next append.
 
-        Until it points into a new segment, recovery would take that segment for an unused one if its header were lost.
+        This is set when a segment is started. If the watermark still pointed to the previous segment and the new one's header
+        were damaged, recovery would discard the new one as never used.
         """
         self._may_use_reserve = False
         """Whether the next append may use the reserved disk space if the disk is full."""
@@ -127,10 +128,11 @@ class AofLogStore:
         ``node_id`` must match the ID that the log was created with. ``monotonic_ns`` is the clock that paces watermark saves.
         If ``start_over`` is true, the existing log is moved aside and replaced by an empty one.
 
-        ``incarnation`` is the number by which other members notice that this node has lost its log. On a standalone node it is
-        0: ``cluster_id`` (32 hex digits) is then used only to create the log, and opening fails if synced data was lost. On a
-        cluster member it is higher than at any earlier start: ``cluster_id`` is checked, a new directory starts out marked as
-        damaged, and a log that lost data is truncated.
+        ``incarnation`` selects one of two modes:
+
+        * 0, for a standalone node. ``cluster_id`` (32 hex digits) is used only for a new log. Opening fails if data was lost.
+        * For a cluster member, a number higher than at any earlier start. ``cluster_id`` must match. If the log is new or has
+          lost data, it is marked as damaged and stores this number, by which the other members notice that it needs repair.
 
         Raises ``CorruptLog``, ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
         """
@@ -520,7 +522,7 @@ class AofLogStore:
         return self._with_view(lambda view: lookup.find_bytes(view, uid, bytes_before))
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Return the bytes of retained records. A result of 0 gets the segment deleted, so cached counts are not trusted."""
+        """Return the size of a segment's retained records. It is counted afresh, because a result of 0 deletes the segment."""
 
         def count(view: View) -> int:
             return 0 if segment_id in view.copied else compaction.live_bytes(view.sealed_segment(segment_id), log_starts)

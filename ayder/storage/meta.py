@@ -2,8 +2,8 @@
 
 The ``meta`` file holds the *synced watermark*, which distinguishes data loss from a torn write. Everything before the
 watermark was synced, so a checksum failure there means that the disk lost data. The watermark may lag behind the synced data
-but is never ahead of it. The file has two 512-byte slots, at positions 0 and 4096 (``slot_file.py``). Slot layout,
-little-endian::
+but is never ahead of it. The file has two 512-byte slots, at positions 0 and 4096, which are written in turn so that a torn write
+leaves one intact (``slot_file.py``). ``MetaState`` and ``Watermark`` describe the fields. Slot layout, little-endian::
 
     u32 magic "AYMT" | u16 version | u16 flags (1 = damaged, 2 = joined) | u64 sequence | u64 incarnation
     u64 segment_id | u64 position | u64 index | u32 chain | u8 node id length | 3 zero bytes
@@ -36,7 +36,7 @@ DROPPED_FILE = "dropped"
 CORRUPTION_MARKER = "rot"
 """Marker file created when a reader detects corruption, and removed once a restart has verified the whole log."""
 UNUSABLE_MARKER = "useless"
-"""Marker file created when state is lost that the remaining log cannot rebuild. The next start empties the log."""
+"""Marker file created when the node has lost state and cannot rebuild it from its log. The next start empties the log."""
 LOST_SUFFIX = ".lost"
 """Suffix of the segments moved aside when a damaged log was truncated. They are kept until the node is repaired."""
 FORMAT_VERSION = 1

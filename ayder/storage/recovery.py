@@ -1,10 +1,11 @@
 """Crash recovery: reads a log directory's segments, finds the end of the log, and repairs interrupted operations.
 
-For a sealed segment, only the trailer is read, and it is trusted. An unsealed segment is scanned frame by frame for as long as
-the *checksum chain* holds: each frame's checksum covers that of the previous frame. Bytes after that point in the *newest*
-segment are the *torn tail* of an interrupted write and are truncated, unless a newer segment or the *watermark* (the position
-saved in ``meta`` up to which the log was synced) proves that more data had been synced. In that case the disk has lost data,
-and ``LostBytes`` is raised before anything is changed. A standalone node then does not start, while a cluster member truncates
+A *sealed* segment is complete and ends with a trailer, which is all that is read. An unsealed segment is scanned frame by frame
+for as long as the *checksum chain* holds: each frame's checksum covers that of the previous frame.
+
+Bytes after the last valid frame are normally the *torn tail* of an interrupted write, and are truncated. But if there is a newer
+segment, or the *watermark* (the saved position up to which the log was synced) lies beyond that frame, the disk has lost synced
+data. ``LostBytes`` is then raised before anything is changed. A standalone node does not start, while a cluster member truncates
 its log (``damage.py``).
 
 Every operation that a crash can interrupt is completed or undone here, and recovery is idempotent. See guarantees S-1 and
@@ -154,9 +155,10 @@ class _Recovery:
         self._floor = 1
         """The lowest index that a frame of an unsealed segment may replace."""
         self._missing_from = 0
-        """The first index of entries that a sealed segment omits and that no later segment has supplied yet, or 0.
+        """The first index of a gap after the sealed segments that has not been filled yet, or 0.
 
-        Sealing omits trailing entries that a later segment replaced, so recovery must find their replacements.
+        A new leader may overwrite the last entries of a segment. Their replacements go into a later segment, and sealing leaves
+        the old ones out, so recovery must find the replacements.
         """
 
     def run(self, listing: Listing) -> Recovered:

@@ -8,9 +8,10 @@ Rows follow the log order of the *driving side* (``driver``), which is the left 
 is looked up in the other side, and gets its rows at once, in the log order of its partners. A full join then makes a second pass
 with the sides swapped, for the unmatched events of the right side.
 
-A large result is returned in *pages*, one per request. An event's rows do not depend on where reading began, so a page can end
-anywhere: the next one resumes the driving side at the first event with unsent rows, and skips those of its rows that were sent.
-It searches the other side from the original start offsets. A full join starts again for each page, and skips all rows sent.
+A large result is returned in *pages*, one per request, and a page can end after any row. The next page resumes the driving side
+at the first event with unsent rows, and skips the rows of that event that were already sent (``skip_rows``). This works because
+every page searches all of the other side, so an event always gets the same rows. A full join cannot resume: for each page it
+starts from the beginning and skips all the rows that were sent.
 
 Invariant: an event is returned as unmatched only if it has no partner in the whole of the other side.
 """
@@ -79,13 +80,13 @@ class JoinMachine:
 
     @property
     def next_skip_rows(self) -> int:
-        """The ``skip_rows`` for the next page's request: how many rows it will compute again that have already been sent."""
+        """The number of rows that the request for the next page must skip, because they have already been sent."""
         passed = max(self._position, self.request.emit.skip_rows)
         return passed if self.is_full_join else passed - self._position_of_event
 
     @property
     def watermark_ms(self) -> int:
-        """The lower of the two sides' latest event times minus the allowed lateness, or 0 while a side is empty."""
+        """The latest event time that both sides have reached, minus the allowed lateness. It is 0 while a side is empty."""
         left, right = (side.newest_ms for side in self.sides)
         if left is None or right is None:
             return 0
@@ -175,7 +176,10 @@ class JoinMachine:
         self._position_of_event = self._position
 
     def _left_first(self, time_ms: int, offset: int, partners: Sequence[Partner]) -> Generator[None, None, list[Partner]]:
-        """Apply ``dedupe_once`` to a record's matches: keep those where the left ``(time, offset)`` is not after the right."""
+        """Return the matches of the record at ``time_ms`` and ``offset`` for which the pair's left record is not the later one.
+
+        This implements the ``dedupe_once`` option, with which a self-join returns each pair once instead of in both orders.
+        """
         position, is_kept = (time_ms, offset), ge if self._side == LEFT else le
         kept = []
         for first in range(0, len(partners), PARTNERS_PER_CALL):

@@ -1,7 +1,7 @@
 """Warnings in query and join responses about records that were skipped or possibly misread.
 
 Each warning says how many records are affected, where the first one is, and what to do. Programs should use ``stats``
-instead.
+instead. ``run`` is the object that executed the query, and has counted what it skipped.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def _about_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> It
 
 
 def _other_type(condition: Condition, held: Any) -> str | None:
-    """Explain why no field value of the same type as ``held`` can match the condition, or return ``None`` if one can."""
+    """If the type of the field value ``held`` rules out a match with the condition, return an explanation."""
     compared, value = comparable(held), condition.value
     if compared is None:
         return None
@@ -229,7 +229,10 @@ def _unit_of(field: str, unit_name: str, place: str) -> str:
 def _about_times(
     path: str, field: str, unit: TimeUnit | None, unit_name: str, in_early_1970: int, missing_time: Omissions
 ) -> Iterator[str]:
-    """Warn about the event times in ``field``. ``path`` and ``unit_name`` are the request fields that set it and its unit."""
+    """Warn about records whose time ``field`` was missing, or fell in early 1970, which suggests a wrong ``unit``.
+
+    ``path`` and ``unit_name`` are the names of the request options that set the field and its unit, for the message.
+    """
     if in_early_1970 and unit is None:
         advice = _unit_of(repr(field), unit_name, "window")
         yield f"{path}: read as milliseconds, {in_early_1970} times are in early 1970. {advice}"

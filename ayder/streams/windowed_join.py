@@ -34,17 +34,18 @@ LEFT: Final = 0
 RIGHT: Final = 1
 
 JoinKey = Any
-"""A join key: a number, a string, ``(bool,)``, or a tuple of these for several fields."""
+"""A number, a string, a boolean (wrapped in a tuple, so that it differs from 0 and 1), or a tuple of these for several fields."""
 Position = tuple[int, int]
 """Partition and offset."""
 PARTNERS_PER_CALL: Final = 1000
-"""Number of an event's partners to examine between chances to pause."""
+"""Number of an event's partners to examine before checking whether to yield to the event loop."""
 BLOCK_RECORDS: Final = 128
 """A block ends with the batch that brings it to this many records, or to ``_BLOCK_BYTES``."""
 _BLOCK_BYTES: Final = 64 << 10
 SPARE_BYTES: Final = 8 << 20
 """Initial amount of memory for blocks outside the current window."""
 _EVENT_BYTES: Final = 330
+"""Estimated memory of one cached event, without its body."""
 _TABLES: Final = 16
 """Keys are split over several dicts, because resizing a dict copies all its entries at once."""
 
@@ -225,7 +226,7 @@ class WindowedJoin:
         self.memory_bytes += size
 
     def evict(self, spare_bytes: int) -> Iterator[None]:
-        """Free the blocks outside the window of the last ``move_to``, except for ``spare_bytes``. Yields to allow pauses."""
+        """Evict the blocks that the last ``move_to`` did not need, keeping up to ``spare_bytes`` of them. Yields for pauses."""
         needed_bytes = sum([self._loaded[block].memory_bytes for block in self._needed if block in self._loaded])
         while self.memory_bytes - needed_bytes > spare_bytes:
             _, loaded = self._loaded.popitem(last=False)  # the needed blocks come last
@@ -247,6 +248,7 @@ class WindowedJoin:
     def update_covered(self) -> None:
         """Set ``covered`` to the widest range around the time of the last ``move_to`` that needs only blocks in memory."""
         blocks, latest_ms = self.index.blocks, self.index.latest_ms
+        # Find the nearest event time on each side of the current window that belongs to a block that is not in memory.
         after = bisect_right(blocks, self._time_ms + self._size_ms, key=_min_ms)
         missing_before_ms, missing_after_ms = -math.inf, math.inf
         for at in range(after, len(blocks)):

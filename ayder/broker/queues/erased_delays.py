@@ -1,11 +1,12 @@
 """End the delays of erased records in an ordered queue.
 
-The dispatcher removes an erased record when it is due. Until then, the record would block the later records of its key or
-partition. This module finds such records and makes them due at once. Erasures stay in the replicated state, so a new leader
-repeats the search.
+An *erasure* removes the contents of records at a user's request. A queue drops an erased record only when it is due for delivery,
+so a delayed one would block the later records of its key or partition until then. This module finds such records and makes them
+due at once. Erasures stay in the replicated state, so a new leader repeats the search.
 
 A partition's *floor* is its first unfinished offset, and its *frontier* is the first that the queue has not read. The unfinished
-records in between are stored in *chunks* of columns (``state/in_flight.py``).
+records in between are tracked in *chunks*, which hold parallel arrays such as ``offsets`` and ``until``, the time at which each
+record's delay or lease ends (``state/in_flight.py``). A ``uid`` is a partition's id.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class ErasedDelays:
             erasures = [erasure for erasure in known if erasure.index > self._erasure_index]
             self._erasure_index = known[-1].index
             for uid, records in in_flight.items():
-                shared = self._shared.get(partition_of(uid))  # it may have read records whose operations are not applied yet
+                shared = self._shared.get(partition_of(uid))  # the leader's read position, which may be ahead of the frontier
                 read_to = max(records.frontier, 0 if shared is None else shared.next_unread)
                 if records.floor < read_to:
                     erased_to = max(erasure.ends.get(uid, 0) for erasure in erasures)
@@ -68,7 +69,7 @@ class ErasedDelays:
         return self._next_uid() is not None
 
     def _next_uid(self) -> int | None:
-        """Return a partition that can be searched, because the replicated state shows all its unsearched records as read."""
+        """Return the id of a partition to search next, if any. Its unsearched offsets must all be below its frontier."""
         in_flight = self._queue.in_flight
         return next((uid for uid, offsets in self._unsearched.items() if offsets.stop <= in_flight[uid].frontier), None)
 
@@ -103,7 +104,7 @@ class ErasedDelays:
         for offset in erased_offsets(page):
             if records.lease_of(offset):
                 self._leased.add((uid, offset))
-            elif records.attempts_of(offset, 1) and not records.is_free(offset, now_ms):
+            elif records.attempts_of(offset, 1) and not records.is_free(offset, now_ms):  # unfinished, and still delayed
                 ops.append(QueueOp(QueueOpKind.END_DELAY, partition_of(uid), offset, 1, 0, 0))
         if ops:
             await submit(ops)

@@ -6,9 +6,10 @@
 * ``retrying``: its last attempt failed or its lease expired, whether or not its backoff is over.
 * ``dead``: a pending dead letter (``dead_letter_index.py``).
 
-A request examines a bounded number of records, so a page may be short or empty although the list continues. The unfinished
-records before a partition's *frontier* (its first unread offset) are stored in *chunks* of columns, and a chunk that cannot hold
-a match is skipped at almost no cost.
+A request has a *budget* of records to examine, so a page may be short or empty although the list continues.
+
+A partition's *frontier* is the first offset that the queue has not read. The unfinished records before it are tracked in memory,
+in *chunks* of parallel arrays, and a chunk that cannot hold a match is skipped. Those after it must be read from the log.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ PREVIEW_BYTES: Final = 256
 
 _MAX_EXAMINED: Final = 20_000
 _UNREAD_COST: Final = 10
-"""An unread record counts as this many in-flight ones, because its headers must be read."""
+"""The cost to the budget of a record that must be read from the log. One that is tracked in memory costs 1."""
 _PAGE_RECORDS: Final = 250
 _PAGE_BYTES: Final = 1 << 20
 _BYTES_PER_UNIT: Final = 1024
@@ -162,7 +163,7 @@ class UnfinishedJobs:
             return offset  # a worker has read these records meanwhile
         for at, (until_ms, only_for) in enumerate(deliveries(page, self._correction_ms, records), page.start_offset):
             state = RecordState(until_ms, 0, 0)
-            if only_for in ("", self._queue.group) and self._is_wanted(state):
+            if only_for in ("", self._queue.group) and self._is_wanted(state):  # skip dead letters requeued for other queues
                 if len(matches) >= limit:
                     return at
                 matches[at] = state
@@ -189,7 +190,7 @@ def _has_nonzero(column: array[int]) -> bool:
 
 
 async def dead_jobs(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic: Topic, start: Position, limit: int) -> JobPage:
-    """Return up to ``limit`` pending dead letters, from ``start`` in the dead-letter topic on. Raises ``AyderError``."""
+    """Return up to ``limit`` pending dead letters. ``start`` is a position in the dead-letter topic. Raises ``AyderError``."""
     dead = index.topic_of(queue)
     if dead is None:
         return [], None

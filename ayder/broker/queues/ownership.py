@@ -1,4 +1,4 @@
-"""Which worker may read each partition of a queue that is ordered by partition, and the commands that change this."""
+"""Assigns the partitions of a partition-ordered queue to workers. A partition's *owner* is the one worker that may read it."""
 
 from __future__ import annotations
 
@@ -82,8 +82,8 @@ class Ownership:
     async def _assign(self, numbers: Sequence[int], worker: str) -> None:
         if not numbers:
             return
-        # An assignment ends the old owner's leases without counting the attempt. The first record was really attempted, though,
-        # and may be what crashes the workers, so it is nacked beforehand.
+        # An assignment ends the old owner's expired leases without counting them as attempts. The oldest unfinished record
+        # (``floor``) may be what crashed that worker, though, so it is nacked first, which does count an attempt.
         expired = []
         for number in numbers:
             records = self._partition(number).records

@@ -54,7 +54,7 @@ class PageSource:
         loaded = self.loaded
         if loaded is not None and loaded.uid == partition.uid:
             self.loaded = None
-            if loaded.start_offset == offset and loaded.slices:  # it is empty if retention overtook the read
+            if loaded.start_offset == offset and loaded.slices:  # it is empty if retention deleted the records
                 return loaded.first(limit, max_bytes)
         run = self._run
         if run is not None and self._run_uid == partition.uid and run.base_offset <= offset <= run.end_offset - limit:
@@ -71,7 +71,7 @@ class PageSource:
         return page
 
     def prefetch_after(self, cached: CachedRun, shared: SharedPartition, partition: Partition) -> None:
-        """Remember the stored batch that is being delivered, and prefetch the records after it, at most once per batch."""
+        """Remember ``cached`` as the batch being delivered, and prefetch the records after it unless ``shared`` already has."""
         self._run, self._run_uid = cached, partition.uid
         end = cached.end_offset
         if end > shared.prefetched_to:

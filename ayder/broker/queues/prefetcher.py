@@ -22,7 +22,7 @@ PREFETCH_TASK: Final = "queue_prefetch"
 _MAX_RECORDS: Final = 4_000
 _MAX_BYTES: Final = 256 << 10
 _MIN_BYTES: Final = 32 << 10
-"""A partition with a smaller share of the cache is read on demand, because a prefetch would not save a disk read."""
+"""A partition is prefetched only if it can use at least this much of the cache. A smaller prefetch would not save a read."""
 _MAX_PENDING: Final = 64
 """Maximum number of partitions awaiting a prefetch. Further requests are dropped, and those records are read on demand."""
 
@@ -54,7 +54,7 @@ class Prefetcher:
                 topic = f"topic {topic_of(uid)}"
                 try:
                     if self._supervisor.is_due(PREFETCH_TASK, topic):
-                        # The worker that needs these records will get an ``AyderError`` itself.
+                        # A read error is ignored here, because the worker that needs these records will get it too.
                         with self._supervisor.contain(PREFETCH_TASK, topic), suppress(AyderError):
                             await self._read(partition, offset)
                 finally:

@@ -1,8 +1,8 @@
-"""The idempotency window of one partition below feature level 2.
+"""The older form of a partition's idempotency window, which stores each key in full.
 
-The *window* remembers the results of recent produce requests by idempotency key, so that a retry gets the same result. Feature
-level 2 is reached once every node supports the more compact form in ``key_window.py``. Until then full keys are stored, because
-older releases expect them in checkpoints.
+The *window* remembers the results of recent produce requests by idempotency key, so that a retry gets the same result. Older
+releases can read only this form from a checkpoint. It is therefore used until the cluster reaches feature level 2, which means
+that every node supports the more compact form in ``key_window.py``.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class IdempotencyWindow:
         self._oldest_keys: list[bytes] = []
         """The keys of ``_oldest``, oldest last. Finding a dict's first key slows down as keys are deleted from its front."""
         self._settled: tuple[dict[bytes, Seen], ...] = ()
-        """The generations of keys between the oldest and the newest. They never change, so snapshots can share them."""
+        """The generations of keys between the oldest and the newest. They never change, so checkpoints can share them."""
         self._newest: dict[bytes, Seen] = {}
         self._count = len(seen or ())
         items = iter((seen or {}).items())
@@ -116,7 +116,7 @@ class IdempotencyWindow:
         self._count -= 1
 
     def _begin_generation(self) -> None:
-        """Pick the next-oldest dict of keys to evict from. A dict that a snapshot may share is copied first."""
+        """Pick the next-oldest dict of keys to evict from. A dict that a checkpoint may share is copied first."""
         if self._settled:
             self._oldest, self._settled = self._settled[0].copy(), self._settled[1:]
         else:

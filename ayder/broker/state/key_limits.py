@@ -21,13 +21,16 @@ class KeyLimits:
 
     def __init__(self, policy: SetIdempotencyPolicy | None = None) -> None:
         self.policy = policy
-        """The policy, or ``None`` before feature level 2."""
+        """The minimum lifetime and memory limit, or ``None`` until the cluster reaches feature level 2, which introduced them."""
         self.excess: dict[int, int] = {}
         """Excess bytes by partition id, for the partitions that have any."""
         self.excess_bytes = 0
 
     def minimum_ms(self, window_entries: int) -> int:
-        """Return the minimum lifetime of idempotency keys in a window of ``window_entries`` keys, or 0 if it has none."""
+        """Return the minimum lifetime of idempotency keys in a partition that remembers ``window_entries`` of them.
+
+        It is 0 if there is no policy, or if the policy was set for another number of keys.
+        """
         policy = self.policy
         return policy.minimum_ms if policy is not None and policy.window_entries == window_entries else 0
 

@@ -48,7 +48,7 @@ class Stream(msgspec.Struct, array_like=True):
     reason: str = ""
     """Why the query failed."""
     next_offsets: dict[int, int] = {}
-    """The next offset to read. A key's low 48 bits are a partition's id, and the rest number the query's input (join side)."""
+    """The next offset to read, by ``input << 48 | partition id``. ``input`` is 0, or 1 for the second topic of a join."""
     metadata: bytes = b""
     """Operator state, which is opaque to the broker."""
     stepped_at_ms: int = 0

@@ -1,4 +1,4 @@
-"""Plots one or two runs as SVG: latency by percentile, and throughput over time."""
+"""Plots one or two benchmark runs as SVG: latency by percentile, and throughput over time."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ class _Blobs:
         self.ends: list[bytes] = []
         self.data: list[bytes] = []
         self.starts: list[int] = []
-        """For each frame, the number to subtract from its ends."""
+        """For each frame, the position at which its ``data`` begins, on the scale of its ``ends``."""
 
     def add(self, ends: bytes, data: bytes, start: int) -> None:
         self.ends.append(ends)
@@ -103,6 +103,7 @@ class PageColumns:
         return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(self._first_rows[1:], _integers(per_frame)))
 
     def _binary(self, blobs: _Blobs) -> pa.Array:
+        """Join the frames' data into one Arrow binary array, shifting each frame's end positions to where its data now lies."""
         ends = pa.Array.from_buffers(pa.uint32(), self.count, [None, pa.py_buffer(b"".join(blobs.ends))])
         positions = accumulate(map(len, blobs.data), initial=0)
         ends = pc.add(ends, self._per_record([at - start for at, start in zip(positions, blobs.starts, strict=False)]))
@@ -121,7 +122,7 @@ class PageColumns:
             return self.lines.split(b"\n")
         values: list[bytes] = self._binary(self._values).to_pylist()
         for first, data, frame in zip(self._first_rows, self._values.data, self._frames, strict=False):
-            if frame.gap:  # the ends do not account for the line feeds between these values
+            if frame.gap:  # ``_binary`` has left the separating line feeds in these values
                 lines = data.split(b"\n")
                 values[first : first + len(lines)] = lines
         return values
@@ -133,7 +134,7 @@ class PageColumns:
 
     def offsets(self) -> pa.Array:
         """Return the records' offsets."""
-        row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))
+        row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))  # 1, 2, 3, ...
         shifts = [frame.base_offset - first - 1 for frame, first in zip(self._frames, self._first_rows, strict=False)]
         return pc.add(row_numbers, self._per_record(shifts))
 

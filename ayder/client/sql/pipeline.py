@@ -12,9 +12,11 @@ A transaction requires that the position and the types are still those that the 
 (another process runs the same pipeline, or the group was reset), or its outcome is unknown, the pipeline goes back to resuming.
 That condition alone ensures that each row is written exactly once, so transactions need no idempotency key.
 
-Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of some
-record, it is tried with half as many, until that record is alone. The record then goes to the dead-letter topic or stops the
-pipeline, with everything before it written.
+Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of an
+unknown record, it is repeated with half as many records, until the bad one is alone. That record then goes to the dead-letter
+topic. If there is none, the pipeline stops, having written everything before the record.
+
+Methods that return a ``Plan`` are generators that yield their requests, so that blocking and async clients can both run them.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ from ayder.client.sql.value_types import sql_type
 NAMESPACE: Final = "ayder.sql"
 """The KV namespace that holds the column types of each group and source."""
 _MAX_ROWS: Final = 9000
-"""Leaves room for the commits within a node's default limit of 10,000 operations. A single record may have more rows."""
+"""Rows per transaction, unless one record has more. With the offset commits, it fits a node's default of 10,000 operations."""
 _MAX_BYTES: Final = 4 << 20
 _FIRST_STEP_RECORDS: Final = 256
 _MAX_REASON_CHARACTERS: Final = 500
@@ -117,9 +119,9 @@ class Pipeline:
 
     # -- resuming -------------------------------------------------------------------------------------------------
     def _resume(self) -> Plan[None]:
-        yield from self._load_types()  # first, so that their version cannot be newer than the position
+        yield from self._load_types()  # before the position is read, so that the types are never newer than the position
         yield from self._source.open(follow=self._options.follow)
-        if not self._source.committed:  # a group that was deleted, or whose topic was, starts afresh
+        if not self._source.committed:  # the group is new, or it or its topic was deleted, so stored types no longer apply
             self._stored = {}
         fields = self._types.fields | self._stored | self._source.declared_fields
         self._types = ColumnTypes(fields, self._statement.needed)
@@ -169,7 +171,7 @@ class Pipeline:
         describe = Call("GET", f"/broker/topics/{path_segment(topic)}", json_of, changes=False)
         try:
             info = yield from self._policy.execute(describe)
-        except Forbidden as error:  # any scope for the topic would allow this request, and the node names another
+        except Forbidden as error:  # any scope for the topic allows this request, so name the one that the pipeline needs
             raise _lacks_scope(error, f"produce:{topic}", "the pipeline writes to that topic") from None
         except NotFound:
             body = as_bytes({"name": topic, "partitions": self._source.partitions})
@@ -187,7 +189,7 @@ class Pipeline:
     # -- running --------------------------------------------------------------------------------------------------
     def _follow(self) -> Plan[None]:
         while not self._options.is_stopped() and (batch := (yield from self._source.next_batch())) is not None:
-            has_rows = self._reads_undecodable and any(batch.errors)  # with `_value`, undecodable records yield rows too
+            has_rows = self._reads_undecodable and any(batch.errors)
             if not self._is_bound and (self._learn(batch) or has_rows):
                 yield from self._bind()
             while batch.records:
@@ -200,13 +202,14 @@ class Pipeline:
                         continue
                     yield from self._commit(part.records, [], [self._dead_letter(part.records[0], misfit)])
                     done = 1
-                # Try twice as many records next. The step size shrinks only if this step could not take all that it was given.
+                # Next, try twice as many records as were done. After a short batch that was done whole, keep the larger size.
                 at_least = self._step_records if done == len(part.records) else 1
                 self._step_records = min(_MAX_ROWS, max(2 * done, at_least))
                 batch = batch.part(done, None)
 
     @property
     def _reads_undecodable(self) -> bool:
+        """Whether the statement uses the raw ``_value`` column, in which case records that cannot be decoded yield rows too."""
         return "_value" in self._statement.metadata
 
     def _step(self, batch: Batch) -> Plan[int]:
@@ -220,7 +223,7 @@ class Pipeline:
         if indexes:
             records = [batch.records[index] for index in indexes]
             rows = yield from self._statement.apply(records, [batch.values[index] for index in indexes], _MAX_ROWS - len(misfits))
-            if rows.covered < len(indexes):
+            if rows.covered < len(indexes):  # the row limit was reached, so the remaining records wait for the next step
                 count = indexes[rows.covered]
             operations = self._produce(records, rows)
         dead_letters = [self._dead_letter(batch.records[index], misfit) for index, misfit in misfits.items() if index < count]

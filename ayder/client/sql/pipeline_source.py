@@ -2,8 +2,9 @@
 
 Partitions are merged by timestamp, so that the output keeps the order of event time, on which later windows rely.
 
-A new group starts at the oldest records that it finds. Its first transaction stores that start for every partition in which
-it is not 0. From then on, a partition without a position is unread from offset 0, so any deletion of unread records is noticed.
+The pipeline must notice if retention deletes records that it has not read. A new group starts at the oldest retained record of
+each partition, and its first transaction commits all those start offsets except 0. From then on, every partition has a known
+next offset (0 if none is committed), and records were lost if the partition begins after it.
 
 A *redriven copy* is a dead letter that was appended to the topic again for one queue only. Like an erased record, it is skipped.
 """
@@ -70,7 +71,7 @@ class Source:
         self._starts: dict[int, int] = {}
         """Where a new group starts in each partition, until its first transaction."""
         self._provisional: set[int] = set()
-        """The partitions in ``_starts`` whose entry is provisional: it becomes the offset of the first record that is read."""
+        """Partitions whose start will be set to the first record that is read, because retention may delete more until then."""
         self._initially_empty: set[int] = set()
         """The partitions that were empty when a new group first looked at them."""
         self._info: dict[str, Any] = {}

@@ -1,11 +1,13 @@
 """Parses request heads with regular expressions that are compiled from heads the server has already accepted (ADR 0041).
 
 A *head* is the request line and headers. A client library sends the same headers in the same order with every request, and a
-*template* is a pattern for such heads. The method, the header names and the values of ``KEY_HEADERS`` are literal. The path, the
-query and all other values are capture groups that accept printable ASCII only. A head that matches therefore has the framing of
-the head that the strict ``HeadReader`` checked, and contains no byte that it would reject. Any other head goes to ``HeadReader``.
+*template* is a pattern for such heads. Its literal parts, the *signature*, are the method, the header names, and the values of
+the few headers in ``KEY_HEADERS``. The path, the query and all other values are capture groups that accept printable ASCII only.
 
-All connections of a server share the templates. The token is a capture group, so no pattern contains a secret.
+A template is compiled only from a head that the strict parser, ``HeadReader``, has accepted, so any head that matches it is valid
+too. A head that matches no template goes to ``HeadReader``.
+
+All connections of a server share the templates. The ``Authorization`` value is a capture group, so no pattern contains a secret.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _find_literals: Final = re.compile(rb"\n((?i:%b):[^\r]*+|[^:]*+)[^\n]*+" % b"|".
 
 
 def signature_of(head: bytes) -> Signature:
-    """Return the signature of a head, which need not be valid."""
+    """Return the method, header names and ``KEY_HEADERS`` values of a raw request head, which need not be valid."""
     return (head.partition(b" ")[0], *_find_literals(head))
 
 

@@ -151,6 +151,7 @@ def _idempotency_use(context: Context, request: Request, plan: Plan) -> Use:
     identity = prefix + plan.idempotency_key
     window = context.kv.idempotency_window(prefix, context.kv.is_new_idempotency_key(identity))
     use = Use(identity, b"", window.maximum_ms, window.entries, window.minimum_s)
+    # Trace headers may differ between a request and its retry, so the digest leaves them out once all nodes support that.
     untraced = without_trace_headers(request.body, plan.json_values)
     return use._replace(digest=request_digest(context.node.levels, request.body, untraced, partial(_stored_digest, context, use)))
 
@@ -158,8 +159,8 @@ def _idempotency_use(context: Context, request: Request, plan: Plan) -> Use:
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> Response:
     """Do the preparation that requires waiting, then submit the transaction.
 
-    As needed, this raises the cluster's feature level, removes unused groups to make room for new ones, checks the offsets that
-    conditional commits skip, validates values against schemas and builds dead letters.
+    As needed, this raises the cluster's feature level, removes unused groups to make room for new ones, reads the records between
+    a group's committed offset and the offset that a commit expects, validates values against schemas and builds dead letters.
     """
     broker = context.broker
     for command in context.node.levels.require(TRANSACTIONS_LEVEL):

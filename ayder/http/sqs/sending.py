@@ -3,7 +3,8 @@
 The topic's memory of recent idempotency keys provides deduplication. In a FIFO queue each message has its own key, made from its
 deduplication id. In a standard queue the request has one, made from the invocation id that SDKs repeat when they retry.
 
-A *run* is a batch of records that is stored as a unit in one partition. Its ``producer`` is a digest and its idempotency key.
+A *run* is a batch of records that is stored as a unit in one partition. Its ``producer`` field, by which the broker recognises
+a retry, holds a digest of the body followed by the idempotency key.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
         deduplication_id = _identifier("MessageDeduplicationId", sha256(value).hexdigest() if given is None else given)
         headers.append((DEDUPLICATION_ID, deduplication_id))
         scope = outgoing.key if metadata.deduplication_scope == "messageGroup" else b""
-        purges = (b"%d" % metadata.purges,) if metadata.purges else ()
+        purges = (b"%d" % metadata.purges,) if metadata.purges else ()  # so that an id can be used again after PurgeQueue
         outgoing.deduplication_key = _idempotency_key(scope, deduplication_id, *purges)
     elif given is not None:
         raise invalid_parameter("MessageDeduplicationId", given, _WRONG_QUEUE_TYPE)
@@ -163,7 +164,7 @@ def _identifier(parameter: str, text: str) -> bytes:
 
 
 def _idempotency_key(*parts: bytes) -> bytes:
-    """Combine ids into a key. They are hashed so that a group id, which can be erased, is not stored a second time."""
+    """Hash ids into an idempotency key. In plain text, a message group id would survive the erasure of its records."""
     return b"sqs:" + blake2b(b" ".join(parts), digest_size=16).hexdigest().encode()
 
 
@@ -237,7 +238,7 @@ class _PendingSend(Deferred):
     queue: SqsQueue
     result: object
     duplicates: list[tuple[_RunWaiter, int]]
-    """The runs that an earlier request stored, with their offsets. Their message ids need the time of that request."""
+    """Runs that were stored before, with their offsets. A message id includes the append time, which must be read back."""
     remaining: int = 0
 
     def run_appended(self, deadline_ns: int) -> None:
@@ -283,6 +284,7 @@ class _RunWaiter(msgspec.Struct):
     deadline_ns: int
     done: bool = False
     early: bool = False
+    """Whether to be notified (``written``) before the commit. Always false."""
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
         if duplicate:

@@ -25,7 +25,7 @@ from ayder.runtime.tls import TlsSocket
 _MAX_CONNECTING: Final = 32
 """Maximum number of connections being opened. Thousands at once would stall the event loop until they all timed out."""
 _MAX_PIPELINED: Final = 16
-"""The default of ``http.max_pipelined_requests``."""
+"""Maximum number of requests pipelined on a connection. An ayder node accepts this many by default."""
 _MAX_PIPELINED_BYTES: Final = 16 << 10
 """Maximum total size of pipelined requests, which are expected to fit into an empty socket buffer."""
 
@@ -73,7 +73,7 @@ class ConnectionPool:
         )  # fmt: skip
 
     def pipeline(self, head: bytes, body: bytes, max_buffered: int) -> Exchange | None:
-        """Queue a small request, to be sent in one write with the others that arrive before the poller's iteration ends.
+        """Queue a small request, to be sent in one write with the others that are queued in this iteration of the event loop.
 
         The requests share a connection, so a slow one delays those after it, and aborting one fails them all. Return ``None``
         if the request is too large or no connection is idle; ``start`` may then be used.
@@ -133,7 +133,7 @@ class ConnectionPool:
             connection.close()
 
     def _take_idle(self) -> Connection | None:
-        """Return the most recently used connection, so that surplus ones expire."""
+        """Take an idle connection, if any. The most recently used is chosen, so that surplus ones stay idle and expire."""
         while self._idle:
             connection, expires = self._idle.popitem()
             if trio.current_time() < expires:

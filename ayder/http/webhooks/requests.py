@@ -1,4 +1,4 @@
-"""Turns a leased record into a signed request, and the receiver's response into a ``Result``."""
+"""Builds the signed request with which an outbound webhook delivers a queue's record, and interprets the response."""
 
 from __future__ import annotations
 
@@ -46,9 +46,10 @@ class Event:
 
 
 def event_of(cluster_name: str, page: Page, lease: int) -> Event:
-    """Return the only record of ``page``, which is leased under the number ``lease``, with the ``webhook-id`` to send it with.
+    """Return the event to deliver for ``page``, which holds one record with the lease number ``lease``.
 
-    The timestamp is part of the id because a restored or recreated cluster reuses topic ids and offsets for other records.
+    Its ``webhook-id`` is a hash of ``cluster_name`` and the record's position and timestamp. The timestamp is included because a
+    restored or recreated cluster may put another record at the same position.
     """
     (record,) = leased_records(page, lease)
     piece = page.slices[0]
@@ -63,7 +64,7 @@ def request_headers(hook: OutboundHook, event: Event, now_s: int) -> list[tuple[
         lower = name.lower()
         is_event_attribute = lower.startswith("ce-") and lower != "ce-datacontenttype"
         if is_event_attribute and _is_field_name(name) and _is_utf8(value):
-            # An inbound hook stores these headers as they arrived, and they must not be encoded twice.
+            # A CloudEvents header that came from an inbound webhook is already percent-encoded. Do not encode it twice.
             is_encoded = _is_percent_encoded(value) and _is_utf8(unquote_to_bytes(value))
             headers.setdefault(lower.encode(), value if is_encoded else _percent_encoded(value))
         elif lower in _SENT_HEADERS and _is_field_value(value):

@@ -60,8 +60,8 @@ class LogicalType:
 def logical_type(schema: Any, *, lenient: bool = False) -> LogicalType | None:
     """Return the logical type of a primitive or ``fixed`` type, or ``None`` if it has no valid one.
 
-    ``lenient`` reproduces release 0.1.0, which also accepted decimals without a precision and times with other units or
-    sizes.
+    With ``lenient``, also accept what release 0.1.0 accepted against the specification: a decimal without a valid precision, and
+    a time or timestamp of any unit on either ``int`` or ``long``.
     """
     name = schema.get("logicalType") if isinstance(schema, dict) else None
     if not isinstance(name, str):
@@ -102,7 +102,8 @@ def _max_precision(size_bytes: int) -> int:
 def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) -> Converter | None:
     """Return a function that makes values of a primitive or ``fixed`` type JSON-like, or ``None`` if they already are.
 
-    ``written`` is the writer's type, if it differs.
+    ``schema`` is the reader's type, and ``written`` the writer's if it differs. ``lenient`` converts as release 0.1.0 did, which
+    left floats as they were and ignored the writer's logical type.
     """
     base = _base_of(schema)
     if base == "float":

@@ -3,9 +3,8 @@
 A ``restoring`` marker is durably written first and durably removed last. In between, each file is written under its final
 name and fsynced. A node does not open a directory that contains the marker; the operator must empty it and restore again.
 
-A restore can change the cluster ID. A sealed segment's header holds the ID of the cluster that wrote it, which seeds the
-frame checksums. Its trailer holds the ID of the cluster that now owns it, and recovery checks that one, so only trailers are
-rewritten.
+A restore can change the cluster ID, which a sealed segment stores twice. The copy in the header stays as it is, because the frame
+checksums depend on it. Only the copy in the trailer is rewritten, and that is the one that recovery checks.
 
 A restored directory gets a ``clock`` file that makes log time continue from the newest entry. Without that file the first
 start would trust the wall clock, and a clock that is or was wrong would expire data early.
@@ -74,7 +73,7 @@ def restore_archive(
 ) -> None:
     """Restore the already verified ``archive`` into ``data_directory``, as the node described by ``identity``.
 
-    ``state(data)`` returns the checkpoint state to write. The log continues in the archive's term, with no vote cast.
+    ``state`` converts the state in the archive's checkpoint to the state to write. The node gets the archive's Raft term.
     ``finish`` runs before any node can open the directory, and may add to it or reject it by raising.
 
     After ``NotEmpty`` or ``DirectoryInUse``, nothing was changed. After ``CorruptLog`` or ``OSError``, no node will open the

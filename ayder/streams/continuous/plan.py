@@ -1,4 +1,8 @@
-"""Builds a continuous query's operator, input partitions and output topic from its specification."""
+"""Builds a continuous query's executor, input partitions and output topic from its specification.
+
+A specification's ``rules`` is the version of the query semantics (``FIRST`` to ``FOURTH``) under which it was created. It is
+stored so that an upgrade does not change the query's results. A specification without one has ``FIRST``.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +94,8 @@ def stored_inputs(state: StateMachine, stream: Stream) -> list[Input]:
     Partitions that were added since then start at 0. Raises like ``decode_spec`` and ``inputs_of``.
     """
     inputs = inputs_of(state, decode_spec(stream.spec))
-    topics_read = {whole_topic(key) for key in stream.next_offsets}  # ``whole_topic`` masks the partition number
+    # If nothing of a topic has been read yet, its inputs keep the start offsets of a new query.
+    topics_read = {whole_topic(key) for key in stream.next_offsets}
     for input_ in inputs:
         if whole_topic(input_.offset_key) in topics_read:
             input_.next_offset = stream.next_offsets.get(input_.offset_key, 0)

@@ -2,7 +2,7 @@
 
 The result contains the body of ``POST /broker/join``. Joins that this grammar cannot express are written in JSON.
 
-    join    TOPIC [left · right · full] join TOPIC on FIELD = FIELD [within TIME] select FIELD, ... [limit NUMBER]
+    join    TOPIC [left | right | full] join TOPIC on FIELD = FIELD [within TIME] select FIELD, ... [limit NUMBER]
             or as in SQL: select FIELD, ... from TOPIC join ...
     FIELD   TOPIC.PATH; after ``on`` the topic is optional, and the first field then belongs to the first topic
     TIME    10m, 1h, ...: the maximum time between the two records (default: unlimited)
@@ -33,10 +33,9 @@ _EXPRESSION: Final = re.compile(r"\s(where|group|order|having|as|limit|[-*/%])\s
 """Arithmetic or a SQL clause, which would otherwise become part of a field name."""
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MAX_RECORDS: Final = 100_000
-"""Maximum number of rows in a response, and of records per topic in the dry run of a continuous join.
+"""The limit on rows, and on records per topic, that is put into the request body. ``ayder query`` removes the second limit.
 
-The value is part of the stored definitions of continuous joins, so it must not change. For a join that is not continuous, the
-caller removes the limit per topic.
+Do not change it. A continuous join stores the body as its definition, and creating it again must give an identical one.
 """
 _MAX_BYTES: Final = 32 << 20
 _EXAMPLE: Final = "orders join customers on orders.customer = customers.id select orders.total, customers.name"

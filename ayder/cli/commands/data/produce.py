@@ -237,9 +237,11 @@ class _Sender:
     def _send_batch(self, batch: Batch, batch_id: RequestId, *, may_be_stored: bool = False) -> None:
         """Send a batch. If it is too large for the node, split it in half, repeatedly if necessary.
 
-        With ``--once``, the first part has the same idempotency key as the whole batch. If the node's size limit is raised
-        before a rerun, the whole batch is therefore rejected with ``idempotency_key_reused`` instead of being stored again,
-        and it is split as before. ``may_be_stored`` is true if the batch is the pending request of an earlier run.
+        A batch is also split after ``idempotency_key_reused``. With ``--once``, its first part has the same idempotency key as
+        the whole, so that error can mean that an earlier run split the batch, under a lower size limit. Splitting it in the same
+        way lets the node recognise the parts as duplicates.
+
+        ``may_be_stored`` is true if an earlier run sent this batch and never learned the outcome.
         """
         parts = [batch]
         while parts:

@@ -1,8 +1,10 @@
 """Checks the output of ``ayder consume -o json`` that ``ayder produce --json`` copies to another topic.
 
-Two things can go wrong. A *redriven* record is a dead letter that was appended to the source topic again, for redelivery to one
-queue only; in the new topic it would be an ordinary record, and so a duplicate. Also, a copied record keeps its partition
-number, which may not be the partition that the new topic chooses for later records with the same key.
+Two things can go wrong in such a copy:
+
+* The source may have *redriven* records: dead letters that were appended to it again, for redelivery to one queue only. In the
+  new topic they would be ordinary records, and so duplicates.
+* A copied record keeps its partition number, but the new topic may put later records with the same key in another partition.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ _ONLY_FOR: Final = b"ayder-only-for"
 """The header that marks a redriven record. The constant is repeated here, because the server's modules are slow to import."""
 _KEY: Final = re.compile(rb'"key":("(?:[^"\\]|\\.)+")|"key_b64":"([^"]+)"')
 _MAX_KEYS: Final = 1000
-"""Number of keys after which the check stops. A sample is enough, because another partition count moves half the keys or more."""
+"""Number of keys to check. A sample is enough: if the topics' partition counts make keys move, at least half of them do."""
 
 
 def without_redriven(batches: Iterator[Batch]) -> Iterator[Batch]:
@@ -56,7 +58,10 @@ class KeyCheck:
         self._is_done = False
 
     def check(self, batch: Batch, form: RecordForm) -> None:
-        """Check the keys of a batch. It must already be stored, which ensures that the topic exists and the keys are valid."""
+        """Check the keys of a batch, unless the command's options (``form``) choose the partitions anew.
+
+        Call this after the batch has been produced, so that the topic exists and the keys are known to be valid.
+        """
         if self._is_done or not form.is_typed or form.repartition or form.partition is not None:
             return
         for line in batch.lines:

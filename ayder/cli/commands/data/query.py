@@ -104,7 +104,8 @@ def _from_file(node: Node, body: Any, options: Options) -> None:
     response = _ask(node, options, body, "join" if is_pair else "query")
     _show(response, options, {} if is_pair else body)
     _require_complete(body, response)
-    if response["truncated"] and not is_pair and (body.get("aggregate") or body.get("window")):  # from an older node
+    # An older node may stop at a limit and return aggregates of only the records that it has read, which would be misleading.
+    if response["truncated"] and not is_pair and (body.get("aggregate") or body.get("window")):
         raise CommandExit(REFUSED, f"the result is incomplete, because the query reached its {response['stopped_by']}")
     if response["truncated"]:
         say(f"there are more records; the request stopped at its {response['stopped_by']}")
@@ -174,6 +175,7 @@ def _join_on_older_node(node: Node, body: dict[str, Any], limit: int | None, opt
     response = _ask(node, options, {**body, **sources, "max_ms": MAX_PAGE_MS}, "join")
     _show_pairs(response, options, body)
     _require_complete(body, response)
+    # A truncated result is still correct if the node read both topics to the end and stopped only at the user's row limit.
     has_read_all = all(response["stats"][f"{side}_consumed"] < MAX_RECORDS for side in sources)
     has_all_rows = response["stopped_by"] == "max_rows" and len(response["rows"]) == limit
     if response["truncated"] and not (has_read_all and has_all_rows):

@@ -54,7 +54,7 @@ class ProduceOptions(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: bytes
     ack: AckOptions
     epoch: str
-    """For a memory-only (rocket) topic: fail the write unless the topic is still in this epoch, and so has kept its records."""
+    """If given, the write fails unless the memory-only topic still has this epoch, an id that changes when it loses records."""
     delivery: tuple[tuple[str, bytes], ...]
     """The record header that delays delivery by queues, or an empty tuple if no delay was requested."""
 
@@ -68,8 +68,8 @@ def produce_options(context: Context, raw: bytes) -> ProduceOptions:
     options = _cached_options.get(raw)
     if options is not None:
         return options
-    # Usually only the record key differs between requests, so look up the query without it. The match must start a parameter
-    # (unlike in idempotency_key=), and no earlier parameter may be a percent-encoded spelling of key.
+    # Usually only the record key differs between requests, so look up the query with its `key=` parameter cut out. This is safe
+    # only if `key=` is not the end of `idempotency_key=`, and if no percent-encoded parameter before it could also be `key`.
     before, has_key, rest = raw.partition(b"key=")
     if has_key and (not before or (before[-1] == _AMPERSAND and _PERCENT not in before)):
         key, _, after = rest.partition(b"&")
@@ -141,9 +141,9 @@ class _RecordHeaders(msgspec.Struct, frozen=True):
 
     idempotency_key: int
     traceparent: int
-    """The group number of ``traceparent`` if no other request header can become a record header, otherwise 0."""
+    """Set only if ``traceparent`` is the one request header to copy to the record, a common case that has a fast path."""
     others: dict[bytes, int]
-    """If ``traceparent`` is 0, the group number of each header that can become a record header, by name."""
+    """In all other cases, the group number of each request header that may be copied to the record, by name."""
 
 
 def _locate_record_headers(context: Context, request: Request, memo: HeadMemo) -> _RecordHeaders:
@@ -214,7 +214,7 @@ def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHea
 
 
 def _warn_of_delay_header(options: ProduceOptions, names: Iterable[bytes]) -> ProduceOptions:
-    """Return the options, with a warning if one of these request headers looks like a delay, which is ignored."""
+    """Return ``options``, with a warning added if ``names`` has a request header that looks like a delay but has no effect."""
     for name in names:
         if name.startswith(OWN_DELAY_PREFIX) and is_delay_name(name.removeprefix(b"ayder-")):
             hint = f"Ayder-Header-{DELIVER_AFTER_MS} or Ayder-Header-{DELIVER_AT}"
@@ -298,7 +298,7 @@ def producer_section(idempotency_key: bytes, body: bytes) -> bytes:
 def most_extreme_partition(requested: list[int | None]) -> int | None:
     """Return the requested partition that is least likely to exist, or ``None`` if none was requested.
 
-    That is the lowest number if it is negative, and otherwise the highest.
+    That is the lowest number if it is negative, and otherwise the highest. If this partition exists, so do all the others.
     """
     numbers = [number for number in requested if number is not None]
     if not numbers:
@@ -309,7 +309,10 @@ def most_extreme_partition(requested: list[int | None]) -> int | None:
 def by_partition(
     records: Sequence[TypedRecord], default: int | None, place: Callable[[int | None, bytes], int]
 ) -> dict[int, list[Record]]:
-    """Group records by partition. ``place`` maps a record's requested partition (or ``None``) and key to its partition."""
+    """Group records by partition, as chosen by ``place(requested partition, key)``.
+
+    ``default`` is the requested partition of the records that do not name one.
+    """
     groups: dict[int, list[Record]] = {}
     for record, requested in records:
         number = place(default if requested is None else requested, record.key)

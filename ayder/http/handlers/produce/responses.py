@@ -2,7 +2,8 @@
 
 The broker calls these objects through ``AppendWaiter``. It calls ``appended`` when the records are committed or, if the request
 allows an ``early`` response, ``written`` when they are on the leader's disk. In a *typed batch* each record may name its own
-partition, and a *run* is the batch's records for one partition. ``context.claims`` has the encoded durability fields.
+partition, and a *run* is the batch's records for one partition. ``context.claims`` holds ready-made JSON fields that tell the
+client how durable its write is.
 """
 
 from __future__ import annotations
