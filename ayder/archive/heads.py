@@ -2,7 +2,7 @@
 
 The archived entries alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says
 that a given entry was still the last one at a given log time. Each *history* (gapless archived log) has its own heads, and only
-the newest matters. Release 0.2.0 neither writes nor reads heads.
+the newest matters. A history that release 0.2.0 wrote has none.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def write_head(catalog: ArchiveCatalog, history_id: HistoryId, head: Head) -> No
 def newest_head(catalog: ArchiveCatalog, history_id: HistoryId) -> Head | None:
     """Return a history's newest readable head (completeness marker), or ``None``. May raise ``BucketError``."""
     names = [info.name for info in catalog.bucket.objects(f"{history_id}/{HEADS}") if _NAME.fullmatch(info.name)]
-    for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
+    for name in reversed(names[-8:]):  # if all of these fail, the encryption key is wrong, and the rest would fail too
         with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):
             return msgspec.msgpack.decode(catalog.read_content(name), type=Head)
     return None

@@ -80,7 +80,7 @@ def _point_at(histories: Histories, candidates: list[History], until_ms: int) ->
     history = candidates[0] if len(candidates) == 1 else histories.at(until_ms, list(covering))
     if history is None:
         raise _not_restorable(_AMBIGUOUS, histories)
-    log_time_ms, *other_times = covering[history]
+    log_time_ms, *other_times = covering[history]  # a timestamp matches several log times if the clock was set back
     newest = max(snapshot.index for snapshot, end in timelines[history].snapshots if end.log_time_ms <= log_time_ms)
     notes = _others(histories, history)
     if other_times:

@@ -272,7 +272,7 @@ class Fetcher:
         calls = [self._with_read_ahead(read) for read in reads]
         results = await trio.to_thread.run_sync(_read_each, calls, mask, corrections, limiter=self._limiter)
         self.require_live(reads[0].partition)
-        if mask is not erased.mask:
+        if mask is not erased.mask:  # records may have been erased during the read
             held.clear()
             return
         held.loads += 1
@@ -303,7 +303,7 @@ class Fetcher:
         )
 
     def cache_share(self, partition: Partition) -> int:
-        """Return how many bytes of a partition stay in the read cache while a reader visits all the topic's partitions."""
+        """Return the bytes of read cache that one reader can use for this partition, if it reads all the topic's partitions."""
         topic = self._state.catalogue.by_id.get(topic_of(partition.uid))
         return self._reader_bytes // (1 if topic is None else len(topic.partitions))
 
@@ -358,6 +358,7 @@ class Fetcher:
         The result is accurate to one stored batch of records. Timestamps supplied by producers are ignored. Raises like
         ``load``.
         """
+        # After the clock was set back, the timestamps from ``time_ms`` on correspond to several separate spans of log time.
         spans = list(log_times_from(self._state.timestamps.stretches, time_ms))
         if isinstance(partition, RocketPartition):
             for first_ms, end_ms in spans:
@@ -377,7 +378,7 @@ class Fetcher:
     async def earliest_log_times(self, places: Sequence[tuple[Partition, int]]) -> list[int]:
         """Return a lower bound on the log time of the record at each (partition, offset), without reading any record.
 
-        The bound is 0 if the record is missing or its index is damaged. Reading the record reports that.
+        The bound is 0 if the record is missing or its index is damaged. The error is raised when the record is read.
         """
         times, uncached = [0] * len(places), []
         for number, (partition, offset) in enumerate(places):

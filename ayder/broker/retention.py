@@ -123,8 +123,8 @@ class RetentionEnforcer:
     async def _measure_log_starts(self) -> None:
         """Recompute ``measured_start``, the total size of the trimmed records, for partitions that were trimmed and erased.
 
-        A trim command carries this size, in which erased records must count with their original size. A leader that ran an
-        earlier release may have counted them wrongly, which would distort the size limit.
+        A trim command carries this size, in which erased records must count with their original size. A leader that ran a
+        release before 0.4.0 may have logged too low a size, which would make the partition seem larger than it is.
         """
         affected = dict[int, Partition]()
         for erasure in self._state.erasures.known:

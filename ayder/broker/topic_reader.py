@@ -5,9 +5,9 @@ share goes to the following ones, until the page is full or nothing is left to r
 that was next in line. However small the pages are, a busy partition is therefore not served twice before each of the others is
 served once.
 
-There is one exception. If more than ``SHARES`` partitions are waiting, a partition keeps its turn until the end of a stored
-batch that is too large to stay cached until its next turn, and the partitions after it share those pages. The batch would
-otherwise be read from disk again for every page.
+There is one exception, for a stored batch of records that is too large to stay cached until its partition's next turn. If more
+than ``SHARES`` partitions are waiting and a page ends inside such a batch, the next page starts with the same partition again.
+Otherwise the batch would be read from disk once for every turn.
 
 Invariants: a page reflects the topic at the moment it is returned. A position never skips an unread record, except records
 removed by retention, which are reported. A page contains at least one record if any is available.
@@ -80,8 +80,8 @@ async def wait_for_records(fetcher: Fetcher, partitions: Sequence[Partition], po
 class _PageBuilder:
     """Builds one ``TopicPage`` from the records in memory, or finds out which records must be loaded first.
 
-    The partitions that have records wait in one line, which is stored in three parts: ``_turns``, ``_unvisited`` and
-    ``_served``, in that order. A builder is valid only until the next ``await``.
+    The partitions that have records wait in line: first those in ``_turns``, then ``_unvisited``, then ``_served``. A *part* is
+    what one partition contributes to the page. A builder is valid only until the next ``await``.
     """
 
     def __init__(self, asked: TopicRead, fetcher: Fetcher, held: HeldRuns | None = None) -> None:
@@ -123,7 +123,7 @@ class _PageBuilder:
             if self._is_wide:
                 cached = self._fetcher.run_in_memory(partition, offset)
                 if cached is not None and cached.base_offset < offset and self._fetcher.is_oversized(partition, cached):
-                    limit = min(limit, cached.end_offset - offset)  # the partition's turn ends with this run
+                    limit = min(limit, cached.end_offset - offset)  # the partition's turn ends with this batch
             yield Read(partition, offset, limit, max(1, self._bytes_left // sharing))
 
     def fill(self, *, may_be_short: bool = False) -> bool:

@@ -82,7 +82,7 @@ class AsyncTransport:
         origin, request = encode_request(exchange)
         is_gone = None if exchange.is_gone is None else partial(self._run_probes, exchange.is_gone, loop)
         connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop, is_gone)
-        if not exchange.is_repeatable:  # it could not be retried on another node, so wait for the response
+        if not exchange.is_repeatable:  # giving up early is useless for a request that must not be sent again
             is_gone = None
         try:
             with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
@@ -138,7 +138,7 @@ def _system_context() -> ssl.SSLContext:
 async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: object, is_gone: _Check) -> T:
     """Run a socket operation to completion, waiting whenever the socket is not ready.
 
-    Raises ``TimeoutError`` if a single wait exceeds ``limit_s``, or if ``is_gone`` reports that the node has been replaced.
+    Raises ``TimeoutError`` if a single wait exceeds ``limit_s``, or if ``is_gone``, which is polled meanwhile, returns true.
     """
     descriptor = connected.fileno()  # given the socket, asyncio would format its repr() for every wait
     while True:

@@ -30,7 +30,7 @@ MAX_IDLE_S = 20.0
 MAX_IDLE_CONNECTIONS = 20
 """Maximum number of idle connections to one node."""
 CHECK_INTERVAL_S = 0.5
-"""Interval, in seconds, at which a transport that is waiting for a node calls ``Exchange.is_gone``."""
+"""Seconds between checks of whether a silent node is still worth waiting for (``Exchange.is_gone``)."""
 _RECEIVE_BYTES = 64 << 10
 
 
@@ -205,7 +205,7 @@ def split_origin(origin: str) -> tuple[str, int, bool]:
 
 def tls_context(verify: ssl.SSLContext | bool | str) -> ssl.SSLContext:
     """Return the TLS context for the ``verify`` argument of a client."""
-    if isinstance(verify, str):  # the async client of 0.2.0 accepted the path of CA certificates
+    if isinstance(verify, str):  # a path to CA certificates, still accepted because the async client of release 0.2.0 took one
         return ssl.create_default_context(capath=verify) if os.path.isdir(verify) else ssl.create_default_context(cafile=verify)
     if not isinstance(verify, bool):
         return verify

@@ -269,7 +269,7 @@ def _free_pairs(count: int) -> Iterator[list[int]]:
     """Reserve ``count`` pairs of consecutive free ports for the duration of the block, and yield the first port of each.
 
     The ports are below the ephemeral range, where an outgoing connection could take one before its node starts or while it is
-    down. A UDP socket with the same number, which no node uses, marks a pair as reserved for other test runs.
+    down. Nodes use only TCP, so binding the first port for UDP serves as a lock that keeps other test runs from taking the pair.
     """
     ports: list[int] = []
     with contextlib.ExitStack() as claims:

@@ -105,8 +105,10 @@ def load_config(
     """Merge the sources into a ``Config``, without I/O. ``argv_settings`` maps ``section.key`` to text.
 
     If no tokens are configured, a node that listens on loopback accepts ``DEV_TOKEN``; for any other node, ``launch.py``
-    generates a token. Pass ``bind_known=False`` if an ASGI server opens the listener, so that ``http.host`` does not show who
-    can connect. ``host_name`` is the default node id for the legacy variables, and ``cpus`` decides
+    generates a token. Pass ``bind_known=False`` if an ASGI server opens the listener, because the node may then be reachable
+    from the network whatever ``http.host`` says.
+
+    ``host_name`` is the default node id when the C version's environment variables are used. ``cpus`` determines the value of
     ``http.workers = "auto"``. Raise ``ConfigError`` with all errors found.
     """
     sources = Sources()
@@ -137,7 +139,7 @@ def load_config(
 
 
 def automatic_workers(cpus: int) -> int:
-    """Return how many HTTP frontend processes to run. The main process needs two CPUs, and cannot keep up with more than six."""
+    """Return how many HTTP frontend processes to run. Two CPUs are left for the main process, which can serve six frontends."""
     return 0 if cpus < 4 else min(cpus - 2, 6)
 
 

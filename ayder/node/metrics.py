@@ -206,7 +206,10 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_scrub_damages": "Corrupt files found by the scrubber",
     "ayder_kv_changes_sent": "KV changes sent to watchers, counted once per watcher",
 }
-"""Help text for each unlabelled counter, which is exported with ``_total``. A rocket topic starts an epoch when it is emptied."""
+"""Help text for each unlabelled counter. The exported name ends in ``_total``.
+
+A rocket topic's *epoch* is the period in which one leader process holds its records in memory.
+"""
 
 
 class LabelledMetric(NamedTuple):

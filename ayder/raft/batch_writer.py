@@ -8,7 +8,8 @@ Records that arrive during a write form the next batch, so no timer is needed. T
 * *Waiting for clients*: after responses were sent, the sockets are polled again, for up to ``_CLIENT_WAIT_S``. The clients that
   just got a response can then join the next write, instead of splitting into two groups that wait for each other's syncs.
 
-A cluster's leader cannot respond until a batch is replicated. If replication is fast, it stays idle until that has happened.
+In a cluster, responses are sent only once the batch is replicated. If that is expected soon, the next write waits for it, so
+that those clients can join it too.
 
 Invariants: at most one write is in flight. After any failure other than a full disk, nothing more is written and the
 exception stops the node.
@@ -74,7 +75,7 @@ class BatchWriter:
         self.poller = Poller()
         self.poller.iteration_ended = self._iteration_ended
         self.may_wait = True
-        """Whether the event loop may block briefly, which requires that no task is waiting for data from a peer."""
+        """Whether the poller may briefly block the event loop. It must not if a peer's connection is read by a Trio task."""
         self.last_append_s = 0.0
         """Duration of the last write and sync, in seconds."""
         self._log = log

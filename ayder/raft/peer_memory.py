@@ -1,8 +1,10 @@
 """Records the highest start count, term and confirmed index that this node has seen from each peer.
 
-A *confirmed* entry is one that the peer has synced and knows to be committed. If the peer is later started on an old copy of its
-data directory, these values exceed those on its disk, which is how it detects that (``rollback.py``). Values from the peer's
-current process are kept separate from earlier ones, because only the earlier ones can be compared with the disk at its start.
+The *start count* is how often the peer has been started. A *confirmed* entry is one that it has synced and knows to be committed.
+
+These values let a peer detect that it was started on an old copy of its data directory, because they then exceed those on its
+disk (``rollback.py``). That comparison must use only what was seen before the peer's latest start, so those values are kept
+separately, in ``PeerRecord.before``.
 
 Invariant: the values recorded for a peer never decrease, unless it reports a loss of data (a new *incarnation*). See guarantee
 R-16 and ADR 0030.
@@ -33,7 +35,7 @@ class PeerMemory:
         self._peers: dict[NodeId, PeerRecord] = dict(start.peers) if start is not None else {}
         self._written = start
         self.copied_incarnation = start.copied_incarnation if start is not None else 0
-        """The incarnation that began when the data directory was found to be stale (see ``StartRecord``)."""
+        """The incarnation that this node began on finding that its own data directory was an old copy, or 0."""
         self._interval_ticks = interval_ticks
         self._ticks_left = interval_ticks
         self._reported_index: LogIndex = 0

@@ -1,14 +1,14 @@
 """The leader's task that fires schedules when they are due.
 
 Schedules are kept in the KV store (``store.py``); the scheduler only remembers when each one is due. It reads them all when
-this node becomes the leader or timestamps are corrected. After that it reads only those that are due or were written, so
-schedules that are not due cost nothing. Each schedule is in one of these states:
+this node becomes the leader, or when record timestamps are corrected after a change of the wall clock. Otherwise it reads only
+those that are due or were written. An *occurrence* is one scheduled time. Each schedule is in one of these states:
 
 * **waiting**: it is in the heap, under the time at which it is due. Then it becomes *firing*, or *failing*.
 * **firing**: its transaction has been submitted. The outcome makes it *changed*, or *failing*.
 * **changed**: its key may have been written. It is read again and becomes *waiting*, or is forgotten if it was deleted.
 * **failing**: it cannot fire, for example because its topic is gone. It becomes *changed* once a second, and keeps its entry in
-  ``problems`` until it fires or is replaced. Its stored progress does not move, so it catches up afterwards.
+  ``problems`` until it fires or is replaced. Its occurrences stay due meanwhile, so it catches up afterwards.
 * **held**: a request is replacing or deleting it. It does not fire, because each firing would make the request's conditional
   write fail. It becomes *changed* when the request ends.
 

@@ -107,7 +107,7 @@ class SchemaRegistry:
         self._by_id: dict[int, tuple[str, VersionEntry]] = {}
         self._contents: OrderedDict[bytes, SchemaContent] = OrderedDict()
         self._normal_digests: dict[bytes, bytes] = {}
-        """Cached ``normal_digest`` of stored versions, by content key."""
+        """The digest of each stored version's normalised form, by content key. Equivalent schemas have equal digests."""
 
     # -- reading --------------------------------------------------------------------------------------------------
     def directory(self) -> Directory:
@@ -374,6 +374,9 @@ def _contended() -> AyderError:
 
 
 def schemas_named(body: Any) -> set[str]:
-    """Return the registered schemas that a continuous query uses. ``body`` is untyped, as another release may have written it."""
+    """Return the names of the schemas that a continuous query uses.
+
+    ``body`` is its definition as plain JSON, so that this also works if another release wrote fields that this one rejects.
+    """
     decodes = [body[side].get("decode") for side in ("source", "left", "right") if isinstance(body.get(side), dict)]
     return {decode["schema"] for decode in decodes if isinstance(decode, dict) and isinstance(decode.get("schema"), str)}

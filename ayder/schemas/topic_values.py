@@ -57,7 +57,7 @@ def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
 def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> list[Decode]:
     """Return a copy of ``decode`` for each version before ``reader``, newest first, with that version as the writer's schema.
 
-    Only Avro without a Confluent header needs these. Protobuf is decoded without the writer's schema, and a header identifies it.
+    The list is empty for Protobuf, which needs no writer's schema, and for values with a Confluent header, which names it.
     """
     if decode.type != "avro" or decode.framing != "none":
         return []
@@ -135,7 +135,7 @@ class TopicValues:
             except Undecodable as error:
                 reason = reason or str(error)
         try:
-            # A short binary value, such as the Avro encoding of 24, can happen to be a JSON number.
+            # If a decoder has failed, accept only a JSON object. Binary data can look like a number: Avro encodes 24 as "0".
             if not reason or value.lstrip().startswith(b"{"):
                 return _single_line(value)
         except _NOT_JSON as error:

@@ -1,8 +1,8 @@
 """Dedicated threads that run blocking writes one at a time.
 
-``WriterThread`` returns results to a Trio task, while ``LogWriter`` signals completion through a file descriptor. Under load,
-a dedicated thread responds about a third faster than ``trio.to_thread``, and it guarantees a single writer without a lock. A
-descriptor is cheaper still when the caller already polls descriptors.
+Under load, a dedicated thread responds about a third faster than ``trio.to_thread``, and it guarantees a single writer without a
+lock. ``WriterThread`` returns results to a Trio task. ``LogWriter`` signals completion through a file descriptor, which is faster
+still for a caller that already polls descriptors.
 
 Calls run in the order in which they were queued, and a call's exception is raised where its result is collected. Waiting for
 a call that may have started cannot be cancelled, so a caller never mistakes an abandoned write for one that did not happen.

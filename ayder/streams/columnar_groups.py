@@ -97,9 +97,9 @@ class _Cells:
 class _Column:
     """The state of one aggregate function for all groups. Each group is one row.
 
-    If possible, the state is one integer per row, in the shared table ``cells``. The first batch that does not fit there, for
-    example because it has a decimal, switches permanently to one accumulator object per row. Values in ``cells`` therefore always
-    arrived before those in the accumulators, which matters because ``min`` and ``max`` keep the first of ``7`` and ``7.0``.
+    At first the state is one integer per row, in the shared table ``cells``. Once a batch does not fit there, for example because
+    it has a decimal, that batch and all later ones go to one accumulator object per row. The two are merged at the end. Never
+    switching back preserves the order of arrival, which decides whether ``min`` of ``7`` and ``7.0`` is ``7`` or ``7.0``.
     """
 
     def __init__(self, measure: Measure, cells: _Cells) -> None:
@@ -242,7 +242,7 @@ class ColumnarGroups:
         arrivals = range(self._arrivals + 1, self._arrivals + 1 + len(records))
         self._arrivals += len(records)
         counts = self._cells.column(0)
-        itemgetter(*rows)(counts)  # a tight loop loads the rows into the CPU cache faster than the loops that follow would
+        itemgetter(*rows)(counts)  # the result is unused: this only prefetches the rows into the CPU cache
         for measure, column in zip(self._aggregate.measures, self._columns, strict=True):
             self.memory_bytes += column.add(rows, *fields[measure.field], times, arrivals)
         for row in rows:
@@ -288,7 +288,8 @@ class ColumnarGroups:
         if len(keys) > 1:
             with suppress(KeyError):
                 return itemgetter(*keys)(table)  # type: ignore[no-any-return]  # the fastest way if no key is new
-        # ``next_rows`` is lazy and follows the table's size, so each new key gets the next free row without a Python loop.
+        # Without a Python loop, this does ``table.setdefault(key, self.groups + len(table) - known)`` for each key. The maps are
+        # lazy, so ``len(table)`` is evaluated again each time, and each new key gets the next free row.
         known = len(table)
         next_rows = map((self.groups - known).__add__, map(len, repeat(table)))
         rows = list(map(table.setdefault, keys, next_rows))

@@ -1,10 +1,11 @@
 """Find and count the dead letters of a queue that still need attention.
 
-A *dead letter* is the copy of a failed record in the dead-letter topic, which variables call ``dead``. It is *pending* until it
-is redriven, discarded, finished by a queue on the dead-letter topic, erased, or deleted by retention. Several queues may share a
-dead-letter topic, and only a dead letter's headers say whose it is. The leader therefore reads each dead letter once, when first
-asked, and remembers its position (20 bytes). Whether it is pending is looked up in the replicated state on every call, so the
-index needs no updates when that changes.
+A *dead letter* is the copy of a failed record in the dead-letter topic (``dead``). It is *pending* until it is redriven (sent
+back to its queue), discarded, finished by a queue on the dead-letter topic, erased, or deleted by retention.
+
+Several queues may share a dead-letter topic, and only a dead letter's headers say whose it is. The leader therefore reads each
+dead letter once, when first asked, and remembers its position (20 bytes). Whether it is pending is looked up in the replicated
+state on every call, so the index needs no updates when that changes.
 """
 
 from __future__ import annotations
@@ -149,7 +150,8 @@ class DeadLetterIndex:
     ) -> dict[Position, Position]:
         """Find the pending dead letters that were made from the records at ``originals``. Raises ``AyderError``.
 
-        The result maps each dead letter's position in ``dead`` to the position of its original in ``topic``.
+        The result maps each one's position in the dead-letter topic ``dead`` to its original's position in ``topic``. With
+        ``include_acknowledged``, it also has those that a consumer of the dead-letter topic has finished.
         """
         located, time_slice = {}, TimeSlice()
         for number, index in enumerate(await self._read(dead) or ()):
@@ -164,7 +166,10 @@ class DeadLetterIndex:
         return located
 
     def _readers(self, queue: Queue, dead: Topic, *, include_acknowledged: bool = False) -> list[Queue]:
-        """Return the queues that read the dead-letter topic. A dead letter is pending until any of them finishes it."""
+        """Return the queues on the dead-letter topic. A dead letter is pending until any of them finishes it.
+
+        They are the internal queue that tracks redrives for ``queue`` and, unless ``include_acknowledged``, the consumers.
+        """
         readers = [] if include_acknowledged else consuming_queues(self._state.queues, dead)
         progress = self._state.queues.by_name.get((dead.topic_id, redrive_group(queue.group)))
         return readers if progress is None else [progress, *readers]

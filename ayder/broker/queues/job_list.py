@@ -4,7 +4,7 @@
 * ``delayed``: never attempted, and its delivery time has not come.
 * ``leased``: a worker holds an unexpired lease on it.
 * ``retrying``: its last attempt failed or its lease expired, whether or not its backoff is over.
-* ``dead``: a pending dead letter (``dead_letter_index.py``).
+* ``dead``: it was moved to the dead-letter topic, and is still *pending* there: not redriven, discarded or processed.
 
 A request has a *budget* of records to examine, so a page may be short or empty although the list continues.
 

@@ -1,7 +1,7 @@
 """Splits the input of ``ayder produce`` into batches and encodes them.
 
-``input_batches`` first reads ahead (``json_input.py``). Input that has ended by then is treated as a file, which may be a JSON
-array, multi-line JSON objects or lines, in UTF-8 or UTF-16. Other input is a stream of multi-line JSON values or of lines.
+``input_batches`` first reads ahead (``json_input.py``). If that reaches the end, the input is parsed as a whole: as a JSON array,
+multi-line JSON objects or lines, in UTF-8 or UTF-16. Otherwise it is parsed as it arrives, as multi-line JSON values or lines.
 
 ``encode`` sends plain lines as they are, if the API would store them unchanged. Otherwise it builds a *typed batch*, in which
 each line is a JSON object with a record's value, key and headers.
@@ -91,7 +91,8 @@ class Batch(NamedTuple):
 def input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool = True) -> Iterator[Batch]:
     """Yield the records of a file or pipe in batches of at most ``limit``. Raise ``InvalidFile`` if the input is malformed.
 
-    The text encoding is detected as the HTTP API does it, and so are JSON arrays and multi-line objects if ``reads_json``.
+    The text encoding is detected as in the HTTP API. If ``reads_json``, so are JSON arrays and multi-line objects. A partial
+    batch waits ``linger_s`` seconds for more input, or until the end if that is ``None``.
     """
     number = 1
     for batch in _input_batches(descriptor, limit, linger_s, reads_json=reads_json):
@@ -244,7 +245,10 @@ def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
 
 
 def _copied(line: bytes, form: RecordForm) -> bytes:
-    """Set the partition of a line from ``ayder consume -o json``, and drop its offset, which nodes before 0.3.0 reject."""
+    """Convert a line from ``ayder consume -o json`` for producing, with the partition that ``form`` selects.
+
+    Its ``offset`` field is removed, because nodes before release 0.3.0 reject a record that has one.
+    """
     consumed = CONSUMED.match(line)
     if consumed is None:
         return line

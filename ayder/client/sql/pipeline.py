@@ -12,8 +12,8 @@ A transaction requires that the position and the types are still those that the 
 (another process runs the same pipeline, or the group was reset), or its outcome is unknown, the pipeline goes back to resuming.
 That condition alone ensures that each row is written exactly once, so transactions need no idempotency key.
 
-Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of an
-unknown record, it is repeated with half as many records, until the bad one is alone. That record then goes to the dead-letter
+Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of one of
+its records, it is repeated with half as many records, until the bad one is alone. That record then goes to the dead-letter
 topic. If there is none, the pipeline stops, having written everything before the record.
 
 Methods that return a ``Plan`` are generators that yield their requests, so that blocking and async clients can both run them.

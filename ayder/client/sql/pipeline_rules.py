@@ -2,8 +2,8 @@
 
 A statement is rejected if an output row could depend on more than one source record. The checks walk DuckDB's syntax tree.
 
-A relation *streams* if it derives from the source. Projections, filters, ``unnest``, and joins that keep or drop each source
-record on its own may be applied to such a relation. Everything is allowed on the others, which are read only once.
+A relation *streams* if it derives from the source. Such a relation allows only projections, filters, ``unnest``, and joins that
+handle each source record independently. Any other relation, such as a lookup table, is read only once and has no restrictions.
 """
 
 from __future__ import annotations

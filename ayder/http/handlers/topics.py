@@ -1,9 +1,8 @@
 """Handlers that create, list, describe, expand and delete topics, set their schema and retention, and delete old records.
 
 The command that creates a topic carries this node's idempotency settings, so that all nodes use the same values. Creating a
-topic that exists returns 200 with its partition count, or 409 if the request specifies a different count. Its retention is
-unchanged; a ``schema`` in the request replaces the topic's schema, and ``null`` removes it. Exceeding the topic limit returns
-400, because a retry cannot succeed.
+topic that exists returns 200, or 409 if the request specifies a different partition count. Such a request leaves the topic's
+retention unchanged, but can replace or remove its schema. Exceeding the topic limit returns 400, because a retry cannot succeed.
 
 A topic's storage is *sealed* (in the replicated log) or *rocket* (only in the leader's memory). A rocket topic's *epoch*
 identifies the period in which one leader process holds its records.
@@ -311,7 +310,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
             context.broker.size_limits.wake()
         elif topic != "*":
             context.broker.topic(topic)  # raises if it does not exist
-        if body.sealed is not None:
+        if body.sealed is not None:  # the legacy API's way to ask for disk space to be freed now; its values are ignored
             await context.cleaner.reclaim()
         size = sum(segment.size_bytes for segment in context.broker.store.segments())
         return json_response({"ok": True, "ttl_applied": sets_ttl, "size_applied": sets_size, "sealed_bytes_after": size})

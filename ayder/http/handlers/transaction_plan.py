@@ -3,9 +3,9 @@
 ``begin`` creates an empty plan, and ``Plan.read`` validates and authorizes the operations one at a time. Some plans then need
 records from the log before they can be submitted:
 
-* A conditional commit may expect its group's offset to be higher than it is. That happens if the group's reads skipped records
-  that a redrive (a return of dead letters to their topic) had copied for other groups. ``find_skipped_copies`` checks that the
-  gap holds only such records.
+* A *redrive* appends dead letters to their topic again for one group, and the other groups' reads skip these copies. A client
+  may therefore expect its group's committed offset to be higher than it is. Its conditional commit is still valid if only such
+  copies lie in between, which ``find_skipped_copies`` checks.
 * A nack may store a failure reason or move a record to the dead-letter topic. ``write_dead_letters`` adds those records.
 
 A partition's *uid* is its topic id and partition number in one integer. A *run* is the encoded records for one partition.
@@ -165,8 +165,10 @@ class Plan:
     scope: str = ""
     """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
-    """The reason of each nack, by operation index. Only nacks that give a reason, or that include a record on its last attempt,
-    are listed. If there are any, ``write_dead_letters`` must be called before submitting."""
+    """The nacks that need ``write_dead_letters``, as their reason (possibly empty) by operation index.
+
+    A nack needs it if it gives a reason, or includes a record on its last attempt.
+    """
     warning: str = ""
     """Text for the response's ``warning`` field."""
     key_bytes: int = 0
@@ -195,8 +197,8 @@ class Plan:
     def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
         """Validate and encode the operations in steps. Raise ``AyderError`` if one is invalid.
 
-        Each step yields its estimated CPU time in microseconds, so that ``run_steps`` can let other tasks run. They may change
-        the state, which is safe because conditions are evaluated later, when the transaction is written to the log.
+        Each step yields a rough estimate of its CPU time in microseconds, so that the caller knows when to let other tasks run.
+        If those change the broker's state, no harm is done: conditions are evaluated when the transaction is written to the log.
         """
         for number, body in enumerate(bodies):
             before = self._expanded + self._receipts

@@ -5,10 +5,12 @@ A cursor is these bytes in base64url without padding::
     u8 version = 1 | u8[8] topic id | u8 length of the epoch | epoch
     turn | base | offset - base of each partition | u16 checksum
 
-Numbers without a width are LEB128. The epoch is empty except for rocket topics, which are held only in memory; it identifies the
-period in which their offsets are valid. ``turn`` is the partition with which the next page begins. ``base`` is at most the
-smallest offset; it keeps cursors short, because a topic's offsets tend to be close together. The checksum is the low 16 bits of
-the CRC-32 of all preceding bytes, little-endian. Without it, a truncated cursor would decode to a different position.
+The numbers without a width are LEB128 varints.
+
+* ``epoch`` is empty except for rocket (memory-only) topics. It changes whenever such a topic loses its records.
+* ``turn`` is the partition with which the next page begins.
+* ``base`` is at most the smallest offset. Subtracting it keeps cursors short, because offsets tend to be close together.
+* ``checksum`` is the low 16 bits of the CRC-32 of all preceding bytes, little-endian. It detects a truncated cursor.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The operations that take receipt handles: deleting messages (an ack) and changing their visibility (a lease extension).
 
-A receipt handle is the queue's id followed by the native receipt. Queue ids are never reused, so a handle from another queue,
-or from a deleted queue of the same name, cannot affect a message.
+An SQS receipt handle is the queue's id followed by ayder's own receipt (``model/queue_ops.py``). Queue ids are never reused, so a
+handle from another queue, or from a deleted queue of the same name, cannot affect a message.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome, dead: Collecti
     if not outcome or isinstance(outcome, int):  # nothing was rejected
         return None
     ((_, reason),) = outcome
+    # In a FIFO queue, a rejected handle has expired, unless the reason is that its message was already deleted.
     if queue.is_fifo and (reason != FINISHED or change.position in dead):
         return _expired(change.handle)
     if change.op.kind == QueueOpKind.ACK:  # as at Amazon, a repeated delete succeeds, and so does a late one in a standard queue
@@ -98,7 +99,8 @@ class _PendingOps(Deferred):
     async def _build_with_dead_letters(self, outcomes: Sequence[Outcome]) -> Response:
         """Build the response after finding out which of the rejected messages were dead-lettered.
 
-        Deleting such a message is an error, whereas deleting one again succeeds. Only its dead letter tells the two apart.
+        The queue reports both deleted and dead-lettered messages as finished. But a repeated delete must succeed, whereas
+        deleting a dead-lettered message must fail, so the dead-letter topic is searched.
         """
         index, topic, queue = self.call.context.queues.dead_letters, self.queue.topic, self.queue.queue
         rejected = {Position(op.partition, op.first) for op, outcome in zip(self.ops, outcomes, strict=True) if outcome}
@@ -172,7 +174,7 @@ def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> Handl
     if queue.is_fifo or not all(handle.startswith(prefix) and _HANDLE.fullmatch(handle) for handle in handles):
         entries = {entry.id: partial(_deletion, call, queue, entry.receipt_handle) for entry in body.entries}
         return _submit_batch(call, queue, entries)
-    # No entry can fail, so consecutive messages can share one operation.
+    # In a standard queue, a delete with a well-formed handle always succeeds, so consecutive messages can share one operation.
     ranges = read_receipts([handle[_PREFIX_LENGTH:] for handle in handles])
     result = {"Successful": [{"Id": entry.id} for entry in body.entries], "Failed": []}
     return _submit(call, queue, [QueueOp(QueueOpKind.ACK, *held, 0) for held in ranges], lambda *_: call.respond(result))

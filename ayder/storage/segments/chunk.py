@@ -1,7 +1,7 @@
 """The chunk format of packed segments: consecutive records of one partition, compressed and readable on their own.
 
-A chunk has a header and two Zstandard frames. The values have the second frame to themselves, so that searching by time, size
-or key never decompresses them. Layout, little-endian::
+A *packed* segment is an old log segment that was rewritten in compressed form. Each chunk has a header and two Zstandard frames.
+The values have the second frame to themselves, so that searching by time, size or key never decompresses them. Little-endian::
 
     u32 crc32c of all that follows | u8 version | u8 flags | u16 0 | u64 uid | u64 base_offset | u32 span | u32 count
     u32 stored length of each frame | u32 decompressed length of each frame                                      = 48 bytes
@@ -12,8 +12,8 @@ or key never decompresses them. Layout, little-endian::
 Times are stored as the difference from the previous record's. Each column is transposed, so that the first bytes of all its
 numbers come first, which leaves long stretches of zeros to compress.
 
-``uid`` identifies the partition. ``span`` is the number of offsets that the chunk covers. It always equals ``count``, but
-leaves space for offsets with gaps. An *erased* record has lost its key, value and headers, but its original size is stored.
+``uid`` identifies the partition. ``span``, the number of offsets covered, always equals ``count``; it exists so that a future
+format can have gaps. An *erased* record has lost its key, value and headers, but its original size is stored.
 """
 
 from __future__ import annotations
@@ -42,9 +42,12 @@ else:
 CHUNK_VERSION = 1
 ERASED: Final = 8
 UNSIZED: Final = 16
-"""Flag of a chunk that holds one produced batch, in which a release before 0.4.0 erased records without storing their sizes."""
+"""Flag for a chunk with erased records of unknown size, which releases before 0.4.0 did not store.
+
+Only the total size of the produced batch is known, so such a chunk holds just that one batch.
+"""
 _VALUES, _LOG_TIMES = 1 << 8, 1 << 9
-"""Keys for the two columns that every chunk has. An optional column's key is the header flag that says it is present."""
+"""Ids of the two columns that every chunk has. An optional column's id is the header flag that says it is present."""
 _COLUMNS: Final = {_VALUES: "I", KEYS: "I", HEADERS: "I", _LOG_TIMES: "q", TIMESTAMPS: "q", ERASED: "I"}
 """The array type of each column, in the order in which they are stored."""
 _RUN_FLAGS: Final = KEYS | HEADERS | TIMESTAMPS

@@ -44,7 +44,7 @@ class Unreadable(NamedTuple):
 
 
 class LegacyReader:
-    """A client for the old server. It uses a single connection, because each worker process has its own records."""
+    """A client for the old server. It keeps to one connection, because each of that server's processes has different records."""
 
     def __init__(self, url: str, token: str) -> None:
         self._url = url
@@ -82,7 +82,7 @@ class LegacyReader:
             at = resume_at
 
     def record_at(self, topic: str, partition: int, offset: int) -> list[Message] | None:
-        """Return a list with the first record from ``offset`` on, if there is one, or ``None`` if it is too large to read."""
+        """Return ``[record]`` for the first record from ``offset`` on, ``[]`` if there is none, or ``None`` if too large."""
         return self._page(topic, partition, offset, 1)
 
     def committed(self, topic: str, partition: int, group: str) -> int | None:

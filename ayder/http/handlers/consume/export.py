@@ -8,7 +8,7 @@ JSON and the transfer is aborted, so that the failure is visible even through a 
 node that dies cannot write that line, so a client can also ask for proof of success: with ``end_marker=1``, a complete export
 ends with the line given in the ``Ayder-End-Marker`` header.
 
-The ``epoch`` parameter applies to rocket topics, which are held in memory. It identifies the period in which offsets are valid.
+A rocket (memory-only) topic gets a new *epoch* whenever it loses its records. An export fails if ``epoch`` names an earlier one.
 """
 
 from __future__ import annotations
@@ -270,7 +270,7 @@ def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]
 
 _READ: Final = Scope("read", 0)
 ROUTES = (
-    # Data frame libraries and DuckDB do not look for the leader.
+    # A follower forwards exports to the leader, because clients such as data frame libraries and DuckDB cannot find it.
     Route("GET", "/broker/topics/{topic}/export", export, _READ, summary="Export a topic as NDJSON", always_forward=True),
     Route("GET", "/broker/topics/{topic}/value-type", value_type, _READ, summary="Get the type of a topic's decoded values"),
 )
