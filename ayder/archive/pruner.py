@@ -1,8 +1,10 @@
 """Deletes the objects that ``pruning_rules.py`` selects. All calls block and run in worker threads.
 
-An archive holds *histories*, each a gapless log with snapshots. A snapshot consists of a manifest and the *chunks* of its
-files. Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone. A history also has *heads*,
-markers of the time up to which it is complete, of which only the newest is needed.
+An archive holds one or more *histories*. A history is a log without gaps, together with its snapshots and its *heads*. A head is
+a small object that records the time up to which the history is complete; only the newest one is needed.
+
+A snapshot consists of a manifest and the *chunks* of its files. Manifests are deleted first, so that a restore never finds a
+snapshot whose chunks are gone.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ logger = logging.getLogger("ayder.archive")
 
 
 class Pruner:
-    """Prunes one archive. ``clock_ms`` is the wall clock."""
+    """Deletes from an archive what is not needed to restore the last ``keep_ms`` milliseconds. ``clock_ms`` is the wall clock."""
 
     def __init__(self, catalog: ArchiveCatalog, keep_ms: int, clock_ms: Callable[[], int]) -> None:
         self._catalog = catalog.allowing_unencrypted()
@@ -82,7 +84,10 @@ class Pruner:
     def _unreferenced_chunks(
         self, histories: list[HistoryId], kept: list[tuple[HistoryId, SnapshotId]], now_ms: int
     ) -> list[str]:
-        """Return the snapshot data objects that no ``kept`` snapshot needs, or none if one of their manifests is unreadable."""
+        """Return the names of the snapshot data objects in ``histories`` that no snapshot in ``kept`` uses.
+
+        The list is empty if the manifest of a kept snapshot is unreadable, because that snapshot might use any of them.
+        """
         known, self._chunks = self._chunks, {}
         for history_id, snapshot in kept:
             name = manifest_name(history_id, snapshot)

@@ -19,18 +19,25 @@ the open segment and starts a new one. A segment passes through these states::
 A segment is *covered* once it precedes both retained checkpoints, so that no restart needs it. While packing is off, a rewritten
 segment is *compacted* instead: it keeps its retained records in their original format.
 
-The collect loop wakes up every few seconds, and makes a *pass* (``reclaim``) if records were deleted, more segments became
-eligible, the disk is full, or an earlier pass failed or is still waiting for checkpoints. A pass collects the eligible
-segments, emptiest first, because that order needs the least free space. If enough deleted records lie in later segments, it then
-rolls the log and writes checkpoints to cover them, and collects again. A follower can write a checkpoint only after a new entry,
-so an idle leader appends no-op entries for a while after a deletion. Between passes, the loop packs the segments that have become
-old.
+The collect loop wakes up every few seconds. It makes a *pass* (``reclaim``) if records were deleted, more segments became
+eligible, the disk is full, or an earlier pass failed or is still waiting for checkpoints. In a pass:
+
+1. The eligible segments are collected, emptiest first, because that order needs the least free space.
+2. If newer segments hold enough deleted records, the log is rolled and two checkpoints are written, so that they are covered.
+3. Those segments are then collected too.
+
+A follower can write a checkpoint only after a new entry, so an idle leader appends no-op entries for a while after a deletion.
+Between passes, the loop packs the segments that have become old.
+
+The KV store is recovered from an *export* (a file with a full copy of it) and the log after it. Segments with KV changes are
+therefore kept until there is a later export, and both checkpoints are past that export.
 
 Invariants:
 
 * Only covered segments are changed, so neither retained records nor anything needed for a restart is dropped.
 * Only one collection, packing or erasure changes segments at a time, and none does while a snapshot is installed (``paused``).
-* No segment is packed before both checkpoints are at feature level 3, and a packed segment is never unpacked.
+* Older releases cannot read packed segments, so packing waits until both checkpoints are at feature level 3, which rules out a
+  downgrade. A packed segment is never unpacked.
 """
 
 from __future__ import annotations
@@ -291,7 +298,8 @@ class LogCleaner:
 
     async def _uncovered_waste_bytes(self) -> int:
         """Return the number of bytes that could be freed if both checkpoints were moved to the end of the log."""
-        async with self._collecting:  # the store's cached counts are lost if it sees older log starts after newer ones
+        # The lock makes the store see log start offsets in increasing order. Otherwise it would have to discard its cached sizes.
+        async with self._collecting:
             covered_index = self.sealer.covered_index
             uncovered = [info for info in self._store.segments() if info.end_index > covered_index]
             export_bytes = self._state.kv.live_bytes if self._disk.is_full() else None
@@ -346,8 +354,8 @@ class LogCleaner:
     def _unpacked_next_to_packed(self, groups: Sequence[Sequence[int]]) -> list[SegmentInfo]:
         """Return the unpacked segments in the groups that also have a packed one.
 
-        These are packed before any merge. Their uncompressed size overstates what they add to a merge, so their neighbours would
-        be merged with them, and thereby copied, too often.
+        The caller packs these before it merges anything. Groups are chosen by segment size, and an unpacked segment looks much
+        larger than it will be. Merging on that basis would copy its packed neighbours more often than necessary.
         """
         infos = {info.segment_id: info for info in self._store.segments()}
         mixed = [group for group in groups if any(infos[segment_id].packed for segment_id in group)]
@@ -365,10 +373,10 @@ class LogCleaner:
         return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._supervisor)
 
     async def _cover_kv_export(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:
-        """Request checkpoints after the newest KV export file, if that frees enough of the segments ``held`` for the KV store.
+        """Request new checkpoints if that would free enough of ``held``, the segments that are kept for KV recovery.
 
-        An export replaces the log only once both checkpoints are past it, and an idle node would not write further checkpoints by
-        itself.
+        The newest KV export file makes earlier segments unnecessary, but only once both checkpoints are past it. An idle node
+        would not write those checkpoints by itself.
         """
         exported_index = await kv.exported_index()
         replaced_bytes = sum(info.size_bytes for info in held if info.end_index <= exported_index)
@@ -400,7 +408,7 @@ class LogCleaner:
         wanted = [eligible[segment_id] for group in neighbours_to_join(segments, eligible, max_bytes) for segment_id in group]
         if not wanted:
             return []
-        # Entries before the first complete segment are no longer readable anyway.
+        # Only segments that still hold whole log entries may be needed for KV recovery. Earlier ones can always be merged.
         whole = [info for info in wanted if info.end_index >= self._store.first_index]
         limit = self.sealer.collectable_index
         if self.packer.is_on and whole:

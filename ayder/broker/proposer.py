@@ -1,5 +1,6 @@
 """The interface through which components append commands to the log, and confirm that this node is the leader.
 
+Commands are collected in a *block* (``PendingBlock``), which becomes one log entry. A command's *waiter* receives its result.
 Records take a faster path, through the ``produce`` methods of ``broker.py``. Both paths end in ``proposals.py``.
 
 Invariant: an ``AyderError`` that is raised before any waiting means that nothing entered the log.
@@ -39,7 +40,7 @@ from ayder.model.errors import AyderError, ErrorCode
 
 
 class Members(Protocol):
-    """What a node knows about the cluster's members, for directing clients to another node."""
+    """The membership information that a node needs to direct clients to another node."""
 
     @property
     def client_urls(self) -> Mapping[str, str]:
@@ -145,14 +146,14 @@ class Proposer:
         block = self._proposals.admit(size_bytes, frees_disk=isinstance(command, FREES_DISK_COMMANDS))
         block.add_command(command, waiter)
         if isinstance(command, Erase):
-            self._proposals.fence()
+            self._proposals.fence()  # hold back later commands until this one is applied, so that none rewrites the erased data
         self._proposals.added(block)
         if isinstance(command, CommitOffsets):
             self._group_activity.committing({commit.group for commit in command.commits}, waiter)
         return waiter
 
     async def step(self, step: StreamStep, guarded: Sequence[tuple[int, bytes]], *, timeout_ms: int | None = None) -> bool:
-        """Append one step of a continuous query together with its encoded commands, and return whether it took effect.
+        """Append a continuous query's progress (``step``) and output (``guarded``), and return whether they took effect.
 
         Raises the same errors as ``execute``.
         """
@@ -170,8 +171,9 @@ class Proposer:
     ) -> Guarded:  # fmt: skip
         """Append commands that take effect only if the guard's conditions hold, and return the result of that check.
 
-        ``copies`` lists the records that are copies of stored ones, by position in ``guarded``, so that they can be emptied if
-        their originals are erased first. Raises the same errors as ``execute``.
+        ``guarded`` holds each command as ``(type tag, encoded body)``. If a command writes copies of stored records, ``copies``
+        maps its index in ``guarded`` to them. A copy is emptied if its original is erased before the copy is written.
+        Raises the same errors as ``execute``.
         """
         waiter = CommandWaiter(self.deadline_ns(timeout_ms))
         block = self._proposals.admit(encoded_size([encode_command(guard), *guarded]))

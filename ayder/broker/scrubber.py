@@ -1,4 +1,4 @@
-"""Scrubbing: periodically verifies the checksums of all files at rest, to find bit rot while other replicas exist.
+"""Scrubbing: periodically verifies the checksums of all files at rest, to find corruption while it can be repaired.
 
 A pass reads each file once. After each step of about 1 MiB it pauses to respect the rate limit, and for longer while the disk
 is busy. See ADR 0026, and ADR 0019 for how a node reacts to damage in its log.

@@ -1,8 +1,8 @@
-"""Keeps the redriven copies that a consumer group has skipped out of its lag.
+"""Excludes from a consumer group's lag the records that were appended for another group.
 
-A *redrive* appends a copy of a failed record for one group only. Another group never receives such copies, so it has nothing to
-commit if they end a partition. Committing on its behalf would make its next conditional commit fail. The node that serves its
-reads remembers them instead.
+A *redrive* appends a copy of a failed record for one group only, and other groups skip it. If such copies are at the end of a
+partition, the other groups never commit past them, and would appear to lag. The node cannot commit for them, because their next
+conditional commit would then fail. Instead it remembers the skipped offsets, and subtracts them from the lag.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class SkippedCopies:
         self._ranges: dict[tuple[str, int], range] = {}
 
     def add(self, group: str, uid: int, offset: int) -> None:
-        """Note that a read by ``group`` skipped the record at ``offset``."""
+        """Note that a read by ``group`` skipped the record at ``offset`` in the partition with the id ``uid``."""
         known = self._ranges.get((group, uid))
         if known is None and len(self._ranges) >= _MAX_RANGES:
             self._ranges.clear()

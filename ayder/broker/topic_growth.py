@@ -1,9 +1,11 @@
 """Adds partitions to a topic that is in use, holding back idempotent writes in the meantime.
 
-A retry must reach the partition of its first attempt, whose idempotency window recognises it. That partition is known only
-once the first attempt is applied (``state/topics.py:partitions_at_first_use``). Requests with an idempotency key therefore
-wait while the command is in progress: every request that chose a partition earlier precedes the command in the log and is
-applied first.
+A retried write is recognised as a duplicate only by the partition that stored its first attempt. Adding partitions changes which
+partition a write is sent to, so the node must look up where the first attempt went (``state/topics.py:partitions_at_first_use``).
+That works only after the first attempt has been applied.
+
+Writes with an idempotency key therefore wait until the ``GrowTopic`` command is applied. All earlier attempts precede that
+command in the log, so they have been applied by then too.
 """
 
 from __future__ import annotations

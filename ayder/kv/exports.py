@@ -2,7 +2,8 @@
 
 Exports are named ``kv-<index>.kvx`` and stored with the checkpoints. An export is written from a consistent view while the
 store keeps serving. It is synced and read back before it gets its final name, because log entries may be removed once an
-export covers them. See guarantees S-4 and S-6, and ADR 0020.
+export covers them. After an I/O error other than a full disk, all further writes raise ``StoragePoisoned``. See guarantees S-4
+and S-6, and ADR 0020.
 
 Layout, little-endian::
 
@@ -73,7 +74,7 @@ class KvExports:
         """The file access through which export files are written, which may use reserved disk space."""
         self._poison = Poison()
         self._damaged: set[LogIndex] = set()
-        """Indexes of export files known to be corrupt. They stay listed, because the log before them may have been removed."""
+        """The log indexes of the exports that are known to be corrupt. ``indexes`` still returns them."""
         files.mkdir(directory)
         for name in files.listdir(directory):
             if name.startswith("kv-") and name.endswith(".tmp"):
@@ -133,7 +134,7 @@ class KvExports:
         """Write the whole store, as seen in ``view``, to an export file and return its log index.
 
         ``pause`` is called every 500 records and every 256 KiB. An intact export at the same index is reused unless
-        ``overwrite`` is true. Erasure overwrites it, because it may contain erased keys.
+        ``overwrite`` is true, which is needed when the existing file may contain keys that have been erased.
 
         Raises ``StorageFull`` (no file is left behind), ``CorruptLog`` if the file reads back incorrectly, or
         ``StoragePoisoned``.
@@ -142,7 +143,8 @@ class KvExports:
         index = view.stats.applied_index
         if not overwrite and index in self.indexes() and index not in self._damaged:
             return index
-        # Check first: a failed export is deleted, and other programs could then take the reserved disk space that it used.
+        # Do not start an export that cannot fit. It would use up the node's reserved disk space, and once the partial file was
+        # deleted, other programs could take that space.
         if view.stats.live_bytes > self.files.free_bytes(self._directory):
             raise StorageFull(f"an export to {self._directory} needs at least {view.stats.live_bytes} bytes of free space")
         path = self.path(index)

@@ -1,8 +1,10 @@
 """The KV store's part in snapshots: choosing the export to send, and installing one received from another node.
 
-An *export* is a file with a full copy of the store at one log index. A snapshot at index C contains an export at or before C,
-and its log segments contain every later entry that changed a key. If there is no export, they contain every entry that ever did
-(``flusher.py``). A follower builds a store at C next to its own, so the switch itself is only two renames and an assignment.
+An *export* is a file with a full copy of the store at one log index. A snapshot contains an export, and log segments with every
+later entry that changed a key. If no export has been written yet, the segments hold all such entries since the log began.
+
+A follower that receives a snapshot replays those entries into a new store, next to the one in use, and then switches over by
+renaming the directories.
 
 After a crash at any point, the next start uses the store only if the log can be replayed from it (``recovery.py``).
 """

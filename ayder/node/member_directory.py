@@ -6,7 +6,7 @@ the leader. A node that has no leader, or lacks a member's address, therefore se
 
 A reply is used only to open connections and to explain why there is no leader; the log alone determines which nodes vote.
 Addresses from the configuration take precedence over those from the log, and those over addresses from a reply. A node
-replies with the membership that it has *applied*. See section 4.1 of the Raft thesis, and guarantees R-17 and H-8.
+replies with the last membership that it has applied. See section 4.1 of the Raft thesis, and guarantees R-17 and H-8.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ class MemberDirectory:
         self.foreign_cluster(peer, cluster_id)
 
     def _greet(self, peer: NodeId, version: int) -> PeerReport | None:
-        """Return the summary of this node's state that opens a connection to ``peer``, or ``None`` for an old ``version``."""
+        """Return the summary of this node's state that opens a connection to ``peer``, if its protocol ``version`` has one."""
         consensus = self._driver.consensus
         if version >= FIRST_WITH_REPORTS:
             return consensus.report_to(peer)
@@ -292,14 +292,14 @@ class MemberDirectory:
 
 
 def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
-    """Add three stored entries to ``log.history``, which members compare to detect unrelated logs (``raft/history.py``).
+    """Add up to three entries from ``store`` to ``log.history``, a sample that members compare to detect unrelated logs.
 
     The entries are the oldest one, the first of the last term, and the newest one. If one is a no-op, the next entry with content
     is used instead.
     """
     before_last_term, _ = log.last_not_after(log.last_index, log.last_term - 1)
     for first in {log.first_index, max(log.first_index, before_last_term + 1), max(log.first_index, log.last_index)}:
-        # A missing mark must not prevent the start. The store records damage that it finds.
+        # The sample is optional, so a read error must not prevent the start. The store itself records any damage that it finds.
         with contextlib.suppress(LookupError, CorruptLog, OSError):
             for index in range(first, min(first + _MAX_SKIPPED_NOOPS, log.last_index) + 1):
                 entry = store.read_entries(index, index, 1)[0]

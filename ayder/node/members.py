@@ -90,7 +90,7 @@ def require_same_founders(config: Config, recorded: str, membership_known: bool)
 
 
 def newest_membership(checkpointed: bytes, memberships: Sequence[tuple[LogIndex, Membership]]) -> Membership | None:
-    """Return the last of ``memberships``, or else the checkpoint's encoded membership, or ``None`` if there is neither."""
+    """Return the newest membership: the last of the log's ``memberships``, else the decoded ``checkpointed``, else ``None``."""
     if memberships:
         return memberships[-1][1]
     return Membership.decode(checkpointed) if checkpointed else None
@@ -99,8 +99,8 @@ def newest_membership(checkpointed: bytes, memberships: Sequence[tuple[LogIndex,
 def require_standalone(config: Config, recorded: str, known: Membership | None) -> str:
     """Check that the data directory belongs to a standalone node, and return the initial members to record for it.
 
-    ``known`` is the membership in its log, if any. Raises ``CorruptLog`` for a cluster member's directory, because the node
-    would acknowledge writes that the others never get.
+    ``recorded`` has the comma-separated initial members that are already stored, and ``known`` is the membership in the log, if
+    any. Raises ``CorruptLog`` for a cluster member's directory, because the node would acknowledge writes that others never get.
     """
     own = config.raft.node_id
     members = recorded.split(",") if known is None else known.members
@@ -133,7 +133,7 @@ def check_identity(
     ``CorruptLog`` or ``StoragePoisoned``.
     """
     if not serves_member(log):
-        return is_member(config)  # this log store records no founders and never served a member
+        return is_member(config)  # this kind of log store does not support clusters, so there is nothing to check
     known = newest_membership(checkpointed, memberships)
     if is_member(config):
         log.record_founders(require_same_founders(config, log.founders, known is not None))
@@ -198,8 +198,8 @@ def peer_addresses(config: Config, membership: Membership, fallback: Sequence[Me
 def client_urls(config: Config, membership: Membership, fallback: Sequence[MemberAddress] = ()) -> dict[NodeId, str]:
     """Return each node's client URL, by node id. ``fallback`` supplies those that ``membership`` lacks.
 
-    A URL set explicitly in the configuration overrides the one in the log. A URL derived from the configured host and port
-    does not.
+    The order of precedence is: an explicit ``http_url`` in the configuration, ``membership``, ``fallback``, and finally the
+    default URL for the configured host and port.
     """
     urls = {member.node_id: member.http_url for member in (*fallback, *membership.addresses)}
     return urls | {member.id: member.client_url for member in config.cluster.nodes if member.http_url or member.id not in urls}

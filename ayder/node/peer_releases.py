@@ -1,8 +1,10 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
-Protocol versions 3, 4 and 5 mean feature levels 1, 2 and 3. A member that is down counts with the version it last announced.
-That version is saved on disk. Once every member has run this release, the cluster can therefore raise its feature level while a
-member is down, even after a restart.
+A *feature level* is a set of log commands that a release understands. The cluster raises its level only when every member
+supports the new one. Protocol versions 3, 4 and 5 mean levels 1, 2 and 3.
+
+For a member that is down, the version that it last announced is used, so that it does not block the raise. The versions are
+saved on disk, so that this also works after a restart.
 """
 
 from __future__ import annotations
@@ -35,16 +37,16 @@ _SAVE_INTERVAL_S: Final = 1.0
 def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
     """Return each member's peer protocol version as known at start-up, before any member has connected.
 
-    This function blocks. Call it before ``restore_state`` records the cluster's initial members in the log store: their
-    absence is how it recognises the first start after ``ayder restore --new-cluster``.
+    This function blocks. It recognises the first start after ``ayder restore --new-cluster`` by a log that has entries but no
+    record of the cluster's initial members. Call it before ``restore_state``, which writes that record.
     """
     log = data.log
     if not log.survives_restart:
         return {}
     is_first_start = data.start is not None and data.start.starts == 1
     if is_first_start and serves_member(log) and log.last_index and not log.damaged and not log.founders:
-        # This is the first start after `restore --new-cluster`. Restored members do not wait to hear from each other, as empty
-        # ones do, and none of them has served this cluster with an older release.
+        # This is the first start after `restore --new-cluster`. The cluster may begin serving before all members have connected.
+        # Assume that they run this release: the cluster is new, so none of them has been part of it with an older one.
         return dict.fromkeys(members.founders(config), NEWEST_VERSION)
     return load_peer_versions(config.storage.data_dir)
 

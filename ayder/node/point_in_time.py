@@ -78,9 +78,9 @@ def restore_from_archive(
 ) -> Findings:
     """Restore the archive at ``url`` into the empty data directory of ``config``, and return a report.
 
-    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` is the id of the new data
-    directory, and must exceed that of every earlier one of this node. ``on_progress`` is called with the number of bytes read. If
-    the archive holds several diverging logs (histories), ``history`` selects one.
+    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``new_cluster`` drops the old membership.
+    ``incarnation`` is a number for the new data directory, higher than that of any earlier directory of this node.
+    ``on_progress`` is called with the number of bytes read. If the archive holds several diverging logs, ``history`` selects one.
 
     Raises ``CorruptLog``, ``BucketError``, ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, or
     ``ConfigError`` if a library is missing. Anything that was written is removed on failure.
@@ -131,7 +131,8 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
     end = LogEnd(manifest.last_entry, snapshot.name.timestamp_ms, newest_index)
     rejoins_cluster = identity.damaged  # a restored member is marked as damaged until the leader has repaired it
     if rejoins_cluster and any(erasure.keys for erasure in request.erased.erasures):
-        # The running cluster's log uses the original names of erased KV keys, which may already be masked in the archive.
+        # The erasure may already have replaced KV key names in the archive. The running cluster's log still uses the original
+        # names, so this member's KV store would not match it.
         raise CorruptLog(
             "a member cannot be restored while keys are being erased from the archive: retry when the erasure has "
             "finished, or start this member on an empty disk"
@@ -174,8 +175,9 @@ def _clear(directory: str, *, was_there: bool) -> None:
 class _LogAppender:
     """Appends the archived log entries that follow a restored snapshot, and advances ``end`` to the last of them.
 
-    Erased data must not come back. Erasures that are still pending in the archive are applied to the files and entries. A
-    continuous query may also hold erased rows in its state, so if there are queries, later erasures are appended to the log.
+    Data that was erased on request must not come back. Erasures that the archive has not carried out yet are therefore applied
+    to the restored files and entries. The state of a continuous query may hold such data too. If there are queries, the erasures
+    from after the restore point are appended to the log, so that the queries drop that data when the node starts.
     """
 
     archived: ArchiveCatalog
@@ -190,7 +192,8 @@ class _LogAppender:
         """Append the entries and verify the directory. Raises ``CorruptLog``, ``BucketError``, ``OSError``."""
         self.begun = True
         config, until_ms = self.request.config, self.request.point.log_time_ms
-        # A member receives later erasures from its running cluster, and its log must not diverge from the cluster's.
+        # Later erasures are not appended in two cases. A restore to the latest point has none. A restored cluster member receives
+        # them from its cluster, and its log must not diverge from the cluster's.
         is_latest = until_ms is None and len(self.request.histories.all) == 1 and not self.request.erased.erasures
         may_erase = not (self.identity.damaged or is_latest)  # ``damaged`` marks a member
         has_queries = may_erase and self._snapshot_has_queries()
@@ -214,7 +217,8 @@ class _LogAppender:
         """Raise ``CorruptLog`` if damage ended the log before the requested point. Also corrects ``end.timestamp_ms``."""
         end, point = self.end, self.request.point
         is_short = end.damage and (point.log_time_ms is None or end.last_entry.log_time_ms < point.log_time_ms)
-        if is_short or point.log_time_ms is not None:  # a log object has only the clock correction from when it was written
+        # ``end.timestamp_ms`` reflects only the wall-clock adjustments known when the entry was archived. The timeline has all.
+        if is_short or point.log_time_ms is not None:
             end.timestamp_ms = (point.timeline or Timeline(point.history)).timestamp_at(end.last_entry.log_time_ms)
         if is_short:
             offer = (

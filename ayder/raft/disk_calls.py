@@ -3,9 +3,10 @@
 This module fixes the order of the writes within a batch, and retries with the disk reserve when the disk is full. The log can
 change while a worker thread reads it.
 
-The *reserve* is disk space that the log store sets aside, so that commands that delete data can be written on a full disk. In a
-cluster, client entries may use part of it too when their write is retried. The leader cannot withdraw such an entry, because
-followers may have it, and a later deletion can only be committed after it.
+The *reserve* is disk space that the log store sets aside, so that commands that delete data can be written on a full disk.
+
+In a cluster, ordinary client entries may need part of the reserve too. An entry that did not fit on this node's disk cannot be
+withdrawn, because other nodes may already have it. It must be written before any later deletion can be.
 
 Invariants: the *damaged* flag, which says that the node has lost synced data, is cleared only after the entries and the vote
 that repair the node are on disk. A snapshot is not installed again if the append that followed it failed on a full disk.
@@ -29,7 +30,7 @@ from ayder.storage.reserve import reserve_of
 from ayder.storage.start_record import StartFile
 
 _MAX_TAKEN_BYTES = 512 << 10
-"""Bytes of the disk reserve that retried client entries may always use. They may use more while this many remain."""
+"""Client entries may always use this many bytes of the disk reserve. They may use more only if this many are left afterwards."""
 
 _Result = TypeVar("_Result")
 
@@ -53,8 +54,8 @@ class WriteCalls:
     ) -> list[Placement]:
         """Write and sync one batch.
 
-        ``may_use_reserve`` allows the disk reserve to be used if the disk is full. ``cannot_wait`` allows part of it to be
-        used, for entries that did not fit before and cannot be withdrawn.
+        On a full disk, ``may_use_reserve`` lets the write use all the space that is reserved for deletions. ``cannot_wait`` lets
+        it use a limited part. Set that when retrying entries that did not fit, and that other nodes may already have.
 
         Raises ``StorageFull`` (retry later with the whole batch), ``StoragePoisoned``, or ``LostBytes`` if the node must stop
         because its data directory is an old copy and the log store cannot record that.

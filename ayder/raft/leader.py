@@ -13,7 +13,7 @@ the whole log; and it is told to campaign. The transfer is abandoned an election
 
 Invariants:
 
-* Only voters count, for commitment, check-quorum and reads alike.
+* Only voters count towards a quorum, whether for a commit, a read, or the check that the leader still has a majority.
 * A read is released only by a heartbeat round that began after the read arrived, and that a majority of the configuration
   then in effect acknowledged (guarantee R-13).
 * The commit index advances only to entries of the current term (guarantee R-7).
@@ -183,7 +183,8 @@ class Leader:
             return
         acked = {name: progress.acked_round for name, progress in self.progress.items() if not progress.damaged}
         acked[self.node_id] = self._round
-        confirmed = self.membership.committed_index(acked)  # the same arithmetic gives the round that a quorum has reached
+        # ``committed_index`` returns the highest number that a quorum has reached, which works for rounds as for log indexes.
+        confirmed = self.membership.committed_index(acked)
         while pending and pending[0][0] <= confirmed:
             _, token, index = pending.popleft()
             self.reads_ready.append(ReadReady(token, index))
@@ -261,9 +262,9 @@ class Leader:
 
     # -- damage ---------------------------------------------------------------------------------------------------
     def barrier_wanted(self) -> bool:
-        """Return whether a barrier must be proposed: the entry up to which a follower that lost data must be repaired.
+        """Return whether the caller must append a new entry right away, to serve as a barrier.
 
-        If so, the caller must propose that entry in the same step.
+        A *barrier* is the entry up to which a follower that lost data must copy the log before it may vote again.
         """
         return any(p.barrier is not None and p.barrier.index > self._log.last_index for p in self.progress.values())
 
@@ -274,8 +275,9 @@ class Leader:
     def _ready_barrier(self, progress: Progress) -> Barrier | None:
         """Return the entry up to which a follower that lost data must be repaired, or ``None`` until that entry is committed.
 
-        Such followers do not count towards that commit. A quorum without this follower therefore holds an entry that is
-        missing from the log of any candidate that the follower may have voted for earlier (ADR 0019).
+        Before its loss, the follower may have voted for some candidate, and it no longer remembers that. The entry is committed
+        without this follower, so a quorum then has an entry that the candidate lacks. That candidate can no longer win, so the
+        forgotten vote is harmless (ADR 0019).
         """
         barrier = progress.barrier
         return barrier if barrier is not None and barrier.index <= self._log.commit_index else None
@@ -352,8 +354,8 @@ class Leader:
         progress.waiting = True
         progress.snapshot_index = snapshot.meta.index
         progress.last_activity = self.now
-        # The log may soon begin right after the snapshot. Without the term of its last entry, the follower would be offered
-        # another snapshot as soon as it has installed this one.
+        # The first append after the snapshot needs the term of the snapshot's last entry, which the log may have removed by then.
+        # Without that term, the follower would be offered yet another snapshot.
         self._log.remember(snapshot.meta.index, snapshot.meta.term)
         return InstallSnapshot(self.term, self.node_id, snapshot)
 
@@ -372,10 +374,10 @@ class Leader:
     def transfer(self, target: NodeId) -> None:
         """Transfer leadership to a voter, which is told to campaign once it has the whole log.
 
-        While the target lags far behind, proposals are still accepted, for at most one election timeout. They are then
-        rejected for at most one more timeout. During the first half of that timeout, the transfer also waits until the log is
-        committed and synced, so that pending requests get their responses. After that, a stalled disk no longer delays the
-        transfer.
+        1. While the target lags far behind, proposals are still accepted, for at most one election timeout.
+        2. Proposals are then rejected, so that the target can catch up. The transfer is abandoned after another timeout.
+        3. The target is told to campaign once the log is also committed and synced, so that pending requests get their
+           responses. A stalled disk could prevent that, so this condition is dropped halfway through the second timeout.
         """
         self.transfer_to = target
         self.rejects_proposals = self._has_sent_timeout_now = False

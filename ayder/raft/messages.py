@@ -54,7 +54,8 @@ class VoteReply:
 class Barrier:
     """The entry up to which a follower that lost synced data must be repaired. ``incarnation`` identifies that loss of data.
 
-    The node may vote again once its log is verified and synced up to ``index``, in the term of the message with the barrier.
+    The follower may vote again once it has synced the leader's log up to ``index``. It must get there during the term in which
+    it received the barrier.
     """
 
     incarnation: int
@@ -79,8 +80,8 @@ class AppendReply:
     """The reply to ``AppendEntries`` and ``InstallSnapshot``.
 
     If accepted, the sender's log matches the leader's and is synced up to ``index``. If rejected, ``index`` is the
-    ``prev_index`` that did not match and the hint is the entry to retry from, which takes one round trip per conflicting term
-    (thesis 3.5).
+    ``prev_index`` that did not match, and ``hint_index`` and ``hint_term`` identify the last entry that might match. The hint
+    lets the leader skip back a whole term at a time (thesis 3.5).
     """
 
     term: Term
@@ -139,7 +140,7 @@ class Snapshot:
 
 @attrs.frozen(slots=True)
 class InstallSnapshot:
-    """A snapshot for a follower that needs compacted entries. The reply is an ``AppendReply``."""
+    """A snapshot for a follower that needs entries which the leader has removed. The reply is an ``AppendReply``."""
 
     term: Term
     sender: NodeId
@@ -165,9 +166,9 @@ class FoundingQuery:
 
 @attrs.frozen(slots=True)
 class FoundingReply:
-    """The reply to ``FoundingQuery``. It echoes ``incarnation``, so that a requester that has lost data since can ignore it.
+    """The reply to ``FoundingQuery``. ``blank`` means that the sender has no term, vote or entry.
 
-    ``blank`` means that the sender has no term, vote or entry.
+    ``incarnation`` is copied from the query, so that the requester can ignore replies to queries from before it last lost data.
     """
 
     term: Term
@@ -236,7 +237,7 @@ class PeerReport:
     wall_clock_ms: int = 0
     """The sender's wall clock when the message was sent, in milliseconds since the Unix epoch."""
     log_time_ms: int = 0
-    """The sender's log time when the message was sent. A follower sets its own log time from its leader's."""
+    """The sender's log time (the clock that timestamps entries) at sending. A follower sets that clock from its leader's."""
     erased_index: LogIndex = 0
     """The index of the newest erasure whose data has been completely removed from the sender's files."""
     marks: tuple[EntryMark, ...] = ()

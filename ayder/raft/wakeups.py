@@ -1,14 +1,15 @@
 """Decides when to wake the driver, the log store and the streams to the followers, so that an idle node can sleep.
 
-Consensus counts time in *ticks*. Nearly all ticks on an idle node do nothing: a follower that hears from its leader ten times a
-second cannot campaign for at least half a timeout, and a leader whose followers are up to date only sends heartbeats. The
-driver's ticker task sleeps through such ticks, but they still count. Consensus receives every elapsed tick before a message is
-handled and at the next wake-up, so timeouts last as long as they would without skipping.
+``Consensus`` counts time in *ticks*, which a task of the Raft driver (the *ticker*) delivers. Nearly all ticks on an idle node do
+nothing: a follower that has just heard from its leader will not start an election soon, and a leader whose followers are up to
+date only sends heartbeats. The ticker sleeps through such ticks. They are delivered later, before the next message is handled
+or at the next wake-up, so timeouts keep their length.
 
-Invariants: a tick at which something can happen (an election, a heartbeat, a lost quorum, a lost append) is never skipped,
-unless a message changes what can happen, and then for at most 100 ms. After a late wake-up the missed ticks are replayed,
-because a dead leader would otherwise be detected later than configured. At most a quarter of an election timeout is replayed,
-because a suspended process could not have heard from its peers.
+The ticker plans to wake up for the next tick at which something can happen: an election, a heartbeat, or the detection of a
+lost quorum or a lost append. If a message makes such an event due sooner, the event is at most 100 ms late.
+
+If the ticker wakes up later than planned, it delivers the extra ticks too, so that a dead leader is detected on time. It drops
+those beyond a quarter of an election timeout: the process was probably suspended, and could not have heard from its peers.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _SLACK: Final = 0.1
 """Fraction of a tick by which a wake-up may be early, to allow for floating-point rounding."""
 _MAX_LEADER_SLEEP_S: Final = 0.1
 _NEAR_S: Final = 0.005
-"""Replication is worth waiting for if it completes within this many seconds of the leader's own write."""
+"""Replication counts as fast (``is_near``) if an entry is committed within this many seconds of the leader's own sync."""
 
 
 class Ticks:
@@ -69,7 +70,8 @@ class Ticks:
     def plan(self, now: float, applied_index: LogIndex, *, may_skip: bool) -> float:
         """Return the time at which to wake up. With ``may_skip``, ticks at which consensus has no work are slept through."""
         before, self._delivered = self._delivered, self._number(now)
-        self._leader_heard += self._delivered - before  # dropped ticks: the process was suspended and could not hear a leader
+        # Ticks that were never delivered, as when the process was suspended, do not count as silence from the leader.
+        self._leader_heard += self._delivered - before
         self._due = self._delivered + (max(1, self._skippable(applied_index)) if may_skip else 1)
         return self._due * self._tick_s
 
@@ -176,7 +178,7 @@ class ReplicationTimer:
 
 
 def peers_to_wake(consensus: Consensus, among: Sequence[NodeId] = (), *, commits: bool = True) -> list[NodeId]:
-    """Return the followers (all, or those in ``among``) for which ``next_append`` may have something to send.
+    """Return the followers to which this leader may have something to send. If ``among`` is given, only those are considered.
 
     With ``commits``, include followers that only need the new commit index.
     """
@@ -189,7 +191,7 @@ def peers_to_wake(consensus: Consensus, among: Sequence[NodeId] = (), *, commits
 
 def _may_need_append(consensus: Consensus, progress: Progress, commits: bool) -> bool:
     if progress.state is not ProgressState.REPLICATE or progress.barrier is not None:
-        return True  # only ``next_append`` can tell
+        return True  # in these cases, only ``Consensus.next_append`` can tell
     if progress.next_index <= consensus.last_index:
         return True
     return commits and not progress.inflight and progress.sent_commit_index < min(consensus.commit_index, progress.match_index)

@@ -5,8 +5,10 @@ Segments after it are renamed to ``*.lost`` and deleted once the node has been r
 cannot be truncated, all of it is moved aside and the node starts with an empty log. That happens when the first segment has
 no valid header, the list of removed segments is corrupt, or the prefix would end in a compacted segment.
 
-Each frame's checksum covers that of the previous frame, across segments too; this is the *checksum chain*. The *incarnation* is
-a number in the ``meta`` file that rises with every loss, so that the other members notice it.
+A segment file consists of *frames*, most of which hold one log entry. Each frame's checksum covers that of the previous frame,
+across segments too; this is the *checksum chain*. A full segment is *sealed* with an index (the *footer*) and a summary (the
+*trailer*). The ``meta`` file holds the *watermark*, the position up to which the log is synced, and the *incarnation*, a number
+that rises with every loss of data so that the other members notice it.
 
 Invariant: the damaged flag and a higher incarnation are durable before any file is changed. Repeating the truncation after a
 crash changes only the incarnation. See guarantee R-16 and ADR 0019.
@@ -94,8 +96,9 @@ def truncate_to_valid_prefix(
 ) -> bool:  # fmt: skip
     """Truncate a damaged log to its longest valid prefix, and return whether that was possible.
 
-    If it was not, the caller must call ``start_over``. If ``thorough`` is true, sealed segments are read in full instead of
-    only their trailers. Raises ``OSError`` or ``StoragePoisoned``.
+    If it was not, the caller must call ``start_over``. ``ids`` are the segments on disk, and ``dropped`` those that were deleted
+    on purpose. The log is marked as damaged in ``meta``, with at least this ``incarnation``. With ``thorough``, sealed segments
+    are read in full instead of only their trailers. Raises ``OSError`` or ``StoragePoisoned``.
     """
     end = _valid_end(reader, ids, dropped, meta.state.cluster_id, thorough=thorough)
     if not end.segment_id or end.compacted:
@@ -205,7 +208,8 @@ def _check_sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, th
     if not complete and not trailer.compacted:
         part = _scan(reader, segment_id, cluster_id)
         if part is not None:
-            part.end.complete = False  # even if every frame is valid: it loses its footer, so it must become the last segment
+            # Even if every frame is valid, the segment loses its footer. It is then unsealed, so the log must end with it.
+            part.end.complete = False
         return part
     end = _ValidEnd(
         segment_id, trailer.frames_end, trailer.chain_out, trailer.end_index, complete=complete, compacted=trailer.compacted
@@ -221,7 +225,7 @@ def _scan(reader: SegmentReader, segment_id: int, cluster_id: str) -> _ValidPart
         if header is None or (header.segment_id, header.cluster_id) != (segment_id, cluster_id):
             return None
         end = _ValidEnd(segment_id, 0, header.seed, header.next_index - 1)
-        if header.flags & COMPACTED:  # it has lost its trailer, and its frames are not the log's entries
+        if header.flags & COMPACTED:  # compaction dropped entries, so without its trailer this segment is unusable
             return _ValidPart(header.chain_in, attrs.evolve(end, complete=False, compacted=True))
         try:
             for frame, _ in scan_frames(partial(files.pread, fd), SEGMENT_HEADER_BYTES, files.size(fd), header.seed):

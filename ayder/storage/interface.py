@@ -19,6 +19,7 @@ A log store must implement ``LogStore``, which is enough for a standalone node. 
 
 A *run* is a batch of consecutive records of one partition, stored inside a log entry, and ``uid`` identifies a partition.
 ``log_starts`` maps each uid to the partition's oldest retained offset. A segment is *sealed* once it is full and indexed.
+*Log time* is an entry's timestamp, which never decreases. A *placement* is an entry's location on disk.
 The *hard state* is Raft's current term and vote. The *reserve* is disk space set aside so that deletions work on a full disk.
 
 Invariants (guarantees S-1 to S-4 and S-9; Raft thesis, sections 3.8 and 10.2.1):
@@ -93,10 +94,10 @@ class Packing:
     is_on: bool = False
     """Whether every rewritten segment is compressed. If false, a rewrite compresses only if one of its sources already is."""
     mask: Mask = attrs.field(factory=Mask)
-    """Selects the records of erasures that may still be in progress. They are erased from every segment that is compressed.
+    """The records that unfinished erasure requests apply to. They are erased from a segment before it is compressed.
 
-    This cannot be left until later: compressed records have no log index, so an archive could not tell which of them were
-    written before the erasure.
+    An erasure applies only to records written before it, which is decided by log index. Compression drops the log indexes, so an
+    archived copy of the segment could not be erased afterwards.
     """
     pause: Callable[[], None] = lambda: None
     """Called often while a segment is being compressed. It may sleep, to let other threads run."""
@@ -114,7 +115,7 @@ class SegmentInfo:
     sealed: bool
     first_time_ms: int
     last_time_ms: int
-    """Upper bound on the log time of the segment's entries. It can exceed the last entry's time if later ones were replaced."""
+    """Upper bound on the log time of the segment's entries. It also covers entries that a new leader has since overwritten."""
     packed: bool = False
 
     @property
@@ -292,7 +293,7 @@ class MemberLogStore(LogStore, Protocol):
         """Whether this node lost an earlier log and is not yet repaired. Such a node must not bootstrap a cluster."""
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        """Register ``tell`` to be called, from any thread, when a read, a scrub or ``verify`` detects corruption.
+        """Register ``tell`` to be called, from any thread, when a read or a checksum verification detects corruption.
 
         The node then exits, and the next ``open`` truncates the log at the corruption.
         """
@@ -371,7 +372,7 @@ class CompactingLogStore(LogStore, Protocol):
         """Resize the disk space reserved for deletions, and return whether enough is reserved to allow client writes."""
 
     def lend_reserve(self) -> None:
-        """Let the log cleaner use the reserved disk space to free more on a full disk, until ``take_reserve`` is called.
+        """Let compaction write into the reserved disk space, so that it can run on a full disk, until ``take_reserve`` is called.
 
         Meanwhile ``append`` raises ``StorageFull`` instead of using that space, unless ``release_reserve`` was called first.
         """
@@ -414,8 +415,9 @@ class Pinnable(Protocol):
     def pin(self, last_index: LogIndex, link: Callable[[str, int], None]) -> LogIndex:
         """Call ``link(file_name, generation)`` for each file of the sealed segments up to ``last_index``.
 
-        No segment is removed or rewritten during the call. The same name and nonzero generation always identify the same
-        file; generation 0 makes no such promise. Returns the last index in these segments, or 0 if there are none.
+        No segment is removed or rewritten during the call. ``generation`` tells apart the versions of a rewritten file: equal
+        names and generations mean equal contents, except that 0 means unknown. Returns the last index in these segments, or 0
+        if there are none.
         """
 
 

@@ -2,11 +2,11 @@
 
 * ``clock`` pairs a log time with a reading of the machine's boot clock. A restarted node uses it to work out how much time has
   passed without relying on the wall clock (``model/clocks.py``).
-* ``member`` holds the peer address, certificate paths and cluster ID of a standalone node that became a cluster's first member
-  while it was running (ADR 0035), because that node restarts with its old configuration. ``node/members.py`` decides when the
-  file applies.
-* ``peers`` holds the newest peer protocol version that each other member last announced. Losing it is harmless: a member's
-  version is then unknown until it connects, and the delay before the feature level is raised starts again.
+* ``member`` is written when a running standalone node becomes the first member of a cluster (ADR 0035). It holds the peer
+  address, certificate paths and cluster ID, which the node's configuration file still lacks at the next start.
+* ``peers`` holds the newest peer protocol version that each other member last announced. It also holds the time since
+  which all members have run this release, because new features are enabled a fixed delay after that. Losing it is harmless: the
+  versions are learned again when members connect, and the delay starts over.
 * ``erased`` holds the log index of the last erasure that was applied to the directory's files. Without it, the node scans the
   whole log again at startup. It is removed before the log is replaced, so it never overstates progress.
 
@@ -36,7 +36,7 @@ _DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError)
 
 
 class _ClockFile(msgspec.Struct):
-    """The fields of ``ClockReading``. Release 0.2.0 writes only the first three, and ignores the others."""
+    """The fields of ``ClockReading``. All but the first three have defaults, because files from release 0.2.0 lack them."""
 
     boot_id: str
     boot_ns: int
@@ -69,7 +69,7 @@ class MemberFile(msgspec.Struct, frozen=True, kw_only=True):
     tls_key: str = ""
     """Paths of the CA, certificate and key files. All three are empty if the nodes run on one machine."""
     others_vote: bool = False
-    """Whether another node has been a voter. If so, this log can be repaired, so it may be truncated after data loss."""
+    """Whether another node has been a voter. If so, it has a copy of the log, and this node may truncate its own if damaged."""
     others: tuple[OtherMember, ...] = ()
     """The other members. The log lists them too, but they are needed to repair the log if it is lost."""
     version: int = _VERSION
@@ -78,8 +78,8 @@ class MemberFile(msgspec.Struct, frozen=True, kw_only=True):
 class Upgrade(msgspec.Struct, frozen=True):
     """The log time since which every member has run this release.
 
-    ``term`` is a standalone node's newest Raft term, or 0 on a cluster member. If a standalone node finds another term in its
-    log at startup, an older release has run in the meantime.
+    ``term`` detects a temporary downgrade of a standalone node, and is 0 on a cluster member. Each start begins a new Raft term,
+    but older releases do not save it here. If the log's term differs at startup, one of them has run in the meantime.
     """
 
     since_ms: int

@@ -16,8 +16,8 @@ _GRACE_PERIOD_MS: Final = 30_000
 class PartitionAssignor:
     """Spreads partitions evenly over a queue's active workers.
 
-    A partition moves only to restore the balance or because its owner is inactive. It moves only once its owner holds no
-    leases on it, because a worker that is busy with a long job renews its lease but does not poll.
+    A partition moves to another worker to restore the balance, or because its owner has stopped polling. It never moves while
+    its owner holds a lease on it, because that worker may just be busy with a long job.
     """
 
     def __init__(self, owners: Mapping[int, str], now_ms: int) -> None:
@@ -62,6 +62,7 @@ class PartitionAssignor:
         free = [number for number in unassigned if number not in self._moving and not busy(number)]
         claimed = free[: max(0, max_share - share)]
         share += len(claimed) + sum(to == worker for to in self._moving.values())
+        # Reserve partitions of the worker that has the most. Each is handed over below, once its current leases have ended.
         while share < fair_share:
             donor = max(held, key=lambda name: len(self._not_moving(held[name])))
             kept = self._not_moving(held[donor])

@@ -1,4 +1,8 @@
-"""The options and the result of a receive request, and helpers for pages of records."""
+"""The options and the result of a queue's receive request, and helpers for pages of records.
+
+A receive scans the partitions for records that are *due* (not delayed, or no longer), reads them, and proposes log operations
+that lease them to the worker. A ``Page`` holds consecutive records of one partition, as slices of stored batches (*runs*).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from ayder.model.runs import HEADERS
 
 _NOT_DELAYED: Final[Delivery] = (0, "")
 _FOR_NO_GROUP: Final[Delivery] = (0, "/")
-"""The delivery constraint of an erased or cancelled record. No group can have this name, so the queue skips the record."""
+"""Restricts an erased or cancelled record to the group "/". No group can have that name, so every queue skips the record."""
 
 
 class Incomplete(enum.IntEnum):
@@ -44,7 +48,7 @@ class ReceiveOptions:
     lease_ms: int
     worker: str = ""
     prefetch: bool = False
-    """Whether the worker processes the records one by one, so that most of them wait in its buffer (see ``prefetchable``)."""
+    """Whether the worker buffers the records and processes them one by one. See ``limits.prefetchable``."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -80,7 +84,7 @@ class LeasedBatch:
         self.incomplete = Incomplete.NO
         """Why due records may have been missed. If the batch is empty and this is not ``NO``, the worker should ask again."""
         self.may_redeliver = False
-        """Whether any of the records was read earlier, and so may be a redelivery."""
+        """Whether the queue has read any of the records before, so that this may not be their first delivery."""
         self.leased: list[LeasedRange] = []
         """The leases that were granted. Empty until the operations have been applied."""
         self.on_done: Callable[[AyderError | None], None] | None = None
@@ -123,7 +127,7 @@ class LeasedBatch:
         self._notify(error, all_succeeded=False)
 
     def _notify(self, error: AyderError | None, *, all_succeeded: bool) -> None:
-        """Call both callbacks, and clear each one that returns. If one raises, ``failed`` calls it again.
+        """Call both callbacks, and clear each once it has returned. One that raises is kept, and ``failed`` calls it again.
 
         ``on_done`` refers back to this batch, so keeping it would also leave a reference cycle.
         """
@@ -163,7 +167,7 @@ class AckAndReceiveWaiter:
 
 
 def empty_batch(incomplete: Incomplete = Incomplete.NO) -> LeasedBatch:
-    """Return a batch with no records that belongs to no dispatcher."""
+    """Return the result of a receive that found no records."""
     batch = LeasedBatch(lambda _batch, _all_succeeded: None)
     batch.incomplete = incomplete
     return batch
@@ -196,10 +200,11 @@ def page_bytes(page: Page) -> int:
 
 
 def deliveries(page: Page, correction_ms: int, records: InFlightRecords | None = None) -> Iterator[Delivery]:
-    """Yield (earliest delivery time, only group to deliver to) for each record in ``page``, with 0 and "" for no constraint.
+    """Yield ``(not_before_ms, group)`` for each record in ``page``: when it becomes due, and the only group that may receive it.
 
-    Times are log times, which are wall-clock times minus ``correction_ms``. If a queue's ``records`` are given, a cancelled
-    record gets a group name that matches none, and one that was set to run now has no delay.
+    0 and "" mean no constraint. Times are on the log's clock, which is the wall clock minus ``correction_ms``. ``records`` is the
+    queue's state for this partition. If it is given, a cancelled record gets a group that cannot exist, and a record whose delay
+    was lifted gets the time 0.
     """
     stored = _stored_deliveries(page, correction_ms)
     if records is None or not (records.cancelled or records.expedited):
@@ -235,7 +240,7 @@ def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
 
 
 def erased_prefix(page: Page) -> tuple[int, bool]:
-    """Return how many leading records of ``page`` are all erased or all intact, and whether they are erased."""
+    """Return ``(count, is_erased)``: the first ``count`` records of ``page`` are either all erased or all intact."""
     return uniform_prefix(erased_flags(page)) if has_headers(page) else (page.count, False)
 
 

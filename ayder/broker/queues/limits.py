@@ -14,9 +14,9 @@ MAX_WAITING: Final = 4_000_000
 
 
 class Capacity:
-    """Decides how many unread records a queue may lease. Redeliveries need no capacity, so a full queue can always empty.
+    """Decides how many new records a queue may lease. Redeliveries are not limited, so a full queue can always drain.
 
-    Leased and waiting records have separate limits, because records that are not due must not keep due ones from workers.
+    Leased records and waiting (delayed or blocked) ones have separate limits, so that waiting records do not crowd out the rest.
     """
 
     def __init__(self, queue: Queue, max_in_flight: int) -> None:
@@ -55,11 +55,13 @@ class Capacity:
 
 
 def prefetchable(records: InFlightRecords, first: int, count: int, settings: QueueSettings) -> int:
-    """Return how many leading records of a range may be delivered in a batch to a worker that processes them one by one.
+    """Return how many of the ``count`` records from offset ``first`` may go in one batch to a worker that prefetches.
 
-    If such a worker dies, every record of its batch loses an attempt, although the worker had started only one. A record is
-    therefore delivered alone on its last attempt and after an expired lease. With partition ordering this applies after any
-    failed attempt, because reassigning a partition makes an expired lease look like a nack.
+    Such a worker processes its batch one record at a time. If it dies, every record in the batch uses up an attempt, although
+    only one was started. The batch therefore ends before a record that is on its last attempt or whose lease has expired.
+
+    In a queue ordered by partition, it ends before any record that has failed. There an expired lease cannot be told from a
+    nack, because the lease is cleared when the partition moves to another worker.
     """
     in_order, shareable = settings.order == BY_PARTITION, 0
     for number, begin, end in records.pieces(first, count):

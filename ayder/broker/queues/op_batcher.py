@@ -1,8 +1,10 @@
-"""Combine the queue operations of many workers into one command, until the log entry that holds it is proposed.
+"""Combines the queue operations (leases, acknowledgements and so on) of many workers, to reduce the cost of logging them.
 
-With 64 workers that each handle single records, a command per operation would cost more than the operation itself, and so
-would an operation per record. Workers that receive or acknowledge consecutive records one at a time therefore share a single
-operation (``QueueOp.is_each``).
+Operations are combined in two ways:
+
+* A queue's operations share one log command. The command is *open*, and can grow, until the log entry that holds it (a
+  ``PendingBlock``) is proposed.
+* Workers that lease or acknowledge consecutive records, one record each, share one operation (``_MergedOp``).
 """
 
 from __future__ import annotations
@@ -98,8 +100,8 @@ class _Command:
         self.open_ops: dict[int, _MergedOp] = {}
         """For each kind, the operation that the next consecutive record can join.
 
-        Joining can move a record ahead of operations that were submitted earlier. That is safe because only leases of unread
-        records overtake acknowledgements, or vice versa.
+        By joining, a lease can move ahead of an acknowledgement that was submitted earlier, or the reverse. That is safe
+        because these leases are for unread records, so the two never concern the same record.
         """
 
     def applied(self, result: Any, log_index: int) -> None:
@@ -166,11 +168,14 @@ class OpBatcher:
         self._add_one(_ACK, partition, offset, lease, 0, waiter)
 
     def lease_next(self, partition: int, offset: int, ms: int, waiter: SingleRecordWaiter) -> bool:
-        """Submit a lease for one unread record, and return whether it started a new command. Raises ``AyderError``."""
+        """Lease one unread record for ``ms`` milliseconds. Return whether a new log command began. Raises ``AyderError``."""
         return self._add_one(_LEASE, partition, offset, 0, ms, waiter)
 
     def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> bool:
-        """Extend the open operation of this kind if the record follows it, or else add one. Return whether the command is new."""
+        """Submit an operation of ``kind`` on one record, and return whether that started a new log command.
+
+        If the previous operation of that kind ends just before ``offset``, it is extended instead.
+        """
         block, command = self._proposals.admit(OP_BYTES), self._open
         if command is not None and block is self._block:
             merged = command.open_ops.get(kind)

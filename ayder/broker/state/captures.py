@@ -1,9 +1,11 @@
 """Copy-on-write captures of partition state at one log entry, read by a worker thread while later entries are applied.
 
-A *capture* is the view from which a checkpoint is written. Captures are numbered, and starting one does no work per partition;
-each partition is read when the worker reaches it. A partition that changes before then first saves its state into the capture,
-and then records the newest capture's number. ``Partition.state_at`` reads the state first and checks that number afterwards, so
-it never returns a state that changed during the read.
+A *capture* is the view from which a checkpoint is written. Starting one copies nothing: the worker reads each partition when it
+gets to it. If a partition is about to change before then, it first saves its old state in the capture.
+
+Captures are numbered, and each partition records the number of the newest capture before it changes. The worker
+(``Partition.state_at``) reads a partition's state and then that number. If the number shows that the partition has changed since
+the capture began, the worker uses the saved state instead.
 
 Invariant: every change to a partition is preceded by ``Partition._before_change`` and happens on the state machine's thread.
 """
@@ -52,9 +54,9 @@ class Captures(Generic[S]):
         return capture
 
     def keep(self, uid: int, since: int, state: Callable[[], S]) -> None:
-        """Save the state of partition ``uid``, which is about to change, in each open view that began after its last change.
+        """Save ``state()`` for partition ``uid``, which is about to change, in every open capture that does not have it yet.
 
-        ``since`` is the number of the view that was the newest at the time of that change.
+        Those are the captures with a number above ``since``, the value of ``newest`` when the partition last changed.
         """
         for reference in self._open:
             capture = reference()

@@ -48,8 +48,9 @@ class ConsumerGroups:
     def commit(self, group: str, uid: int, offset: int, log_time_ms: int, *, reset: bool, remembers_start: bool = True) -> bool:
         """Commit an offset. Return False if it is lower than the committed offset and was ignored.
 
-        With ``reset``, any offset is accepted, and ``AT_START`` resets the group to the start. That removes the group from
-        the partition if it is already at the start or if ``remembers_start`` is false.
+        ``uid`` identifies the partition. With ``reset``, any offset is accepted, including ``AT_START``. A reset to ``AT_START``
+        deletes the group's entry for the partition in two cases: if the entry is already ``AT_START``, or if ``remembers_start``
+        is false, which reproduces the behaviour of older releases.
         """
         offsets = self.committed.get(group, {})
         current = offsets.get(uid)

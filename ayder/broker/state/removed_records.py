@@ -15,7 +15,7 @@ from ayder.broker.state.groups import AT_START
 from ayder.broker.state.partition import Partition
 
 _MAX_ENTRIES: Final = 100_000
-"""Maximum number of (group, partition) totals. Others report only the gap between their committed offset and the log start."""
+"""Maximum number of (group, partition) totals. Without a total, only the group's current gap to the log start is reported."""
 
 
 class _Count(NamedTuple):

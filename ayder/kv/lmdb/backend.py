@@ -1,10 +1,14 @@
 """The on-disk KV backend, built on LMDB. This is the only module that imports ``lmdb``.
 
-LMDB is never the only copy of the data: it is a cache that can be rebuilt from the exports and the log (guarantee S-6). A
-batch is committed in one transaction with the log index that it reaches. A commit syncs the data but not the meta page
-(``metasync`` is off), so a power failure may undo the latest transactions, but never part of one. ``sync`` is called before
-the log entries that a transaction covers can be removed. ``writemap`` is never used. Each read uses its own transaction,
-which takes under a microsecond; only ``view`` keeps one open.
+LMDB is never the only copy of the data: it can be rebuilt from an *export* (a file with the whole store) and the Raft log
+(guarantee S-6). Each batch of changes is committed in one transaction, together with its last log index.
+
+A commit syncs the data but not LMDB's meta page (``metasync`` is off), so a power failure may undo the latest transactions, but
+never part of one. The node therefore calls ``sync`` before it removes log entries. Each read uses its own short transaction;
+only ``view`` keeps one open.
+
+A corrupt page can crash the process. Cursors therefore check each page before they enter it (``steps``, from ``pages.py``), and
+marker files record starts and crashes, so that the next start knows when to verify the store (``crash_markers.py``).
 
 The environment has four databases:
 
@@ -83,7 +87,7 @@ class LmdbKv:
         self._meta_state = self._read_meta()
         """The stats, the history's first revision and the history's size, as of the last commit."""
         self._used_bytes = self._measure()
-        self.shortage = ""
+        self.shortage = ""  # why the file cannot grow, or empty if it can
         self.reusable_bytes = 0
         self._poison = Poison()
         self._trace: CrashTrace | None = None
@@ -232,7 +236,7 @@ class LmdbKv:
         self._meta_state = self._commit_with_retries(batch)
         self._used_bytes = self._measure()
         self.check_free_space()
-        if self.shortage:  # LMDB reuses the pages that a commit has freed only after another one
+        if self.shortage:  # make an empty commit, because freed pages become reusable only after the next commit
             with suppress(StorageFull):
                 self._commit_with_retries(_NOTHING._replace(stats=batch.stats))
             self.check_free_space()
@@ -240,9 +244,9 @@ class LmdbKv:
     def _commit_with_retries(self, batch: KvBatch) -> tuple[KvStats, int, int]:
         """Commit a batch, retrying after a possible short write. Raises ``KvDamaged``, ``StorageFull`` or ``StoragePoisoned``.
 
-        LMDB does not distinguish a short write from a failed one. If space is available after such an error, the batch is
-        retried. If the retry makes the file no longer than the first attempt did, that attempt had written all its pages, so
-        the cause was a disk failure and not a lack of space.
+        LMDB reports the same error for a full disk and for a failing one. If there is free space after the error, the batch is
+        retried. A successful retry shows how long the file had to become. If the failed attempt had already reached that length,
+        it did not lack space, so the disk is failing and ``StoragePoisoned`` is raised.
         """
         self._poison.check()
         length_before, failed_length, attempt = self._file.length, 0, 0

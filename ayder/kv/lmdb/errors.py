@@ -1,6 +1,6 @@
 """Classifies LMDB errors as corruption, a resource shortage or a disk failure.
 
-Only data that LMDB did not write counts as corruption. After any other error, the files are left unchanged.
+An error counts as corruption only if it shows that the file's contents are invalid. Other errors leave the files unchanged.
 """
 
 from __future__ import annotations

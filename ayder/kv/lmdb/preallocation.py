@@ -4,14 +4,15 @@ LMDB reports a short write as an I/O error. After one, this module tries to exte
 needed, so that the kernel reports the real cause: a full disk, a quota or a file size limit. Anything that a failed write
 added to the file is truncated, so that it does not hold the last free space.
 
-A node appends a log entry at every start, and deletions may have exhausted the log's own reserve. The ``reserve`` file
-therefore holds enough space for several starts on a full disk, each of which uses a part of it.
+A node must append a log entry at every start, even on a full disk. The ``reserve`` file sets aside space for that. Each start on
+a full disk shrinks the file a little, so it lasts for several starts.
 
 Some space after the data is preallocated. Puts are rejected once that fails, which leaves the space for deletions.
 Preallocation also makes the file as long as LMDB expects; reading a mapped page past the end of the file would raise SIGBUS.
 
-LMDB never writes pages that are allocated and freed within one transaction, which leaves holes. Later transactions reuse
-those pages, so the holes are filled while there is space; otherwise a deletion could fail in a file that is half empty.
+The file can also have holes, because LMDB never writes a page that is allocated and freed within one transaction. A later
+transaction that reuses such a page needs new disk space, so even a deletion could fail on a full disk. Holes are therefore
+filled while there is space.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class DataFile:
         return error
 
     def allocate(self, files: Files, end: int, length: int) -> None:
-        """Allocate about ``length`` bytes of disk space for the file through ``files``, as far as space allows.
+        """Allocate up to about ``length`` more bytes for the file with ``files.fallocate``. ``end`` is the end of the data.
 
         Holes in the file are filled first, because LMDB reuses the lowest free pages first. Space after ``end`` comes next.
         Raises any error other than lack of space.

@@ -41,7 +41,7 @@ class PeerLimits:
     silence_timeout_s: float = 10.0
     """A connection on which nothing arrives for this time is closed."""
     duplicate_timeout_s: float = 2.5
-    """Seconds in which a connected process must show that it is alive when a second one connects with the same node id."""
+    """When a second process connects with the same node id, the first has this many seconds to show that it is still alive."""
     min_backoff_s: float = 0.05
     max_backoff_s: float = 1.0
     max_handshakes: int = 64
@@ -101,7 +101,7 @@ def _innermost(error: BaseException) -> str:
 
 @contextmanager
 def deadline(seconds: float, what: str) -> Iterator[trio.CancelScope]:
-    """Raise ``LinkLost`` if the block has a network error or times out. The message of a timeout is "``what`` for N s"."""
+    """Raise ``LinkLost`` if the block has a network error or times out. ``what`` begins the message for a timeout."""
     with trio.move_on_after(seconds) as scope, _reporting_loss():
         yield scope
     if scope.cancelled_caught:

@@ -5,7 +5,10 @@ off and no source is packed, it keeps the *frames* (encoded log entries) of its 
 Records are then kept or dropped in whole *runs* (batches of one partition's records). ``log_starts`` maps each partition's
 *uid* (its unique ID) to its oldest retained offset, and a ``Mask`` selects the records whose contents must be erased.
 
-The new file is written under a temporary name, complete with footer and trailer, and synced. The caller then renames it over
+A sealed segment ends with a *footer*, which holds its indexes, and a *trailer*, which summarises it. The footer's *offset index*
+has an entry of ``_STEP`` integers for each run, and its *directory* gives each partition's range of those entries.
+
+The new file is written completely under a temporary name, and synced. The caller then renames it over
 the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when
 compaction is worthwhile.
 """
@@ -91,9 +94,9 @@ def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained
 
 
 def _first_live(words: memoryview, first: int, stop: int, log_start: int) -> int:
-    """Search entries ``first`` to ``stop - 1`` of the offset index ``words`` for the first batch with a retained record.
+    """Return the number of the first index entry whose batch has a record at or after offset ``log_start``, or else ``stop``.
 
-    Returns that entry's number, or ``stop`` if every offset is below ``log_start``.
+    ``words`` is a segment's offset index as a flat array of integers. Only entries ``first`` to ``stop - 1`` are searched.
     """
     return bisect_right(range(stop), log_start, lo=first, key=lambda i: words[_STEP * i + BASE_OFFSET] + words[_STEP * i + COUNT])
 
@@ -260,7 +263,7 @@ class _LiveRuns:
 
 
 class _Body(NamedTuple):
-    """What the footer needs to know about the data written to a new segment: its end position, last checksum and indexes."""
+    """The end position, last checksum and indexes of the data in a new segment, from which its footer is written."""
 
     end: int
     chain: int
@@ -276,8 +279,8 @@ def rewrite_into(
 ) -> tuple[Trailer, int]:  # fmt: skip
     """Write adjacent segments, oldest first, to the new file ``path`` and sync it. Returns its trailer and size.
 
-    Unretained records are dropped, and those that match ``mask`` are erased. ``preallocate`` bytes are allocated up front,
-    because on a full disk that loses less space to other programs than many small writes do. Raises ``OSError``, or
+    Unretained records are dropped, and those that match ``mask`` are erased. ``preallocate`` bytes are allocated up front, so
+    that other programs cannot take the space on a nearly full disk in the meantime. Raises ``OSError``, or
     ``CorruptLog`` if a retained record is corrupt.
     """
     old = segments[0].trailer
@@ -348,8 +351,8 @@ def _write_indexes(write: Callable[[bytes, int], None], body: _Body, ends: Seque
 def _span(trailers: Sequence[Trailer]) -> Trailer:
     """Return the oldest segment's trailer, extended to cover the indexes, terms and times of all the segments.
 
-    ``chain_out``, the checksum that the following segment continues from, stays that of the oldest segment. The second segment
-    still needs it until it is removed, and after that the value is no longer checked.
+    ``chain_out``, the checksum that links a segment to the next, is not updated. The new file first replaces only the oldest
+    segment, so it must still link to the second oldest. Once that one has been removed, the link is no longer checked.
     """
     first, filled = trailers[0], [trailer for trailer in trailers if trailer.last_index]
     if not filled:

@@ -67,7 +67,7 @@ def first_after(table: RunTable, offset: int) -> int:
 
 
 def first_retained(table: RunTable, log_start: int) -> int:
-    """Return the number of the first record batch with an offset of at least ``log_start``. The table must not be empty."""
+    """Return the index in the non-empty ``table`` of the first record batch that has a record at or after ``log_start``."""
     return first_after(table, log_start) if log_start and table.word(0, BASE_OFFSET) < log_start else 0
 
 

@@ -1,7 +1,7 @@
 """Checkpoints: saved states of the state machine, each written atomically to a file ``checkpoint-<index>.ckp``.
 
 A node starts from its newest checkpoint and replays only the log after it (guarantee S-4). The KV store has its own files, so a
-checkpoint holds only a fingerprint of it (``keys_mark``), by which recovery notices a KV store that does not match.
+checkpoint holds only a fingerprint of it (``keys_mark``). Recovery uses it to detect KV files that do not match the checkpoint.
 
 Layout, little-endian::
 
@@ -73,8 +73,8 @@ class FileCheckpointStore:
         for name in files.listdir(self._directory):
             if name.endswith(TEMPORARY_SUFFIX):
                 files.unlink(f"{self._directory}/{name}")
-        # A process killed just after a rename may have left a directory entry that is not yet durable. This node will rely on
-        # that checkpoint and remove the log before it.
+        # If the previous process was killed just after renaming a checkpoint, the new name may not be durable yet. Sync it now,
+        # because the node will delete the log entries that this checkpoint covers.
         files.fsync_dir(self._directory)
 
     def _path(self, index: LogIndex) -> str:
@@ -88,7 +88,7 @@ class FileCheckpointStore:
     def newest(self) -> tuple[LogIndex, bytes] | None:
         """Return the newest valid checkpoint.
 
-        Raises ``CorruptLog`` for a newer format, since skipping it would undo an upgrade.
+        A checkpoint in a newer release's format is not skipped like a corrupt one, but raises ``CorruptLog``.
         """
         return self.newest_until(None)
 
@@ -157,7 +157,7 @@ class FileCheckpointStore:
         self._store(index, lambda: data)
 
     def write_pieces(self, index: LogIndex, pieces: Sequence[bytes], keys_mark: int = 0) -> None:
-        """Like ``write``, for a large state. It is never joined, because filling and freeing a large buffer stalls the node."""
+        """Like ``write``, for a large state in pieces. They are not joined, because one huge buffer would stall the node."""
         checked = [_HEADER.pack(FORMAT_VERSION, 0, keys_mark, index, sum(map(len, pieces))), *pieces]
         crc = 0
         for part in _parts(checked):
@@ -175,7 +175,7 @@ class FileCheckpointStore:
                     raise
                 replace_file(self._files, self._directory, checkpoint_name(index), contents())
             self._damaged_indexes.discard(index)
-            # A damaged checkpoint must not take the place of an intact older one.
+            # Sort damaged checkpoints last, so that they are deleted before intact older ones.
             for old in sorted(self._indexes(), key=lambda at: at in self._damaged_indexes)[KEPT:]:
                 self._files.unlink(self._path(old))
         except OSError as error:
@@ -230,7 +230,7 @@ def read_checkpoint(data: bytes) -> tuple[LogIndex, bytes]:
 
 
 def _state_in(data: bytes) -> bytes:
-    """Return the bytes after the header. One large slice would hold the GIL throughout, whereas ``join`` releases it."""
+    """Return the bytes after the header. They are copied in pieces, because one large slice would hold the GIL for too long."""
     return b"".join([data[at : at + _PIECE_BYTES] for at in range(_HEADER_BYTES, len(data), _PIECE_BYTES)])
 
 
