@@ -1,4 +1,7 @@
-"""The async backend, which runs plans (the client's I/O-free operations) under Trio or asyncio."""
+"""The async backend, which runs *plans* under Trio or asyncio.
+
+A plan is a client operation written as a generator. It yields the requests and waits that it needs, which the backend performs.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ class AsyncBackend:
         return runner.returned
 
     async def run_or_clean_up(self, plan: Plan[None], cleanup: Callable[[BaseException], Plan[None]]) -> None:
-        """Run a plan. If it is cancelled or interrupted, run ``cleanup`` for a short time first, and ignore its errors."""
+        """Run a plan. If it is cancelled or interrupted, run ``cleanup`` briefly, ignoring its errors, and re-raise."""
         try:
             await self.run(plan)
         except BaseException as error:
@@ -78,7 +81,7 @@ class AsyncBackend:
                 await self.http.close()
 
     def spawn(self, plan: Plan[None]) -> bool:
-        """Decline to run a plan on its own, by returning ``False``: a task cannot outlive the block that started it."""
+        """Discard ``plan`` and return ``False``. Only the blocking backend can run work that outlives its caller."""
         plan.close()
         return False
 

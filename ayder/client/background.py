@@ -66,7 +66,7 @@ class BackgroundContext(Resource[W]):
     def end(self, error: BaseException | None) -> Plan[None]:
         """Clean up after the block, given the exception that left it, if any. Called by the ``with`` statement, not by users.
 
-        It is also called if ``begin`` is interrupted, and once more if it is cancelled itself.
+        It is also called if ``begin`` is interrupted. If ``end`` itself is cancelled, it is called a second time.
         """
         raise NotImplementedError
 
@@ -201,7 +201,7 @@ class SharedContext(Resource[W], Generic[W, C]):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> object:
-            """Look up some attributes on the most recent ``with`` block's state, for compatibility with earlier releases."""
+            """Forward some attributes to the latest ``with`` block's state. Earlier releases had them on this object itself."""
             if name not in ("abandoned", "at_most", "begin", "bell", "end", "stopping", "wakeup", "work"):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
             self._latest = self._latest or self._new_block()

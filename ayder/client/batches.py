@@ -1,4 +1,4 @@
-"""Builds the request that produces a typed batch: JSON lines that each give a record's value, key and headers."""
+"""Builds the request that produces a batch of records, as JSON lines that each give a record's value, key and headers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The blocking backend, which runs plans (the client's I/O-free operations) in the calling thread."""
+"""The blocking backend, which runs *plans* in the calling thread.
+
+A plan is a client operation written as a generator. It yields the requests and waits that it needs, which the backend performs.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ class BlockingBackend:
     def spawn(self, plan: Plan[None]) -> bool:
         """Run a plan in a thread that the interpreter waits for at exit. Return ``False`` if that is impossible.
 
-        Unlike an ``atexit`` handler, such a thread is also waited for in a ``multiprocessing`` child.
+        This also works in a ``multiprocessing`` child, which waits for its threads but does not run ``atexit`` handlers.
         """
         if self.is_exiting() and threading.current_thread() is threading.main_thread():
             return False  # in an atexit handler, the wait for threads is already over
@@ -151,8 +154,8 @@ class BackgroundThread:
 class _ThreadStarter:
     """Starts threads after a delay.
 
-    Most jobs finish long before their lease needs to be renewed, and a thread for each would cost more than its requests. The
-    starter's own thread is woken only for an earlier start than it is waiting for, and exits when nothing is scheduled.
+    The threads renew the leases of queue jobs. Most jobs finish before their first renewal, so the delay usually avoids the cost
+    of creating a thread. One timer thread waits for the earliest scheduled start, and exits when nothing is scheduled.
     """
 
     def __init__(self) -> None:

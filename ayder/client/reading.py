@@ -13,6 +13,8 @@ order. ``Reader.next_page`` goes through these stages:
 
 Responses are checked for signs that the topic was recreated, because the offsets would then refer to different records.
 A recreated topic has a new ID. A topic that is kept only in memory also has an *epoch*, which changes when it loses its records.
+
+Methods that return a ``Plan`` are generators: they yield requests and waits, which the blocking or the async client performs.
 """
 
 from __future__ import annotations
@@ -143,7 +145,7 @@ class Reader(Follower, Generic[R]):
         self._topic_id = self._epoch = ""
         """The identity of the topic when reading began; empty until a node reports it."""
         self._commit_id = ""
-        """The topic ID to send when these records are committed. It stays empty with older nodes, which would reject it."""
+        """The topic ID to include in offset commits. It is empty if the node's release neither reports nor accepts one."""
         self._cursor: str | None = None
         """The topic-wide cursor, once all partitions have been read to the end. It is empty if the node does not support one."""
 
@@ -184,7 +186,7 @@ class Reader(Follower, Generic[R]):
         surplus = available - int(wanted)
         while surplus > 0:
             dropped = self._in_order(surplus)
-            if not dropped:  # the remaining offsets hold requeued dead letters, which are hidden from this reader
+            if not dropped:  # the remaining records are hidden from this reader: they were requeued for one queue only
                 break
             surplus -= len(dropped)
             yield from self._fill_all()
@@ -276,7 +278,10 @@ class Reader(Follower, Generic[R]):
             raise self._recreated(text, partition=partition.number)
 
     def _in_order(self, limit: int = sys.maxsize) -> list[R]:
-        """Merge buffered records by timestamp. Stop when a partition with unfetched records has none left in its buffer."""
+        """Take up to ``limit`` buffered records, in timestamp order.
+
+        Stop early if a partition's buffer runs out while it has more records to fetch, because one of those may come next.
+        """
         heads = [
             (partition.waiting[0].timestamp_ms, partition.number) for partition in self._partitions.values() if partition.waiting
         ]
@@ -321,7 +326,8 @@ class Reader(Follower, Generic[R]):
         if reads_all:  # everything in a partition that was added meanwhile is new, wherever the others started
             start = None if self._options.start is None else "earliest"
             self._partitions |= {number: _Partition(number, start) for number in ends if number not in self._partitions}
-        # Store the cursor last. If a cancellation came before the end offsets were updated, it would skip unfetched records.
+        # Store the cursor only after the end offsets. Otherwise, after a cancellation between the two, the reader would continue
+        # from the cursor and miss the unfetched records before it.
         self._cursor = cursor
 
     def _latest_cursor(self) -> Plan[str]:

@@ -23,12 +23,12 @@ from ayder.client.records import seconds_of
 
 CONNECT_S = 3.0
 SILENCE_S = 7.0
-"""Read timeout, in seconds, after which a request is retried. A healthy node responds within 5 seconds, if only with 504.
+"""Read timeout, in seconds, after which a request is retried. A healthy node sends a result or a 504 within 5 seconds.
 
 A node that is gone is usually noticed sooner (``liveness.py``).
 """
 RETRY_INTERVAL_S = 1.0
-"""Pause, in seconds, before a loop that waits out outages sends a request again after the request's time limit has expired."""
+"""For callers that keep trying through an outage: seconds to pause after a request has timed out, before they start another."""
 LOGGED_PAUSE_S = 0.5
 """Pauses of at least this many seconds are logged at INFO, and shorter ones at DEBUG."""
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
@@ -95,7 +95,8 @@ class RetryPolicy:
     ) -> None:
         """Create a policy that sends ``token`` to ``nodes`` and, by default, retries for ``timeout`` seconds.
 
-        ``now`` is a monotonic clock. ``again`` runs the result of ``execute``; ``OutcomeUnknown.repeat`` uses it to retry.
+        ``now`` is a monotonic clock. ``again`` is a function that runs a plan, which is a generator of requests and waits such as
+        ``execute`` returns. ``OutcomeUnknown.repeat`` uses it to send the failed request again.
         """
         self._nodes = nodes
         self._liveness = Liveness(nodes, now)
@@ -113,7 +114,7 @@ class RetryPolicy:
         """Send a request, retrying until a response is conclusive or time runs out. Raises ``AyderError``."""
         deadline = self.now() + (self._timeout if call.timeout is None else seconds_of("timeout", call.timeout)) + call.wait_s
         unknown = False  # whether an earlier attempt may have taken effect
-        untrusted: set[str] = set()
+        untrusted: set[str] = set()  # nodes whose TLS certificate was rejected; if all are, retrying is pointless
         problem: AyderError = Unavailable("the timeout expired before the request could be sent")
         while True:
             node, pause = self._nodes.choose(self.now())

@@ -44,7 +44,8 @@ class Schedule(Resource[W]):
             every: The interval in seconds. Give either this or ``cron``.
             cron: A cron expression, such as ``"30 6 * * mon-fri"``.
             time_zone: The IANA time zone of ``cron``, such as ``"Europe/Berlin"``. Default: UTC.
-            catch_up: Occurrences that are later than this many seconds are skipped, except for the latest. Default: an hour.
+            catch_up: How many seconds overdue a missed occurrence may be and still be produced. The most recent one is always
+                produced. Default: an hour.
             key: The key of the records.
             headers: The headers of the records.
             partition: The partition. By default it is chosen by the key, or else by the schedule's name.

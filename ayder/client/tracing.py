@@ -3,8 +3,8 @@
 Nothing happens unless the application has imported ``opentelemetry.trace``: until then it can have neither a tracer provider
 nor a current span, and importing the package here would slow down every start.
 
-A request with a caller's idempotency key carries its trace context in HTTP headers, which the node copies to the records. The
-body, by which every release recognises a retry, is therefore the same with and without tracing.
+A produce request carries its trace context in HTTP headers, which the node copies to the records. The context is kept out of
+the body because a retry with the same idempotency key must have the same body, even if it belongs to another trace.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _api = cache(_Api)
 def traced_send(
     policy: RetryPolicy, call: Call[T], topic: str, messages: Sequence[Message] = (), *, is_batch: bool = False
 ) -> Plan[T]:
-    """Execute a produce request in a ``send`` span. ``messages`` are its records, or empty if the body is one bare value."""
+    """Execute a produce request in a ``send`` span. ``messages`` are its records, or empty if the body is a raw value."""
     attributes = {"messaging.batch.message_count": len(messages)} if is_batch else {}
     span = _start("send", topic, "PRODUCER", attributes)
     carrier = _carrier(span)
@@ -164,11 +164,12 @@ def _carrier(span: Any) -> dict[str, str]:
 
 
 def _fitting(carrier: dict[str, str], messages: Sequence[Message]) -> dict[str, str]:
-    """Return those trace headers in ``carrier`` that can be added to every one of these records without exceeding a limit."""
+    """Return the trace headers from ``carrier`` that can be added to all ``messages`` without exceeding a header limit."""
     own = [dict(message.headers or {}) for message in messages if message.headers]
     is_large = len(messages) * sum(map(len, carrier.values())) > _MAX_BATCH_CONTEXT_BYTES
     # A record that has its own ``traceparent`` keeps it, and the other trace headers would then describe the wrong trace.
     if is_large or any("traceparent" in headers for headers in own):
         carrier = {name: value for name, value in carrier.items() if name == "traceparent"}
-    has_space = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS  # leaves space for a delay header
+    # Stay one below the limit, because a delayed record gets one more header.
+    has_space = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS
     return carrier if has_space else {}

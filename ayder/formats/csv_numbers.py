@@ -34,7 +34,7 @@ _SPACED_NUMBER: Final = re.compile("-?[1-9][0-9]{0,2}(?:[\u00a0\u2009\u202f'\u20
 _STARTS: Final = "-0123456789.,+\u2212"
 _BARE_FRACTION: Final = re.compile("^(-?)(?=[.,][0-9])")
 _INFORMAL: Final = re.compile(r"[+\u2212]|-?[.,]|.*[eE][0-9]")
-"""Matches the start of numbers such as ``+1.5``, ``.5`` and ``1.5e3``, which may well be text, as the calibre ``.22`` is."""
+"""Matches the start of numbers such as ``+1.5``, ``.5`` and ``1.5e3``. Cells of this form are often labels, not numbers."""
 _SIGNED_FRACTION: Final = re.compile(r"\+[0-9]{0,3}[.,][0-9]{1,6}|\+[0-9]+[.,][0-9]{1,2}")
 """A number with a plus sign. Integers are excluded, and so is ``+1.2025550100``, because they may be phone numbers."""
 
@@ -44,7 +44,8 @@ def number_reader(
 ) -> Callable[[str], str | None]:
     """Return a function that converts a cell to a JSON number, or to ``None`` if the cell is text.
 
-    Raises ``ValueError`` if neither ``decimals`` nor the rows determine the decimal separator.
+    If the format ``decimals`` is ``None``, it is inferred from the CSV ``delimiter`` and from ``rows``, each a line number with
+    its cells. Raises ``ValueError``, quoting a column from ``names``, if the decimal separator is ambiguous.
     """
     number_format = decimals or _detect_format(rows, names, delimiter)
     return _json_number if number_format == "json" else partial(_read, number_format)
@@ -93,7 +94,7 @@ def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[st
             number = _regular(cell)
             is_point, is_comma = _FORMATS["point"].fullmatch(number), _FORMATS["comma"].fullmatch(number)
             if is_point and is_comma:
-                # Spreadsheets that use a decimal comma choose another delimiter.
+                # In a comma-delimited file, 1.250 has a decimal point: locales with a decimal comma use another delimiter.
                 kind = "point" if delimiter == "," and "." in number else "either"
             elif is_point or is_comma:
                 kind = "point" if is_point else "comma"

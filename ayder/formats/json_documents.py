@@ -74,7 +74,7 @@ def _end_of_value(text: memoryview, at: int) -> int | None:
         match = _TRAILING.search(str(error))
         if match is None:
             raise
-        return at + int(match[1]) - 1
+        return at + int(match[1]) - 1  # msgspec counts bytes from 1
     except RecursionError:
         raise msgspec.DecodeError("the value is nested too deeply") from None
     return None
@@ -90,7 +90,7 @@ def _value_between(text: bytes, at: int, end: int | None, meter: WorkMeter) -> b
 def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
     """Split a sequence of JSON objects into a list, stopping after ``max_records + 1`` objects.
 
-    Return ``None`` if the text is anything else, or if each object is on its own line and can be stored unchanged. Raise
+    Return ``None`` if the text is not such a sequence, or if it already has one object per line and needs no splitting. Raise
     ``InvalidJson`` for a syntax error in pretty-printed objects, or if the text ends inside an object of several lines.
     """
     view, records, at = memoryview(text), list[bytes](), 0
@@ -110,6 +110,7 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             break
         if text[end : end + 1] != b"{":
             return None
+        # There must also be a newline between this object's closing brace and the next object.
         are_lines = are_lines and text[end - 1 : end] != b"}" and b"\n" in text[text.rindex(b"}", at, end) : end]
         at = end
     return None if are_lines else records

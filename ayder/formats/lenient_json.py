@@ -69,6 +69,7 @@ def _lone_surrogates(data: bytes) -> list[tuple[int, int]]:
     high: tuple[int, int] | None = None
     for escape in _ESCAPE.finditer(data, 0, _MAX_SEARCHED_BYTES):
         kind = 0 if escape[1] is None else int(escape[1], 16) >> 10
+        # ``high`` is the span of the previous escape if that was a high surrogate. A low one must follow it immediately.
         follows = high is not None and high[1] == escape.start()
         if high is not None and not (kind == _LOW and follows):
             lone.append(high)

@@ -45,7 +45,7 @@ def _full_fsync(fd: int) -> None:
             continue
         except OSError as error:
             if error.errno not in _UNSUPPORTED:
-                raise  # a second sync could succeed although the data is lost
+                raise  # do not fall back to fsync, which could report success although the data is lost
             _warn_of_weak_sync()
             os.fsync(fd)
         return
@@ -166,7 +166,7 @@ class _SelectorPollSet:
 
     def poll(self, timeout: float, maxevents: int, /) -> list[tuple[int, int]]:
         ready = [key.fd for key, _ in self._selector.select(timeout)]
-        if len(ready) > maxevents:  # a selector reports all of them, so continue after the last one that had its turn
+        if len(ready) > maxevents:  # take turns, so that none starves: start after the last descriptor that was returned
             ready = sorted(ready, key=lambda fd: (fd <= self._last_reported, fd))[:maxevents]
             self._last_reported = ready[-1]
         return [(fd, READABLE) for fd in ready]
@@ -188,7 +188,7 @@ def set_tcp_user_timeout(setsockopt: Callable[[int, int, int], None], seconds: f
 
 
 # -- clocks -------------------------------------------------------------------------------------------------------------
-_BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter includes sleep
+_BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # the macOS one includes sleep
 _BOOT_ID_FILE: Final = "/proc/sys/kernel/random/boot_id"
 _TIME_ERROR: Final = 5
 """The result of ``adjtimex`` for a clock that is not synchronised."""

@@ -3,8 +3,9 @@
 Other type names are looked up in the entry point group ``ayder.codecs``. A plug-in is a callable that takes a ``Decode`` and
 returns a ``Codec`` or raises ``SchemaRefused``. Building is asynchronous because ``.proto`` text is compiled in a subprocess.
 
-The schema is given as text, by its name in the registry, or by the id in each value's Confluent header. A codec with a schema
-is wrapped in ``_Bounded``, which limits the size of values, or in ``SlowCodec`` if even a small value can be slow to decode.
+The schema is given as text, by its name in the registry, or by the id in the *Confluent header* at the start of each value. A
+value is encoded with the *writer's schema*, and decoded into the form of the *reader's schema*. A codec with a schema is
+wrapped in ``_Bounded``, which limits the size of values, or in ``SlowCodec`` if even a small value can be slow to decode.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None,
 
     Raises ``SpecRefused`` with an error located under ``path``, or ``AyderError`` (storage_damaged).
     """
+    # Release 0.1.0 did not repair malformed schema text or JSON. Continuous queries created with it keep that behaviour.
     is_lenient = decode.type in ("avro", "proto") and not options.like_first_release
     try:
         if is_lenient:
@@ -87,7 +89,7 @@ def _with_plain_texts(decode: Decode) -> Decode:
 
 
 async def run_schema_work(make: Callable[[], Made], *schema_texts: str | None) -> Made:
-    """Return ``make()``, calling it in a worker thread if the schemas are long, as that can take tens of milliseconds."""
+    """Return ``make()``, which processes ``schema_texts``. If they are long, it is slow, and so runs in a worker thread."""
     if sum(len(text or "") for text in schema_texts) <= _SHORT_SCHEMA_CHARACTERS:
         return make()
     return await in_worker(make)
@@ -136,8 +138,9 @@ def _by_writers_message(
 ) -> Codec:
     """Return a codec for Protobuf values with a Confluent header, which identifies the writer's schema and a message in it.
 
-    ``descriptor_set`` and ``text`` are the reader's schema, and ``fallback`` decodes with that schema alone. It is used for all
-    values if the request names a message, and otherwise for values whose id is not that of a registered Protobuf schema.
+    ``descriptor_set`` and ``text`` are the reader's schema, compiled and as source. ``fallback`` is a codec that ignores the
+    writer's schema. It decodes the values whose id is not that of a registered Protobuf schema, or all values if ``decode``
+    names the message type itself.
     """
     if decode.message is not None or options.like_first_release:
         return fallback
@@ -199,7 +202,7 @@ class SlowCodec(_Bounded):
     def __init__(self, codec: Codec, *, repairs_json: bool, header_decides: bool) -> None:
         """Wrap ``codec``.
 
-        ``header_decides`` means that a value is slow only if its header has a new schema id, for which a codec must be built.
+        Set ``header_decides`` if the only slow step is building a codec for a new schema id in a value's Confluent header.
         ``first_slow`` can then skip batches whose headers it has seen before.
         """
         super().__init__(codec, repairs_json=repairs_json)

@@ -62,8 +62,8 @@ class Events(NamedTuple):
 class JoinSide:
     """The decoder and the statistics of one side of a join.
 
-    Decoding does not update the statistics, because a record may be decoded twice or be left for the next page. The caller does
-    that with ``count_events`` and ``count_skipped``.
+    Decoding does not update the statistics, because a record may be decoded twice or be left for a later request. The caller
+    updates them with ``count_events`` and ``count_skipped``.
     """
 
     def __init__(self, request: JoinRequest, side: int, codec: Codec, rules: Rules = NEWEST) -> None:
@@ -81,10 +81,10 @@ class JoinSide:
         """Number of records read."""
         self.events = 0
         self.in_early_1970 = 0
-        """Number of event times that fell in early 1970, and so were probably not milliseconds."""
+        """Number of event times in early 1970. Such times usually mean that seconds were read as milliseconds."""
         self.newest_ms: int | None = None
         self.first_keys: list[JoinKey] = []
-        """The keys of the first events, which help to explain a join without pairs."""
+        """The keys of the first events. If the join finds no matches, its warning uses them to suggest why."""
         self._key_of = join_key(self._key_paths, rules)
         self._key_column = column_getter(self._key_paths[0], rules) if len(self._key_paths) == 1 else None
         self._time_of = time_of(self.time_field, self.time_unit, rules, window.time_zone)

@@ -42,9 +42,10 @@ from ayder.streams.spec import MAX_RESPONSE_BYTES, QueryRequest
 from ayder.streams.timestamps import EARLY_1970, TimeColumn
 
 _MAX_RENDERED_BYTES: Final = 2 * MAX_RESPONSE_BYTES - (1 << 20)
-"""Hard limit on the encoded groups, in bytes, just below the size that a follower of release 0.2.0 can forward.
+"""Hard limit on the size of the encoded groups, in bytes.
 
-It is generous because ``max_bytes`` is checked only against an estimate.
+It is well above a request's ``max_bytes``, which is checked only against an estimate. It is just below the largest response that
+a follower on release 0.2.0 can forward from the leader, so that queries also work during a rolling upgrade.
 """
 WINDOWS_AT_ONCE: Final = 100
 """Number of closed groups to collect at a time."""
@@ -64,8 +65,8 @@ class QueryMachine(QueryTally):
     ) -> None:
         """Prepare the query. It stops as soon as it has ``row_limit`` rows, without looking for another match.
 
-        ``ends`` has the end offset of each partition with records to read. If it is given, the watermark waits for the slowest
-        of them, so that records that are in time order within their partition are never late.
+        ``ends`` maps each partition that has records to read to its end offset. If it is given, the watermark follows the
+        partition that is furthest behind in event time. A record is then late only if it is out of order in its own partition.
         """
         super().__init__(request, codec, reads_all=request.is_whole_topic)
         self.stopped_by: str | None = None
@@ -146,7 +147,8 @@ class QueryMachine(QueryTally):
         if self._columnar is not None and self._columnar.memory_bytes > self.memory_limit:
             self.stopped_by = "memory"
             return 0
-        # The batch decoder omits unused fields, so it is used only once ``first_object`` holds a whole record for the warnings.
+        # The warnings need one record with all its fields (``first_object``). The batch decoder omits the fields that the query
+        # does not use, so the first batch is decoded record by record.
         if self._batch_decoder is not None and self.first_object is not None:
             records = self._batch_decoder.decode(batch.values)
             if records is not None and self._feed_decoded(batch, records):
@@ -372,5 +374,6 @@ class QueryMachine(QueryTally):
 def _estimates_size(request: QueryRequest, group_bytes: int) -> bool:
     """Return whether the query must track the estimated size of its groups, and stop once that exceeds ``max_bytes``."""
     if request.is_whole_topic and request.max_bytes == MAX_RESPONSE_BYTES:
-        return False  # the estimate is several times too high, so rely on the memory limit and on the actual size
+        # The estimate is several times too high and would stop queries that fit. Rely on the memory and hard size limits instead.
+        return False
     return request.aggregate.limit is None or request.aggregate.limit * group_bytes > request.max_bytes

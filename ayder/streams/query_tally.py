@@ -26,8 +26,8 @@ class QueryTally:
     def __init__(self, request: QueryRequest, codec: Codec, rules: Rules = NEWEST, *, reads_all: bool) -> None:
         """Create an empty tally.
 
-        ``reads_all`` is true if the query covers a whole topic. Only then is a filtered field that never has a value reported as
-        probably misspelt, because a valid field may well be absent from one page of records.
+        ``reads_all`` is true if the query covers a whole topic. In that case, a field in the filter that no record has is
+        reported as probably misspelt. Otherwise it is not, because a valid field may be absent from a small part of a topic.
         """
         aggregate, window = request.aggregate, request.window
         self.decoder = SourceDecoder(codec, explain=request.explain)
@@ -36,13 +36,13 @@ class QueryTally:
         self.missing_time = Omissions(explain=request.explain)
         """Records without an event time."""
         self.in_early_1970 = 0
-        """Number of event times that fell in early 1970, and so were probably not milliseconds."""
+        """Number of event times in early 1970. Such times usually mean that seconds were read as milliseconds."""
         self.without_number = {
             measure.field: Omissions(explain=request.explain)
             for measure in aggregate.measures
             if measure.field is not None and measure.op in TAKE_NUMBERS
         }
-        """Records skipped by numeric measures, by field."""
+        """For each field of a numeric aggregate such as ``sum``, the records that were skipped for lack of a number in it."""
         self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if reads_all else ())
         self.unseen_in_groups = UnseenFields(paths_of(aggregate))
         self.unseen_in_rows = UnseenFields(())

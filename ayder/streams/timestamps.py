@@ -1,8 +1,12 @@
 """Parses timestamps: Unix times, and strings in RFC 3339, database and spreadsheet formats.
 
-A number without a unit is Unix milliseconds. If that would be after the year 9999, it is read as microseconds or nanoseconds,
-and a number such as 20260301101500 is read as a date and time, because many programs write these forms. Seconds, and dates
-such as 20260301, cannot be distinguished from milliseconds in early 1970; ``EARLY_1970`` is the range that they fall into.
+A number without a unit is read as Unix milliseconds, with two exceptions. If that would give a time after the year 9999, it is
+read as microseconds or nanoseconds. A 14-digit number such as 20260301101500 is read as YYYYMMDDhhmmss.
+
+Unix seconds, and dates such as 20260301, are not detected. Read as milliseconds they fall in early 1970 (``EARLY_1970``), which
+callers warn about.
+
+``rules`` is the version of the query semantics. The first version (``FIRST``) has neither exception, and accepts fewer strings.
 """
 
 from __future__ import annotations

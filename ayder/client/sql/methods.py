@@ -93,7 +93,7 @@ class SqlMethods(Resource[W]):
             into: The output topic, which is created if necessary.
             group: The consumer group that holds the position in the source.
             source: The topic to follow. Default: the first in the ``FROM`` clause. Other topics and files are read once.
-            dead_letter: The topic for records that do not fit. By default, such a record stops the pipeline.
+            dead_letter: The topic for records that the query cannot process. By default, such a record stops the pipeline.
             types: SQL types that replace the inferred types of source fields, as in ``{"price": "DOUBLE"}``.
             follow: Whether to wait for new records at the end of the source, and to wait out any outage.
             stop: An event that ends the pipeline after the current batch, or within ten seconds if the source is idle.
@@ -103,8 +103,8 @@ class SqlMethods(Resource[W]):
             The numbers of ``records`` read, and of ``rows`` and ``dead_letters`` written.
 
         Raises:
-            Invalid: The query is wrong or depends on batching (``invalid_sql``), or a record does not fit
-                (``record_does_not_fit``).
+            Invalid: The query is wrong, or its result would depend on how the records are split into batches (``invalid_sql``).
+                Or it cannot process a record (``record_does_not_fit``).
             Refused: Records were deleted before the pipeline read them (``offset_out_of_range``).
             NotFound: A topic does not exist, or the source was recreated.
             ValueError: A type is unknown, or ``dead_letter`` is the output topic.

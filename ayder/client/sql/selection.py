@@ -1,6 +1,7 @@
 """Works out which records of a topic a query can use, so that the others need not be downloaded.
 
-DuckDB still applies the whole query to the copy, so a selection only has to include every record that matters.
+DuckDB then runs the whole query on the downloaded records, so a selection may include extra records but must not miss any.
+A ``Node`` is a part of the query's syntax tree, in the JSON form that DuckDB produces.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ _LOWER_BOUNDS: Final = ("COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO", "
 _UPPER_BOUNDS: Final = ("COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO", "COMPARE_EQUAL")
 _CLAUSES: Final = ("where_clause", "group_expressions", "group_sets", "having", "qualify", "sample")
 _TIMES_MS: Final = range(10**11, 10**14)
-"""The times that an export accepts as numbers, from 1973 on. Other bounds are ignored."""
+"""The times, in milliseconds, that the server's export endpoint accepts (from 1973 on). Bounds outside this range are ignored."""
 
 
 class Selection(NamedTuple):
@@ -62,7 +63,7 @@ def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> 
 
 
 def _plain_limit(parser: Parser, select: Node, parameters: object) -> int | None:
-    """Return the limit plus the offset of a query that makes one row of each record, or ``None`` for any other query."""
+    """Return ``LIMIT`` plus ``OFFSET`` if ``select`` has a limit and yields one unsorted row per record, or else ``None``."""
     if [modifier["type"] for modifier in select["modifiers"]] != ["LIMIT_MODIFIER"] or any(map(select.get, _CLAUSES)):
         return None
     (modifier,) = select["modifiers"]
@@ -77,14 +78,14 @@ def _plain_limit(parser: Parser, select: Node, parameters: object) -> int | None
 
 
 def _is_joined(item: Node, table: Node) -> bool:
-    """Return whether a ``FROM`` clause has the table in a place where filtering it before the joins gives the same rows."""
+    """Return whether the ``FROM`` clause ``item`` is ``table``, or joins it so that it can be filtered before the join."""
     if item["type"] == "JOIN" and item["ref_type"] in ("REGULAR", "CROSS", "NATURAL") and not item.get("sample"):
         return _is_joined(item["left"], table) or _is_joined(item["right"], table)
     return item is table
 
 
 def _bounds(condition: Node | None, names: list[list[str]]) -> Iterator[tuple[bool, Node]]:
-    """Yield the bounds that a condition puts on the column with one of these names, and whether each is a lower bound."""
+    """Yield ``(is_lower, expression)`` for each bound that ``condition`` puts on a column. ``names`` are its qualified names."""
 
     def is_column(node: Node) -> bool:
         return [part.lower() for part in node.get("column_names", ())] in names

@@ -1,8 +1,8 @@
 """Caches the routes and tokens of accepted requests, so that checking a head takes two dictionary lookups (ADR 0041).
 
 A request's *head* is its request line and headers. Routes and tokens are cached separately, and every request checks its token's
-scopes against its route. The memory needed is therefore the sum of the numbers of paths and tokens, not their product, and a
-token never inherits a decision that was made for another one.
+scopes against its route. The cache therefore needs no entry per pair of path and token, and a token never inherits a decision
+that was made for another one. A ``HeadMemo`` is the parser's record of one method and header layout, shared by such requests.
 
 Only requests with a valid token and the required scope add entries. The cache never rejects a request. On a miss, the
 application runs all its checks.
@@ -89,7 +89,7 @@ class AccessCache:
         if route is not None:
             match = route.match
         else:
-            parts = split_path(request.path)
+            parts = split_path(request.path)  # item 1 is the prefix, such as /kv/app/, and item 2 is the rest of the path
             if parts is None or (route := tables.prefixes.get(parts[1])) is None:
                 return -1
             try:
@@ -111,7 +111,7 @@ class AccessCache:
     def add(self, request: Request, memo: HeadMemo, body_limit: int) -> None:
         """Cache the route and the token of a request that has passed all checks."""
         principal, match, path, headers = request.principal, request.route, request.path, request.headers
-        if b"authorization" not in headers:  # a ticket is valid for one URL and a short time, so it is checked every time
+        if b"authorization" not in headers:  # a credential in the URL (a ticket) is short-lived, so it is checked every time
             return
         if not principal.has_token or b"x-force-overload" in headers or needs_inspection(headers):
             return

@@ -60,7 +60,8 @@ class StreamedBody:
         if not (self._http11 and groups.admits(feed)):
             await feed.wait()
             return
-        is_offloaded = self._server.frontends is not None  # other processes write the sockets, so wake-ups can be more frequent
+        # The pacer limits how often streams are woken. Streams that frontend processes write are cheaper, so it counts them.
+        is_offloaded = self._server.frontends is not None
         feed.pacer.offloaded += is_offloaded
         try:
             await groups.follow(feed, self._output.send_now)

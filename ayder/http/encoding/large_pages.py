@@ -47,7 +47,7 @@ def cost_us(slices: list[Slice], count: int, body_bytes: int, *, binary: bool = 
     """Estimate the CPU time, in microseconds, of encoding and sending ``count`` records on the event loop."""
     if binary or not slices:
         return len(slices) + body_bytes // 1024
-    has_columns = slices[0].cached.run.flags  # keys, headers and timestamps are handled record by record
+    has_columns = slices[0].cached.run.flags  # set if there are keys, headers or timestamps, which add a cost per record
     return (count if has_columns else len(slices)) + body_bytes // 256
 
 
@@ -129,6 +129,7 @@ def _steps(slices: list[Slice]) -> Iterator[Slice]:
     for piece in slices:
         first, weight_until = piece.first, piece.cached.run.weight_until
         while first < piece.last:
+            # Always take one record, and then as many more as fit.
             ends = range(first + 2, piece.last + 1)
             last = first + 1 + bisect_right(ends, weight_until(first) + _STEP_BYTES, key=weight_until)
             yield Slice(piece.cached, first, last)
@@ -139,11 +140,12 @@ def _large_message(record: Slice, meter: WorkMeter, *, b64: bool) -> list[bytes]
     """Encode one large record as a list of JSON fragments, without the closing brace."""
     value = record.cached.run.value_columns(record.first, record.last)[1]
     parts = None if b64 else _escaped(value, meter)
-    # The other fields are encoded around a one-byte stand-in. Only headers, which follow the value, can repeat its field name.
+    # Encode the record with a one-byte placeholder as its value, and then put ``parts`` in its place. The first match of the
+    # field name is the right one: only the headers could contain that name too, and they come after the value.
     if parts is None:
         parts = [b64encode(chunk) for chunk in _chunks(value, meter)]
         before, field, after = open_message_with(record, b"\xff", b64=b64).partition(b',"value_b64":"')
-        return [before, field, *parts, after.removeprefix(b"/w==")]  # the stand-in in base64
+        return [before, field, *parts, after.removeprefix(b"/w==")]  # the placeholder in base64
     before, field, after = open_message_with(record, b"x", b64=False).partition(b',"value":"')
     return [before, field, *parts, after.removeprefix(b"x")]
 

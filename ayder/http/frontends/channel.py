@@ -1,7 +1,7 @@
-"""One end of the Unix stream socket between a node and a frontend, its helper process for clients' sockets.
+"""One end of the Unix socket between a node and a frontend, which is a helper process that serves client connections.
 
-The messages of one poller iteration are sent together, as a length followed by a MessagePack array. Sending never waits: what
-does not fit into the socket is buffered, so the callers limit what they send (``wire.WINDOW_BYTES``).
+The messages of one iteration of the I/O loop (``Poller``) are sent together, as a length followed by a MessagePack array.
+Sending never waits: the excess is buffered, so callers must limit what they send (``wire.WINDOW_BYTES``).
 """
 
 import socket
@@ -49,7 +49,7 @@ class Channel:
         poller.watch_or_close(sock.fileno(), self._read, self.close)
 
     def send(self, message: object, descriptor: int | None = None) -> None:
-        """Send a message at the end of the poller's iteration. A descriptor must stay open until the other side responds."""
+        """Send a message at the end of the poller's iteration. Keep a file ``descriptor`` open until the peer responds."""
         self.outbox.append(message)
         if descriptor is not None:
             self._unsent_descriptors.append(descriptor)
@@ -84,7 +84,7 @@ class Channel:
     def _write(self) -> None:
         unsent, descriptors = self.unsent, self._unsent_descriptors
         try:
-            while unsent and descriptors:
+            while unsent and descriptors:  # file descriptors can only be sent together with at least one byte
                 socket.send_fds(self._sock, [unsent[:1]], descriptors[:_MAX_DESCRIPTORS])
                 del unsent[:1], descriptors[:_MAX_DESCRIPTORS]
             if unsent:

@@ -1,10 +1,10 @@
 """Merges the records that a frontend (a helper process that validates produce requests) sends into the node's next log entry.
 
-A frontend sends records in *blocks*, and validates them against its *view*, a copy of the node's settings and topics that this
-module keeps up to date. A stale view is harmless: a block states everything that its requests were validated against, and the
-node accepts it only if all of that is true *now*, and if its rate limits and write queue admit all of the requests. An accepted
-request is therefore treated as if the node had read it at that moment. A rejected block leaves no trace, and the frontend passes
-its requests to the node unchanged.
+A frontend validates requests against its *view*, a copy of the node's settings and topics that this module keeps up to date. It
+sends their records in *blocks*. Each block states the version of the view and the topic details that were used.
+
+The node accepts a block only if those are still current, and if its rate limits and write queue admit all the requests. A stale
+view is therefore harmless. A rejected block has no effect, and the frontend then passes the original requests to the node.
 
 The node also enforces the requests' deadlines and counts them in its metrics, before their responses can reach a client.
 """
@@ -69,6 +69,7 @@ class Merger:
         topic = broker.state.catalogue.by_name.get(name)
         if topic is None:
             return wire.TopicSummary(name), None
+        # Frontends handle only durable topics (``ROCKET`` is memory-only) whose writes are acknowledged by a majority.
         is_served = topic.storage != ROCKET and (topic.write_mode or broker.config.cluster.write_mode) == "sync-majority"
         registered = None
         if topic.schema is not None:
@@ -93,7 +94,7 @@ class Merger:
             self._channel.send(wire.Verdict(block.number, None, throttled))
             return
         allowances = {token: usage.spend(requests[token]) for token, usage in usages.items()}
-        self._channel.outbox.append(wire.Verdict(block.number, allowances, []))  # not needed before the first result
+        self._channel.outbox.append(wire.Verdict(block.number, allowances, []))  # sent with the first result
         number = block.number
         for command in block.commands:
             self._merge(command, _Waiter(self, number, command.deadline_ns, block.received_ns))
@@ -122,10 +123,10 @@ class Merger:
                 broker.produce_values(uid, parts, waiter)
             elif command.kind == "idempotent_value":
                 broker.produce_idempotent_value(uid, parts[0], waiter, parts[1], parts[2], parts[3])
-            elif command.kind == "run":
+            elif command.kind == "run":  # a batch of records for one partition
                 waiter.route = _BATCH_ROUTE
                 broker.produce_run(uid, parts[0], waiter)
-            else:
+            else:  # one request for several partitions: each gets a result, but the request is counted only once
                 waiter.route = _BATCH_ROUTE
                 waiters += [replace(waiter, number=waiter.number + at, requests=0) for at in range(1, len(command.uids))]
                 broker.produce_batch(list(zip(command.uids, parts[1:], strict=True)), waiters, producer=parts[0])
@@ -151,7 +152,7 @@ class _Waiter(msgspec.Struct, eq=False, gc=False):
     requests: int = 1
     route: str = _RECORD_ROUTE
     done: bool = False
-    early: bool = False
+    early: bool = False  # whether to respond before the commit (``ack=leader``), which these requests never do
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
         self.merger.finish(self, wire.Result(self.number, (base_offset, count, log_index, duplicate)), 200)

@@ -85,7 +85,7 @@ async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
     context.kv.delete(namespace, key, waiter)
     broker.proposals.fence()  # later writes wait until the deletion is applied, so that a retry cannot store the value again
     result, index = await waiter.result()
-    if not result.deleted:  # an expired key counts as absent, but stays stored until the next expiry command
+    if not result.deleted:  # the key may have expired but still be stored, so wait until the periodic expiry removes it
         stored = context.kv.stored_key(namespace, key)
         with suppress(KvDamaged):
             for _ in range(_EXPIRY_POLLS):

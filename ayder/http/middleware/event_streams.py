@@ -24,7 +24,7 @@ def end_with_token(response: Response, validity: TokenValidity) -> None:
 
 
 def end_with_cluster(response: Response, isolation: Isolation) -> None:
-    """Make an event stream end when this node has lost its cluster."""
+    """Make an event stream end when this node has lost contact with the rest of its cluster."""
     _guard(response, isolation.guard)
 
 

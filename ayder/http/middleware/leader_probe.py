@@ -1,8 +1,8 @@
-"""Lets a follower's ``/ready`` show the leader's warnings and whether forwarding works, by fetching the leader's ``/ready``.
+"""Adds two things to a follower's ``/ready`` response: the leader's warnings, and a warning if forwarding to the leader fails.
 
 Queues, webhooks, continuous queries and the archive run only on the leader, so only the leader knows of their problems. The
-*probe*, which is the request for the leader's ``/ready``, is sent in the same way as a forwarded request. It is sent only when a
-client requests this node's ``/ready``, so an idle cluster stays idle.
+follower learns of them by a *probe*: it requests the leader's ``/ready``, in the same way as it forwards requests. It probes only
+when its own ``/ready`` is requested, so an idle cluster stays idle.
 
 Invariants: at most one probe is in progress; a result is shown only while the node that it describes is still the leader.
 """
@@ -75,7 +75,7 @@ class LeaderProbe:
         return [f"leader {leader.node_id}: {warning}" for warning in warnings]
 
     async def refresh(self) -> None:
-        """Start a probe and wait briefly for it. A later result is kept for the next caller."""
+        """Request the leader's ``/ready`` and wait briefly. A response that arrives too late is kept for the next caller."""
         if not self._wanted.is_set():
             self._started_at = trio.current_time()
             self._wanted.set()

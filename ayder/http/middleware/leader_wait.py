@@ -1,7 +1,8 @@
 """Holds requests during an election, so that a leader change delays clients instead of failing their requests.
 
 A "no leader" error guarantees that the request was not applied, so it can be retried as soon as this node becomes the leader
-or learns which node is. So can a request that is safe to repeat (``repeats.py``).
+or learns which node is. A forwarded request whose response was lost (``ResponseLost``) may have been applied, and is retried
+only because ``repeats.py`` has found it safe to repeat.
 
 Waiting requests resume one at a time in arrival order, which keeps each client's writes in order.
 
@@ -67,11 +68,11 @@ class LeaderWait:
     async def wait(self, request: Request, error: AyderError, since: int, max_wait_s: float = math.inf) -> bool:
         """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
-        ``since`` is the value of ``changes`` at the previous attempt, or -1 for the first wait. If leadership has not changed
-        since then, a retry would fail in the same way, so there is no wait unless the leader was unreachable and may be replaced.
+        ``since`` is the value of ``changes`` at the previous attempt, or -1 for the first wait. If the same leader is still known
+        and the attempt reached it, a retry would fail in the same way, so the result is ``False`` at once.
 
-        The wait ends at the request's time limit, or after ``max_wait_s``. A request whose time limit has already passed is still
-        retried once if another node is known to lead, so that the client learns its address.
+        The wait ends at the request's time limit, or after ``max_wait_s``. If the limit has already passed and another node is
+        the leader, the request is still retried once, so that the client learns the leader's address.
 
         Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
         """

@@ -84,7 +84,10 @@ def _operation(route: Route, entry: OperationSpec, body_schemas: list[Schema]) -
 
 
 def _success(entry: OperationSpec) -> Schema:
-    """Describe a 200 response. Alternatives to JSON are only named, or generated clients would not know the response's type."""
+    """Describe an operation's 200 response.
+
+    If it can be JSON, other media types appear only in the description, so that generated clients get a single response type.
+    """
     if not entry.response:
         return {"description": "Success", "content": {kind: {} for kind in entry.other_types}}
     others = f". With an Accept header, also available as {', '.join(entry.other_types)}" if entry.other_types else ""

@@ -63,7 +63,7 @@ def decompress_small(coding: str, body: bytes) -> bytes | None:
 
 
 def decompress(coding: str, body: bytes, limit: int, meter: WorkMeter = UNMETERED) -> bytes:
-    """Decompress a whole body. The result replaces the body, so only the growth in size is reported to ``meter``.
+    """Decompress a whole body. ``meter`` is charged for the CPU time, and for memory beyond the size of ``body``.
 
     Raises ``AyderError``: payload_too_large, or invalid_request if the body is not exactly one complete stream.
     """
@@ -89,7 +89,7 @@ def decompress(coding: str, body: bytes, limit: int, meter: WorkMeter = UNMETERE
         if size > limit:
             raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, f"the body is larger than {limit} bytes after decompression")
         meter.allocate(max(0, size - counted))
-        meter.spend(10 + len(content) // 256)
+        meter.spend(10 + len(content) // 256)  # estimated CPU time, in microseconds
         counted = max(counted, size)
         output.write(content)
         position += len(chunk) - len(decompressor.unused_data if decompressor.eof else decompressor.unconsumed_tail)

@@ -41,7 +41,7 @@ _INT64_MAX = (1 << 63) - 1
 _FIELD_MESSAGE = re.compile(r"Object (missing required|contains unknown) field `([^`]*)`")
 _PATH_SUFFIX = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
 _READ_ELSEWHERE = frozenset((b"forward", b"redirect"))
-"""Parameters that apply to every endpoint and are looked up in the raw query string."""
+"""Parameters that every endpoint accepts. They are not read through ``Query``, so a misspelling is rejected during parsing."""
 _CACHE_ENTRIES = 1024
 _CACHED_BYTES = 96
 _cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
@@ -69,7 +69,8 @@ def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
                 if meant := suggest_parameters(name):
                     parameters = _Misspelt(parameters, name, meant)
             parameters.setdefault(name, decode_value(value, name))
-    if len(raw) <= _CACHED_BYTES and b"key" not in raw:  # keys rarely repeat, and an erased one must not stay in memory
+    # Do not cache a query with a record key or an idempotency key. It rarely repeats, and an erased key must not stay in memory.
+    if len(raw) <= _CACHED_BYTES and b"key" not in raw:
         _cached_queries.add(raw, parameters)
     return parameters
 
@@ -77,7 +78,8 @@ def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
 class _Misspelt(dict[bytes, bytes]):
     """Query parameters that include a misspelt name. Looking up a name that may have been intended raises ``AyderError``.
 
-    This costs correct queries nothing, and needs no list of the parameters that each endpoint reads.
+    ``name`` is the misspelling and ``meant`` its possible corrections. Failing on lookup means that the error occurs only if the
+    endpoint reads that parameter.
     """
 
     def __init__(self, parameters: dict[bytes, bytes], name: bytes, meant: tuple[bytes, ...]) -> None:
@@ -133,7 +135,7 @@ class Query:
             raise invalid(name, message)
 
     def refuse_delay(self, message: str) -> None:
-        """Reject a request that asks for a delay which the endpoint would ignore. An empty delay, or one of 0, is harmless."""
+        """Reject the request with ``message`` if it asks for a non-zero delay. For endpoints that cannot delay records."""
         for name, value in self._values.items():
             if name.startswith((b"d", b"D")) and value.strip(b"0.") and is_delay_name(name):
                 raise invalid(name.decode("latin-1"), message)

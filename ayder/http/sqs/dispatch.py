@@ -165,7 +165,8 @@ def _is_repeatable(name: str, request: Request, body: Any) -> bool:
     """Return whether a follower may send a request to the next leader after the previous one has received it.
 
     Sends are deduplicated by the SDK's invocation id, or by the deduplication id that a FIFO queue requires.
-    A receive is not repeated, because its wait is in the signed body and so cannot be shortened. It returns no messages instead.
+    A receive is not repeated, because it would start its long poll over: the wait time is in the signed body and cannot be
+    reduced. The client gets an empty response instead.
     """
     if name not in _SENDS:
         return name.startswith(("Get", "List", "DeleteMessage", "ChangeMessageVisibility"))
@@ -173,13 +174,13 @@ def _is_repeatable(name: str, request: Request, body: Any) -> bool:
 
 
 def _admit(context: Context, request: Request, principal: Principal, name: str, now_s: float) -> None:
-    """Do what the application does for a request with a token: record its principal and apply the rate limit."""
+    """Record ``principal`` as the request's client and apply its rate limit. ``name`` is the SQS operation."""
     request.principal = principal
     if usage := context.rate_limiter.usage_of(principal, now_s):
         try:
             request.response_lines = usage.count(now_s)
         except AyderError as error:
-            # SDKs recognise throttling by the error's name. Celery's worker stops if a receive gets any 4xx status.
+            # A receive gets 503, because Celery's worker stops on any 4xx. SDKs recognise throttling by the error's name anyway.
             status = 503 if name == _RECEIVE else 429
             throttled = SqsError("RequestThrottled", error.message.replace("token", "access key"), status)
             throttled.details = error.details
@@ -200,7 +201,9 @@ def _route_for(route: Route, is_query: bool, is_receive: bool) -> Route:
 
 
 def _render_receive_error(is_query: bool, error: AyderError) -> Response:
-    """Return no messages for a receive that a failover or restart interrupted, because a 5xx stops some Celery workers.
+    """Render the error of a ``ReceiveMessage`` request, in the Query protocol if ``is_query`` is true and otherwise as JSON.
+
+    A receive that a failover or restart interrupted gets an empty result instead, because a 5xx stops some Celery workers.
 
     The consumer loses nothing: any message that was leased reappears after its visibility timeout, as it would after an error.
     If the cluster stays without a leader, the next receive fails.

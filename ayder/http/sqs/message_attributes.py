@@ -1,7 +1,7 @@
-"""Converts message attributes to and from record headers, and computes their checksum.
+"""Converts the message attributes of the Amazon SQS API to and from record headers, and computes their checksum.
 
 The attribute ``Color`` is stored as the header ``sqs.Color`` with the value ``TYPE:VALUE``, such as ``String:red``. The prefix
-keeps a sender from setting the headers that control delivery. This is a stored format.
+keeps a sender from setting the headers that control delivery. Existing records use this format, so it must not change.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def attribute_headers(attributes: Attributes) -> list[tuple[str, bytes]]:
 
 
 def trace_header(attributes: Attributes) -> tuple[str, bytes]:
-    """Validate a message's system attributes, of which only one exists, and return it as a header. Raises ``SqsError``."""
+    """Return the system attribute ``AWSTraceHeader`` as a record header. Raises ``SqsError`` for any other system attribute."""
     for name, attribute in attributes.items():
         if name != "AWSTraceHeader" or attribute.data_type != "String":
             raise invalid_value(
@@ -149,7 +149,7 @@ def selected_attributes(headers: Iterable[tuple[str, bytes]], patterns: Sequence
     """Return the message attributes that match a receive request's ``MessageAttributeNames``.
 
     The headers of a record that was written through the native API or by a webhook are attributes too, except for ayder's own.
-    As at Amazon, the period in ``Hel.*`` is not part of the prefix, so the pattern matches ``Hello``.
+    As in Amazon SQS, a pattern that ends in ``.*`` matches by the text before the period: ``Hel.*`` matches ``Hello``.
     """
     prefixes = tuple(pattern[:-1].removesuffix(".") for pattern in patterns if pattern.endswith("*"))
     if "All" in patterns:

@@ -1,4 +1,4 @@
-"""The operations that start, list and cancel message move tasks.
+"""The SQS operations that start, list and cancel message move tasks.
 
 A task moves the messages of a dead-letter queue, its *source*, back to the queues that they came from or to a given destination.
 ``broker/queues/move_tasks.py`` stores and runs the tasks.
@@ -23,7 +23,7 @@ _MAX_PER_SECOND: Final = 500
 
 
 class _Handle(msgspec.Struct, rename="camel"):
-    """The content of a task handle, which is JSON in base64, as at Amazon."""
+    """The content of a task handle, the token that identifies a move task. As in Amazon SQS, it is JSON in base64."""
 
     task_id: str
     source_arn: str

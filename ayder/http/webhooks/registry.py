@@ -34,7 +34,7 @@ class Inbound:
     accepted: Counter[str] = attrs.Factory(lambda: Counter(stored=0, duplicate=0))
     rejected: Counter[str] = attrs.Factory(Counter)
     stores_forms: bool = False
-    """Whether the latest event was JSON inside a form, and was stored as the form."""
+    """Whether the latest event was form-encoded with JSON in a field, and was stored without extracting the JSON."""
 
 
 class Webhooks:
@@ -48,6 +48,7 @@ class Webhooks:
         self._deliveries: dict[tuple[str, str], Delivery] = {}
         self._changed = trio.Event()
         self._is_stopping = False
+        # The last term in which this node led, and the number of the newest queue lease that existed when it took over.
         self._last_led_term = self._last_inherited_lease = -1
         self.use(hooks)
         node.role_listeners.append(self._wake)
@@ -56,7 +57,7 @@ class Webhooks:
         self._supply_metrics()
 
     def use(self, hooks: Hooks) -> bool:
-        """Replace all hooks and resume deliveries that a 410 has stopped. Return whether any hook changed."""
+        """Replace all hooks and restart deliveries that stopped after a 410 Gone. Return whether any hook changed."""
         is_changed, self._hooks = hooks != self._hooks, hooks
         self.inbound = {
             name: attrs.evolve(self.inbound[name], hook=hook) if name in self.inbound else Inbound(hook)
@@ -65,7 +66,7 @@ class Webhooks:
         self._counts = {key: self._counts.get(key) or Counter(delivered=0, failed=0) for key in hooks.outbound}
         for delivery in self._deliveries.values():
             if delivery.health.is_gone:
-                delivery.stop()
+                delivery.stop()  # ``run`` then starts a new one
         self._wake()
         return is_changed
 
@@ -112,7 +113,7 @@ class Webhooks:
         node, delivery = self._node, self._deliveries[key]
         _, group = key
         try:
-            # The group counts as being read during an outage too, or its queue could expire.
+            # Keep the group marked as in use even while the receiver is down, so that its queue is not deleted as idle.
             with node.supervisor.contain(WEBHOOKS_TASK, subject_of(delivery.hook)), node.broker.group_activity.reading(group):
                 await delivery.run()
         finally:

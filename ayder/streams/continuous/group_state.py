@@ -2,15 +2,17 @@
 
 The state is a set of numbered *entries* in the KV store. A group is one entry, keyed by its number.
 
-``distinct`` and the exact percentiles keep every value, and rewriting them all in each step would be slow. Once they have
-collected enough new values, the values therefore move from the group's entry into *chunks*: further entries that are written
-once. A chunk names the group that wrote it as its *owner*, and a group's entry lists its owners: itself, and any sessions that
-were merged into it. A chunk whose owner no group lists is garbage, and is deleted over the following steps.
+The aggregates ``distinct`` and exact percentile keep every value, and rewriting all values in each step would be slow. Once a
+group has enough new values, they therefore move out of its entry into *chunks*, which are further entries that never change.
 
-From version 4 of the query semantics, a closed session window leaves an entry with a count of 0 for as long as a record could
-otherwise start a session that overlaps it.
+Each chunk is labelled with the number of the group that wrote it, its *owner*. A group's entry lists the owners whose chunks
+belong to it: the group itself, and any session windows that were merged into it. A chunk whose owner is not listed in any
+entry is garbage, and is deleted over the following steps.
 
-Releases before 0.3.0 cannot read chunks, so none are written until the cluster's feature level (its format version) is 2.
+Releases before 0.3.0 cannot read chunks. None are written until the cluster is at feature level 2, which excludes such members.
+
+In a query with ``rules`` 4 or later, a closed session window leaves behind an entry with a record count of 0. It prevents a late
+record from starting an overlapping session, and is deleted once no such record can be accepted.
 """
 
 from __future__ import annotations
@@ -138,16 +140,16 @@ def chunked_accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
 
 
 def owners_of(entry: Sequence[Any]) -> Sequence[int]:
-    """Return the group numbers under which a group stored values outside its main KV entry, given that entry's decoded value.
+    """Return the labels of the extra KV entries that hold a large group's values. ``entry`` is its decoded main KV entry.
 
-    There are none for a small group, and there can be several if session windows were merged.
+    A label is a group number: the group's own, or that of a session window that was merged into it. A small group has none.
     """
     return entry[_GROUP_FIELDS] if len(entry) > _GROUP_FIELDS else ()
 
 
 @attrs.define(slots=True, eq=False)
 class _Chunks:
-    """The extra KV entries that hold one group's values: the group numbers that they are labelled with, and their own numbers."""
+    """The extra KV entries with one group's values. ``numbers`` are their keys; ``owners`` are the groups that wrote them."""
 
     owners: list[int]
     numbers: array[int] = attrs.field(factory=lambda: array("Q"))
@@ -243,7 +245,10 @@ class GroupState:
             self.garbage += chunks.numbers
 
     def save_session_end(self, session: Group, changes: dict[int, bytes | None]) -> None:
-        """Store the end of a closed session. The entry looks like an empty group, so that erasure finds its key values."""
+        """Store the end time of a closed session window.
+
+        It is stored in the form of an empty group, so that an erasure by key finds and removes it like any other group.
+        """
         assert session.end_ms is not None
         changes[session.number] = pack(
             (session.values, session.start_ms, session.end_ms, session.last_ms, 0, self._empty_measures)

@@ -1,4 +1,4 @@
-"""Finds the output topics and output keys that continuous queries derive from erased records."""
+"""Finds the topics and keys under which continuous queries write their rows, so that an erasure can cover those rows too."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def output_topics(state: StateMachine) -> Iterator[tuple[int, str]]:
 def keys_of_rows(state: StateMachine, topic_ids: Collection[int], keys: Sequence[bytes]) -> list[bytes]:
     """Return the further record keys to erase from output topics when ``keys`` are erased from these input topics.
 
-    A query that groups by one field writes its rows with the key ``field=value``. Join rows have the erased key itself, and
-    rows that are grouped by several fields cannot be found by key.
+    A query that groups by one field gives its rows the key ``field=value``, so ``field=KEY`` is returned for each erased key.
+    Joins need nothing extra, because their rows keep the key. Rows that are grouped by several fields cannot be found by key.
     """
     names = set()
     erased = set(topic_ids)

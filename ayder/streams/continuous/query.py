@@ -2,8 +2,9 @@
 
 A query writes its rows to a topic, to a *table* (a KV namespace), or to both. What it emits depends on its kind:
 
-* Without grouping, every record that passes the filter becomes a row. A record that lacks a key field is not written to the
-  table, where it would overwrite another row. Without key fields, a row keeps its record's key, so that erasure finds it.
+* Without grouping, every record that passes the filter becomes a row. Its key is built from the query's *key fields*. A record
+  that lacks one of them is not written to the table, where it would overwrite another row. If the query has no key fields, the
+  row keeps the record's own key, so that erasing that key also erases the row.
 * With a window, a group is written to the topic once, when the window closes, and has a table row from its first record on.
   Records for a closed window are counted as late.
 * With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
@@ -12,8 +13,11 @@ A group in a window is *open* while it is in the ``Grouping`` and accepts record
 event time up to which the input is assumed to be complete) reaches the window's end, and then waits in ``_closed``. It is
 *emitted* by the first step that has space for it, and is then forgotten.
 
-Each step stores the groups that it changed (``group_state.py``). Invariants: a closed group is deleted from the state in the
-step that emits it, and a step has at most ``max_changes`` changes of each kind, plus those of its last record.
+Each step stores the groups that it changed (``group_state.py``), and deletes the closed groups that it emits. It stops reading
+records once it has ``max_changes`` rows, changed groups or closed groups.
+
+``rules`` is the version of the query semantics (``FIRST`` to ``FOURTH``, in ``streams/rules.py``). A query keeps the version that
+it was created with, so that an upgrade does not change its output.
 """
 
 from __future__ import annotations
@@ -53,7 +57,7 @@ from ayder.streams.query_tally import QueryTally
 from ayder.streams.rules import FIRST, FOURTH, THIRD
 
 _GROWTH_PER_CHANGE: Final = 4096
-"""A step ends when the groups have grown by this many bytes of memory for each change that it may contain."""
+"""A step ends when the groups' memory has grown by ``max_changes`` times this many bytes."""
 _MAX_STEP_GROUP_BYTES: Final = 4 << 20
 """Size limit of a step, in bytes. It applies separately to the growth of long values in groups and to closed windows' rows."""
 _NULL: Final = "null"
@@ -102,7 +106,7 @@ class ContinuousQuery(QueryTally):
         self._has_backlog = False
         """Whether the last step was too large to emit all closed groups. They are emitted before more records are read."""
         self._shown_bytes_before = self._memory_bytes_before = 0
-        """Values of ``Grouping.shown_bytes`` and ``Grouping.memory_bytes`` at the start of this step."""
+        """The size of the groups' long output values (``Grouping.shown_bytes``) and their memory at the start of this step."""
         self._table_keys: dict[int, bytes] = {}
         """Table key of each session, by group number. The key changes when a session is extended to an earlier start."""
 

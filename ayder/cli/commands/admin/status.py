@@ -38,9 +38,8 @@ def members(node: Node) -> list[Member]:
         known = node.get("ha", "membership")["membership"]["nodes"]
     except Refused:
         return [Member("", url) for url in node.target.urls]
-    shown = [
-        member for member in known if member["is_voter"] or member["is_learner"]
-    ]  # A removed member may still be in `cluster.nodes`.
+    # Leave out removed members, which the response still lists if they are in `cluster.nodes`.
+    shown = [member for member in known if member["is_voter"] or member["is_learner"]]
     if len(shown) == 1:  # A standalone node may not know the address that reaches it.
         return [Member(shown[0]["node_id"], node.target.urls[0], is_leader=True)]
     return [Member(member["node_id"], member["http_url"], member["is_leader"]) for member in shown]
@@ -81,8 +80,8 @@ def _node_status(member: Member) -> dict[str, Any]:
         metrics = samples(get(member.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
     except (NoResponse, ValueError) as error:
         return {**about, "error": f"no answer: {error}"}
-    level = metrics.get(("ayder_feature_level", ""))  # releases before 0.3.0 do not report it
-    payload_bytes = metrics.get(("ayder_log_payload_bytes", ""))  # nor do those before 0.4.0 report this
+    level = metrics.get(("ayder_feature_level", ""))  # missing before release 0.3.0
+    payload_bytes = metrics.get(("ayder_log_payload_bytes", ""))  # missing before release 0.4.0
     return {
         **about,
         **state,

@@ -5,9 +5,6 @@ redelivered when its lease expires. The program's exit status decides the outcom
 ``--dead-letter-on`` dead-letters it, and any other nacks it. If the worker itself stops the program, the record is released
 without using an attempt.
 
-The client's ``Job`` is not used. Unlike a job, this command retries an acknowledgement until an outage ends, reports to standard
-error instead of a logger, and needs the whole receive response to notice that the queue is paused.
-
 Examples:
   ayder work mails sender -- ./send-mail             the program reads the value from standard input
   ayder work photos resize -c 4 -- ./resize.sh       run four at a time; other machines can join in
@@ -120,7 +117,11 @@ def _report(text: str) -> None:
 
 
 class _Workers:
-    """The worker loop and the state that its threads share."""
+    """The worker loop and the state that its threads share.
+
+    It does not use the client's ``Job``, because it must retry acknowledgements through an outage, report to standard error,
+    and see the whole receive response to notice a paused queue.
+    """
 
     def __init__(self, node: Node, options: Options, supervisor: Supervisor) -> None:
         self.done = 0
@@ -137,7 +138,7 @@ class _Workers:
         self._idle_until = time.monotonic() + self._idle_s
         self._has_connected = False
         self._waiting_for = ""
-        """What the user was last told that the workers wait for: ``topic``, ``node``, or nothing."""
+        """The subject of the last "waiting" message (``topic`` or ``node``), or empty. It keeps the message from repeating."""
         self._is_paused = False
         self._lock = threading.Lock()
         self._path = path_of("broker", "queue", options.topic, options.group)
@@ -218,8 +219,8 @@ class _Workers:
     def _ask(self, call: Call) -> dict[str, Any]:
         """Send a request, and retry it through an outage until the worker is asked to stop.
 
-        Give up after ``--timeout`` instead if no request has succeeded yet, because the address may be wrong, or if
-        ``--drain`` or ``--idle-timeout`` is set.
+        With ``--drain`` or ``--idle-timeout``, give up after ``--timeout`` instead. Do the same if no request has succeeded yet,
+        because the address may be wrong.
         """
         is_patient = self._has_connected and not self._options.drain and self._options.idle_timeout is None
         while True:
@@ -263,7 +264,7 @@ class _Workers:
             self._release([receipt])
             return
         supervisor = self._supervisor
-        # Ctrl-C and service managers signal the program along with this process.
+        # Ctrl-C and service managers signal the program too. Death by a signal gives the status 128 plus the signal's number.
         is_interrupted = bool(supervisor.stopped_by) and code == 128 + supervisor.stopped_by
         if code != 0 and (is_interrupted or supervisor.is_terminating or is_output_closed()):
             self._release([receipt])
@@ -306,7 +307,8 @@ class _Workers:
     def _release(self, receipts: list[str], worker: str | None = None) -> None:
         """Return records to the queue without counting an attempt. If ``worker`` is given, free the partitions assigned to it.
 
-        Errors are ignored, because leases and assignments expire anyway. Nodes before 0.3.0 lack the endpoint, and get a nack.
+        Errors are ignored, because leases and assignments expire anyway. Nodes before release 0.3.0 have no ``release``
+        endpoint, so there the records are nacked instead, which does count an attempt.
         """
         body = {"receipts": receipts} | ({"worker": worker} if worker else {})
         with suppress(AyderError):

@@ -7,9 +7,11 @@ The configuration lists the addresses of the initial nodes. The address of a nod
 and reaches all nodes in the log entry that makes it a member. A node whose disk was replaced needs no membership change,
 because it repairs itself (``raft/repair.py``).
 
-Invariants: only one change is in progress at a time. The response is sent when the change is committed or, for a promotion,
-when the joint configuration (in which both old and new voters decide) has ended. A request for the existing membership changes
-nothing, and returns once that membership is committed.
+A node is added as a *learner*, which receives the log but does not vote, and is then promoted to a *voter*.
+
+Only one change is in progress at a time, and the response is sent when it is committed (``settle``). A change of voters takes
+two log entries, and the response waits for both. If the membership is already as requested, the handler only waits until that
+membership is committed (``confirm``).
 
 References: Raft thesis, sections 4.1 to 4.4; ADR 0035.
 """
@@ -39,7 +41,7 @@ from ayder.raft.membership_change import confirm, settle
 
 _NODE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _NO_TIME_MS: Final = 0
-"""The timestamp proposed for a membership change's log entry. It is raised to that of the previous entry, so zero is enough."""
+"""The timestamp passed for a membership change. Log time never decreases, so the entry gets the previous entry's timestamp."""
 
 
 class ThisNode(msgspec.Struct, forbid_unknown_fields=True):
@@ -253,7 +255,7 @@ async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]
     consensus = driver.consensus
     if not set(names) & set(consensus.membership.members):
         await confirm(driver)
-    # A node that is neither a member nor configured is passed on too, so that the change reports it as unknown.
+    # Skip configured nodes that were already removed. Keep unknown names, so that ``consensus.remove`` reports them as an error.
     removed = [name for name in names if name in consensus.membership.members or context.config.cluster.member(name) is None]
     if removed:
         await settle(driver, lambda: consensus.remove(removed, _NO_TIME_MS))

@@ -17,8 +17,8 @@ from ayder.http.messages import ChunkSender, Request, Response, Work
 def note_group_read(context: Context, request: Request, topic: str, group: str, *, uses_commits: bool = True) -> bool:
     """Record that ``request`` uses ``group``, so that the group is not deleted as idle. Return whether it was recorded.
 
-    A token that has only the ``read`` scope must change nothing, so its requests do not count. ``uses_commits`` is false if the
-    client chooses its own offsets, in which case the absence of commits says nothing about its lag.
+    A token that has only the ``read`` scope must change nothing, so its requests do not count. Pass ``uses_commits=False`` if
+    the client chooses its own offsets. Otherwise a group that has never committed is reported as lagging.
     """
     if not request.principal.allows("consume", topic):
         return False

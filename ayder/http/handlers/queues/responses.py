@@ -1,6 +1,7 @@
 """Responses of the queue endpoints: leased records with their receipts, and the outcome of acks, nacks and extensions.
 
-Each response is sent when the log entry that holds its operations is applied. It needs a task only if its records are large.
+Each response is sent when the log entry that holds its operations is applied. Normally a callback builds it (``Deferred``).
+Large records are encoded in a thread instead, which needs an async task (``Work``). A *receipt* names a record and its lease.
 To *settle* a leased record is to acknowledge it, nack it or extend its lease.
 """
 
@@ -111,7 +112,9 @@ def received(
     batch.on_done = on_done
 
     async def encode() -> Response:
-        with trio.CancelScope(shield=True):  # ``encoded_page`` releases the records if cancelled; the write has a timeout
+        # Wait for the leases even if the request is cancelled, so that ``encoded_page`` can release them. The wait is bounded,
+        # because the log write has its own timeout.
+        with trio.CancelScope(shield=True):
             outcome = await response_of(applied)
         if outcome.error is not None:
             raise outcome.error
@@ -198,7 +201,8 @@ def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, s
 def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
     """Decode receipts into ``(partition, first offset, count, lease)`` ranges. Raises ``AyderError`` for a malformed receipt.
 
-    Each range becomes one log operation, so a long list is sorted and merged, unless ``queue`` is ordered by partition.
+    Each range becomes one log operation, so a long list is sorted and merged to save operations. That is not done if ``queue``
+    delivers each partition's records in order.
     """
     try:
         ranges = read_receipts(receipts)

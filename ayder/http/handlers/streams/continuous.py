@@ -1,7 +1,7 @@
 """Handlers that create, list, describe, pause, resume, delete and dry-run continuous queries.
 
-A definition is validated as far as possible before it is written to the log: its topics, partitions, schemas (including
-whether the output topic could accept any row) and the token's scopes. The output topic is created if it does not exist.
+Before a definition is written to the log, the handler checks its topics, partitions and schemas, and the token's scopes. The
+output topic is created if it does not exist.
 ``streams/continuous/supervisor.py`` runs the queries. The API calls a continuous query a *stream*.
 
 A query's ``machine`` computes its output, one batch of records (a *step*) at a time. Its ``rules`` are the version of the rules
@@ -127,9 +127,11 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
 def _choose_rules(context: Context, body: dict[str, Any], existing: Stream | None) -> tuple[Rules, list[str]]:
     """Return the version of the rules by which a query interprets records, and the warnings about that choice.
 
-    If the query already exists, its version is used, so that the two definitions match. A new query gets the newest version
-    that every member supports, because any of them could become the leader. Version 4 needs the cluster's feature level 3, and
-    raising the level prevents a rollback of an upgrade. Below that level, version 4 is therefore used only on request.
+    A version in ``body`` is used as given. An existing query keeps its version, so that a repeated ``PUT`` matches it. A new
+    query gets the newest version that every member supports, because any of them could become the leader.
+
+    The exception is version 4, which would raise the cluster's feature level to 3, after which the nodes cannot be downgraded.
+    It is the default only if the cluster is already at that level.
     """
     if "rules" in body:
         return body["rules"], []
@@ -173,7 +175,7 @@ def _use_topic_schemas(
         decode = implied_decode(source, context.broker.topic(source.topic).schema, context.schemas)
         if decode is None or (name in stored and "decode" not in stored[name]):
             continue
-        if rules < FOURTH:
+        if rules < FOURTH:  # older releases may run this query, and they do not know the ``fallback`` option
             if (decode.encoding, decode.framing) == ("json", "none"):
                 continue
             decode = msgspec.structs.replace(decode, fallback=False)
@@ -184,7 +186,7 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
     """Write the sources' implicit settings into ``body``, the definition that will be stored.
 
     The current schema version is pinned, so that the query's meaning does not change while it runs. Reading all partitions is
-    made explicit, because members on release 0.1.0 require that.
+    written as ``"partitions": "all"``, because release 0.1.0 requires the field, and a member that runs it may become leader.
     """
     for name, source in _named_sources(spec):
         if source.partitions == "all":
@@ -280,7 +282,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     with spec_errors():
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker.state, spec)
-    if spec.idle_ms:  # an empty partition would become idle
+    if spec.idle_ms:  # leave out empty partitions: in a real run they would become idle and stop holding back the output
         inputs = [reader for reader in inputs if reader.next_offset < reader.partition.next_offset]
     clock_ms = context.streams.now_ms()
     await context.streams.row_check.check_specification(spec)
@@ -289,7 +291,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     output, done = _DryRunOutput.limited_by(spec), False
     async with node_scheduler().admitted(deadline):
         while not done and records_left > 0 and trio.current_time() < deadline and output.has_space:
-            for reader in inputs:  # a round stops at records that retention has deleted
+            for reader in inputs:  # skip records that retention has deleted, because ``read_round`` would stop at them
                 reader.next_offset = max(reader.next_offset, reader.partition.log_start_offset)
             before = machine.counters.records_in
             max_records = min(records_left, STEP_RECORDS)

@@ -208,6 +208,7 @@ class OneLineQuery:
             if "aggregate" in body:
                 return read_query(body)
             body["transform"] = {**body.get("transform", {}), "emit_rows": rows}
+            # A JSON request for rows allows only ``MAX_PAGE_MS``, so the time limit is set after validation.
             return structs.replace(read_query({**body, "max_ms": MAX_PAGE_MS}), max_ms=request.max_ms)
 
 
@@ -224,7 +225,10 @@ class _ResolvedSource:
     decode: Decode
     """The source's ``decode``, or the one that it gets from its topic's schema."""
     identity: tuple[int, str]
-    """The topic's id and, for a memory-only topic, its epoch. Offsets refer to the same records only while both are unchanged."""
+    """The topic's id and epoch. If either changes, offsets refer to different records.
+
+    Only a memory-only (``ROCKET``) topic has an epoch, which changes whenever it loses its records.
+    """
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
@@ -334,7 +338,8 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QueryScheduler, deadline: float, *, is_long: bool) -> None:
     """Feed a source's records to the query ``run``.
 
-    A large scan reads one partition at a time unless the order matters to the query, because merging partitions is slower.
+    Merging the partitions is slow, so a large scan reads them one after another, unless the query depends on the order.
+    ``is_long`` means that the query reads a whole topic of more than ``MAX_RECORDS`` records, which always counts as large.
     """
     available = sum(cursor.end_offset - cursor.next_offset for cursor in opened.cursors)
     is_large = is_long or _MIN_UNMERGED_RECORDS <= available <= opened.cursors[0].budget.records
@@ -444,7 +449,10 @@ async def _run_join(
 def _page_key(
     spec: JoinRequest, sides: Sequence[_ResolvedSource], offsets: Sequence[Mapping[int, int]], skip_rows: int
 ) -> Hashable:
-    """Return the cache key under which a join's indexes are kept for its next page. It covers everything they depend on."""
+    """Return the cache key under which a join keeps its lookup indexes for the next request.
+
+    That request starts at ``offsets`` and skips ``skip_rows`` rows. The key is a hash of everything that the indexes depend on.
+    """
     sources = [(side.identity, side.decode, sorted(starts.items())) for side, starts in zip(sides, offsets, strict=True)]
     fields = (spec.emit.left_fields, spec.emit.right_fields)  # they can affect the names of Protobuf fields
     return hashlib.blake2b(encode((sources, spec.on, spec.window, spec.join, fields, skip_rows))).digest()
