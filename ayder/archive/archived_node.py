@@ -33,7 +33,7 @@ class ArchivedNode(Protocol):
         """Whether this node still has to remove erased data from its files."""
 
     def oldest_held(self) -> LogIndex:
-        """Return the index after which the log fits in ``archive.max_lag_bytes``, the most that is kept for the archive."""
+        """Return the index after which unarchived entries are kept. Keeping older ones would exceed ``archive.max_lag_bytes``."""
 
     def erased_everywhere(self) -> LogIndex:
         """Return the index of the newest erasure that every member is known to have completed."""

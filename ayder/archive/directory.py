@@ -1,7 +1,7 @@
 """A ``Bucket`` backed by a directory, typically on another disk or a network file system.
 
-The directory must already exist. Otherwise an unmounted disk would go unnoticed, and the archive would fill the disk beneath
-it.
+The directory must already exist. Otherwise an unmounted disk would go unnoticed, and the archive would fill the disk that
+holds the mount point.
 """
 
 from __future__ import annotations

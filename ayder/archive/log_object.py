@@ -48,7 +48,7 @@ class LogObject:
     written_ms: int
     """The writer's wall-clock time when this object was written."""
     correction_ms: int
-    """The difference between timestamps and log time when this object was written."""
+    """The clock correction when this object was written. Adding it to an entry's ``log_time_ms`` gives a wall-clock time."""
 
     @property
     def first(self) -> LogIndex:

@@ -2,8 +2,9 @@
 
 All calls block and run in a worker thread, one at a time.
 
-Segments from an earlier snapshot are referenced instead of uploaded again. A rewritten segment keeps its name, but a
-segment's trailer covers every checksum in the file, so two segments of one node are identical if their trailers are.
+A log segment that an earlier snapshot has uploaded is referenced instead of uploaded again. Its name is not enough to recognise
+it, because a rewritten segment keeps its name. Its *identity* is therefore a hash of its trailer, the last bytes of the file,
+which depend on all the file's checksums.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ _MANIFESTS_READ: Final = 8
 _MIXING_RELEASE: Final = "0.1.0"
 """The version string in manifests written by release 0.2.0, which reports itself as 0.1.0.
 
-Segments from its snapshots are not reused under encryption, because their chunks may predate the key and be unencrypted.
+An encrypted snapshot from that release may refer to unencrypted chunks, uploaded before encryption was turned on. An encrypted
+archive therefore does not reuse its segments.
 """
 
 KnownSegments = dict[tuple[str, int, str], ChunkedFile]
@@ -121,9 +123,9 @@ def _segments_among(files: Iterable[tuple[BackupPart, ChunkedFile]]) -> KnownSeg
 
 
 def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:
-    """Return those segments of an unfinished upload whose chunks all still exist.
+    """Return those segments of an unfinished snapshot upload whose archive objects all still exist.
 
-    No manifest references these chunks, so an erasure may have deleted some.
+    No manifest lists these objects yet, so the task that removes erased data from the archive may have deleted some.
     """
     folders = {chunk.rpartition("/")[0] for part in segments.values() for chunk in part.pieces}
     existing = {info.name for folder in folders for info in catalog.bucket.objects(folder)}

@@ -3,8 +3,8 @@
 It also records the groups that read a topic without having committed in it, so that their lag can be reported.
 
 This is kept only in memory, so a node knows nothing about the time before it became the leader. It therefore counts every
-group as used at that moment. Times are measured from the machine's boot, because the log's clock jumps when a node accounts for
-its downtime.
+group as used at that moment. Times are measured from the machine's boot. The clock that timestamps log entries is unsuitable,
+because it can jump forward after a restart, which would make groups look idle.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ def _now_ms() -> int:
 class GroupActivity:
     """The reads and commits that this node has seen, by group name.
 
-    ``has_offsets`` returns whether a group has committed in a durable topic. A commit is noted when it is submitted, not when it
-    is applied, because a removal that is submitted in between would follow it in the log and undo it.
+    ``has_offsets`` returns whether a group has committed in a durable topic. A commit is noted as soon as it is submitted. If
+    that waited until it is applied, the group could be removed as idle in between, and the removal would undo the commit.
     """
 
     def __init__(self, has_offsets: Callable[[str], bool]) -> None:

@@ -5,8 +5,10 @@ has not committed. Its lag in time is the age of the oldest of them, so it is 0 
 topic. If the group is a queue, the queue's figures apply instead (``queues/lag.py``), because they allow for delays.
 
 A node may have millions of committed offsets, too many to visit in one scrape. A metrics scrape therefore reports a limited
-number of groups individually, and one total for the rest. It visits only the next several thousand partitions of the rest, and
-their total is updated after each complete pass.
+number of groups individually, and one total for the rest. That total is added up over several scrapes, which together make one
+*pass*, and is published when the pass is complete.
+
+A *uid* identifies a partition. A *rocket* topic is kept only in memory, and a *sealed* topic is on disk.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class Lag:
     is_queue: bool = False
     """Whether the group is a queue. If so, ``removed`` and ``ms`` are 0."""
     oldest: list[Place] = attrs.Factory(list)
-    """The first unprocessed record of each partition, until its age has been looked up."""
+    """The first unprocessed record of each partition. ``GroupLag.find_ages`` looks up their ages and empties the list."""
 
     def add(self, other: Lag) -> None:
         """Include other partitions, whose ages must be known."""
@@ -83,7 +85,7 @@ class GroupLag:
         return list({**sealed, **rocket, **self._group_activity.uncommitted})
 
     async def commits_by_topic(self, group: str, time_slice: TimeSlice) -> dict[int, int]:
-        """Return the number of partitions in which the group has committed, for the id of each topic that it reads."""
+        """Map the id of each topic that the group reads to the number of partitions in which it has committed."""
         counts = dict.fromkeys(self._group_activity.uncommitted.get(group, ()), 0)
         uids = [*self._state.groups.committed.get(group, ()), *self._rocket.committed().committed.get(group, ())]
         for start in range(0, len(uids), _UIDS_AT_ONCE):

@@ -3,9 +3,10 @@
 A group exists as long as it has a committed offset, so jobs that use a new group name each time would eventually reach
 ``topics.max_groups``.
 
-Invariant: the decision to remove an unused group and the submission of its removal are one synchronous step. Every earlier
-request is then known to ``GroupActivity``, and every later write follows the removal in the log. The exception is a group
-with offsets in more than 500 partitions, whose removal may take several entries.
+A *uid* identifies a partition. ``rocket`` holds the memory-only topics, whose committed offsets are not in the log.
+
+Invariant: no other task runs between the decision that a group is unused and the submission of its removal, so a removal never
+undoes a concurrent commit. The exception is a group with offsets in more than 500 partitions, which may need several log entries.
 """
 
 from __future__ import annotations
@@ -52,10 +53,10 @@ _MAX_SEARCHED: Final = 20_000
 
 
 def removal(group: str, committed: Mapping[int, int]) -> Iterator[CommitOffset]:
-    """Yield the commits that remove a group from the partitions in ``committed``, which maps partition uids to offsets.
+    """Yield the commits that remove a group from the partitions in ``committed``, which maps partition ids to offsets.
 
-    There is no command for removal. Resetting a group to the start of a partition removes its offset if it is already at the
-    start, so any other offset needs two resets. An extra reset would create the offset again.
+    There is no command for removal. Instead, a reset to the start of a partition deletes an offset that is already at the start.
+    Such an offset needs exactly one reset, and any other needs two. A further reset would create the offset again.
     """
     for uid, offset in committed.items():
         for _ in range(1 if offset == AT_START else 2):
@@ -87,7 +88,7 @@ def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[C
     """Yield the removal in steps, each a list of commands to submit together. Each step is built from the state at that time.
 
     A group's queues are deleted in its first step, because a queue without offsets would deliver its finished records again.
-    A group is split over two steps only if it is very large, because the second would remove what it commits in between.
+    Only a very large group is split over several steps, because a later step would also remove offsets committed in between.
     """
     commits, begun = list[CommitOffset](), set[str]()
 
@@ -151,7 +152,7 @@ class IdleGroups:
         while True:
             slept_at_ns = clocks.boot_clock_ns()
             await trio.sleep_until(next_wake(trio.current_time(), _INTERVAL_S))
-            if (clocks.boot_clock_ns() - slept_at_ns) / 1e9 > _INTERVAL_S + _CATCH_UP_S:
+            if (clocks.boot_clock_ns() - slept_at_ns) / 1e9 > _INTERVAL_S + _CATCH_UP_S:  # the process was suspended
                 await trio.sleep(_CATCH_UP_S)
             try:
                 await self.sweep()
@@ -208,7 +209,7 @@ class IdleGroups:
                 yield group
 
     def _must_keep(self, group: str, queues: Sequence[Queue]) -> bool:
-        """Return whether an unused group is paused, records redrives, has a pending commit or holds an unexpired lease."""
+        """Return whether an unused group is paused, tracks retried dead letters, or has a pending commit or unexpired lease."""
         if any(queue.is_paused or is_redrive_queue(queue) for queue in queues):
             return True
         if group in self._activity.with_pending_commits():

@@ -1,4 +1,4 @@
-"""Looks up when records were appended, in the log's index and in a worker thread, without reading the records."""
+"""Looks up when records were appended. The times come from the log's index, which is read in a worker thread."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ PAUSE_S: Final = 0.0002
 """A pause of a worker thread, in which the event loop can take the GIL."""
 
 FindRun = Callable[[int, int], RunEntry | None]
+"""Takes a partition's id and an offset, and returns the index entry of the batch that contains that record."""
 
 
 class Place(NamedTuple):
-    """A record, identified by its partition's uid and its offset."""
+    """A record, identified by its partition's unique id (``uid``) and its offset."""
 
     uid: int
     offset: int
 
 
 async def append_times(find_run: FindRun, places: Collection[Place]) -> dict[Place, int]:
-    """Return the log time of each record. One that was just deleted, or whose index is damaged, is left out."""
+    """Return the time at which each record was appended. One that was just deleted, or whose index is damaged, is left out."""
     return await trio.to_thread.run_sync(_look_up, find_run, places) if places else {}
 
 

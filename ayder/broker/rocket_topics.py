@@ -5,9 +5,8 @@ Nothing here reads or writes the log (guarantee RK-1). An *epoch* is the lifetim
 term or a loss of leadership ends every epoch at once, and the next request starts a new, empty epoch with a random name.
 
 Responses are sent together at the end of the event-loop iteration that read the requests, because waking a client's process
-costs more than handling its request. Durable topics get such batching from the log. Since memory is faster than disk, rocket
-clients could monopolise the event loop, so while a write to the log is in progress, all but small batches of responses are
-delayed by a millisecond (guarantee RK-4).
+costs more than handling its request. Clients of rocket topics never wait for the disk, so they could monopolise the event loop.
+To prevent that, a batch of more than eight responses is delayed by a millisecond while a write to the log is in progress.
 
 Invariants: an epoch name belongs to one topic, one process and one term. A response names the epoch in which its records were
 appended. Memory is freed when an epoch ends, not at the next request.
@@ -89,7 +88,7 @@ class RocketTopics:
         """Offsets committed in current epochs. They are removed when their epoch ends."""
         self.memory = RocketMemory(self._config.topics.rocket_memory_bytes, self._reclaim)
         self.key_limits = KeyLimits(configured_policy(self._config))
-        """The idempotency key limits of rocket topics. They are not replicated, so they apply at any feature level."""
+        """The idempotency key limits of rocket topics, which come from this node's settings."""
         self._held_responses: list[HeldResponse] = []
         self._delay_responses = trio.Event()
         """Set when the held responses must be delayed by ``_HOLD_S``."""
@@ -158,8 +157,9 @@ class RocketTopics:
         return offset
 
     def append_runs(self, topic: Topic, live: RocketTopic, runs: Sequence[tuple[int, bytes]], producer: bytes) -> AppendResult:
-        """Append encoded batches of records to a rocket topic atomically, and return their offsets.
+        """Append (partition number, encoded records) pairs to a memory-only topic atomically, and return their offsets.
 
+        ``live`` is the topic's in-memory state. ``producer`` is the request's digest followed by its idempotency key, or empty.
         Raises ``AyderError``: shutting_down, memory_full, payload_too_large, idempotency_key_reused.
         """
         if self._proposals.is_stopping:
@@ -229,7 +229,7 @@ class RocketTopics:
         """Discard the in-memory records of earlier terms and of deleted topics, and enforce retention on the others."""
         if not self._live:
             return
-        self.committed()  # called for its side effect of discarding them
+        self.committed()  # as a side effect, this discards the records of earlier terms and deleted topics
         now_ms = self._clock_ms()
         for live in self._live.values():
             if self._supervisor.is_due("rocket_sweep", subject := f"topic {live.topic_id}"):

@@ -6,11 +6,11 @@ from ayder.broker.state.partition import Partition
 
 
 class SizeLimits:
-    """The partitions that have a size limit, and those that have exceeded it since retention last looked."""
+    """The partitions that have a size limit, and those that have exceeded it since the retention task last ran."""
 
     def __init__(self) -> None:
         self.max_bytes: dict[int, int] = {}
-        """The limits by partition uid. The retention task replaces them when a policy changes."""
+        """The limits by uid (a partition's unique id). The retention task replaces them when a policy changes."""
         self._exceeded: set[int] = set()
         self._woken = trio.Event()
 
@@ -21,7 +21,7 @@ class SizeLimits:
             self.wake()
 
     def wake(self) -> None:
-        """Make the retention task look now, for example because a limit has been changed."""
+        """Make the retention task run now, for example because a limit has been changed."""
         self._woken.set()
 
     async def wait(self) -> None:
@@ -29,6 +29,6 @@ class SizeLimits:
         await self._woken.wait()
 
     def take_exceeded(self) -> set[int]:
-        """Return the uids of the partitions that have exceeded their limit since the previous call."""
+        """Return the ids of the partitions that have exceeded their limit since the previous call."""
         exceeded, self._exceeded, self._woken = self._exceeded, set(), trio.Event()
         return exceeded

@@ -1,6 +1,6 @@
 """The binary encoding of the KV store's replicated commands (tags 8 to 11) and stored keys, and the commands' result types.
 
-The commands are encoded by hand because puts are as frequent as produces.
+A *tag* is the number that identifies a command's type in the log. The commands are encoded by hand, for speed.
 
 A *stored key* is the namespace, with the high bit of its last byte set, followed by the key. Namespace names are ASCII, so
 that bit marks the end of the namespace at no extra cost. Distinct (namespace, key) pairs never collide (guarantee K-6), and a
@@ -11,7 +11,7 @@ Command bodies, little-endian:
 * Put: i64 expected version (-1: any), u64 ttl_ms (0: none), u16 key length, 6 zero bytes, key, value.
 * Delete: i64 expected version, u16 key length, 6 zero bytes, key.
 * Expire: u32 count, then for each key: u64 version, u16 key length, key.
-* Clock tick: empty. It only advances log time.
+* Clock tick: empty. It only advances *log time*, the timestamp of the newest log entry, by which keys expire.
 
 ``idempotency.py`` defines tag 18 (a put or delete with an idempotency key), and ``transactions.py`` defines tag 22 (a
 transaction's KV changes).
@@ -155,7 +155,7 @@ class KvStored(NamedTuple):
 
 
 class KvDeleted(NamedTuple):
-    """The result of a delete. ``version`` is the revision of the change, or 0 if the key was absent (``deleted`` is false)."""
+    """The result of a delete. ``version`` is the store's new revision, or 0 if the key was absent (``deleted`` is false)."""
 
     deleted: bool
     version: int

@@ -1,9 +1,9 @@
 """Anonymises erased KV keys in archived commands and exports, so that later commands can still be applied.
 
 A key is *erased* when a user asks to remove every trace of it. It cannot simply be dropped from archived log entries and from
-*exports* (full copies of the store): every change takes the next revision number, and later conditional writes, even of other
-keys, refer to those numbers. Instead, the key gets an opaque name in an internal namespace and an empty value. It is then
-updated, deleted and expired exactly as before.
+*exports* (full copies of the store). All keys take their version numbers from one counter, so dropping a change would renumber
+every later one, and conditional writes could then fail when they are replayed. Instead, the key gets an opaque name in an
+internal namespace and an empty value. It is then updated, deleted and expired exactly as before.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def command_without(tag: int, body: bytes, renamed: Renamed) -> bytes:
 
 
 class ViewWithout:
-    """A ``KvView`` with erased keys anonymised and their values removed. It omits the history, which also contains them."""
+    """A ``KvView`` with erased keys anonymised and their values removed. The history of changes is omitted altogether."""
 
     def __init__(self, view: KvView, renamed_at: RenamedAt) -> None:
         """Scan all of ``view`` to find erased keys and adjust the stats. Errors from ``view`` propagate."""

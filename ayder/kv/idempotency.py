@@ -73,7 +73,10 @@ class Window(NamedTuple):
     entries: int
     maximum_ms: int
     minimum_s: int = 0
-    """Minimum time, in seconds, that a key is kept. Always 0 below feature level 2, because older releases ignore it."""
+    """Minimum time, in seconds, that a key is kept.
+
+    Releases before 0.3.0 ignore this field, and would evict different keys. It is therefore 0 until every member is upgraded.
+    """
 
     def keeps(self, held: int, age_ms: int) -> bool:
         """Return whether the oldest of ``held`` idempotency keys, which is ``age_ms`` old, may stay when another is added."""
@@ -106,8 +109,8 @@ class Use(NamedTuple):
 class Remembered(NamedTuple):
     """The stored record of an idempotency key's first use.
 
-    ``result_code`` gives the meaning of the two values: the version and expiry time of a put, the version of a delete, the
-    expected and current versions of a mismatch, or the length of a transaction's identity.
+    What ``first_value`` and ``second_value`` hold depends on ``result_code``. A put has its version and expiry time, a delete its
+    version, a mismatch the expected and current versions, and a transaction the length of its identity.
     """
 
     digest: bytes
@@ -318,7 +321,7 @@ def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: i
     if hashed is None:
         return False
     oldest = _use_at(store, hashed, first)
-    return oldest is None or not window.keeps(end - first - 1, now_ms - oldest.log_time_ms)  # - 1: no key is being added
+    return oldest is None or not window.keeps(end - first - 1, now_ms - oldest.log_time_ms)  # ``keeps`` assumes one more key
 
 
 def encode_forget(namespace: bytes, window: Window, max_keys: int) -> bytes:
@@ -333,7 +336,7 @@ def apply_forget(store: InternalItems, payload: bytes, position: int, length: in
     maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)
     namespace = payload[position + _FORGET.size : position + length]
     first, end = _bounds(store, namespace)
-    window = Window(entries + 1, maximum_ms, minimum_s)  # no slot is needed for a new key
+    window = Window(entries + 1, maximum_ms, minimum_s)  # ``keeps`` leaves room for a new key, but none is being added
     new_first = _forget(store, _ORDER + namespace, first, end, window, entry.log_time_ms, max_keys)
     if new_first != first:
         store.keep(HEADS + namespace, _WINDOW.pack(new_first, end))

@@ -21,7 +21,7 @@ class _State(Protocol):
 
     @property
     def log_time_ms(self) -> int:
-        """Log time of the last entry applied."""
+        """The timestamp of the last applied log entry."""
 
 
 class _Driver(Protocol):
@@ -59,4 +59,4 @@ class Log(Protocol):
         """Return the error for a read that must be retried later or on another node."""
 
     def submit(self, tag: int, body: bytes, waiter: ResultWaiter | None, /) -> None:
-        """Append an encoded command. If this raises ``AyderError``, nothing was added to the log."""
+        """Append a command of type ``tag``, and report its result to ``waiter``. After ``AyderError``, nothing was appended."""

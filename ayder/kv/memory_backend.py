@@ -28,7 +28,7 @@ class MemoryKv:
         self._history_bytes = 0
         self._stats = EMPTY_STATS
 
-    # -- memory ---------------------------------------------------------------------------------------------------
+    # -- called on the event loop ---------------------------------------------------------------------------------
     @property
     def stats(self) -> KvStats:
         return self._stats
@@ -61,7 +61,8 @@ class MemoryKv:
         size = 0
         if after >= self._stats.revision:
             return records
-        first = max(0, bisect_left(self._history, (after + 2,)) - 1)  # the record that contains revision after + 1
+        # A record holds several revisions and is keyed by its first. Start at the last record whose key is at most ``after + 1``.
+        first = max(0, bisect_left(self._history, (after + 2,)) - 1)
         for at in range(first, len(self._history)):
             size += len(self._history[at][1])
             if records and size > max_bytes:
@@ -70,12 +71,12 @@ class MemoryKv:
         return records
 
     def condemn(self, reason: str) -> None:
-        """Do nothing: the store does not outlive the process."""
+        """Do nothing: an in-memory store has no files to mark as corrupt."""
 
     def trust(self) -> None:
         """Do nothing: an in-memory store keeps no count of crashes."""
 
-    # -- writer ---------------------------------------------------------------------------------------------------
+    # -- writing --------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
         for key, item in batch.items.items():
             if item is None:
@@ -111,7 +112,7 @@ class MemoryKv:
     def close(self) -> None:
         """Do nothing: an in-memory store has no files to close."""
 
-    # -- worker ---------------------------------------------------------------------------------------------------
+    # -- called in a worker thread --------------------------------------------------------------------------------
     @contextmanager
     def view(self) -> Iterator[KvView]:
         items, history = [(key, self._items[key]) for key in self._keys], list(self._history)

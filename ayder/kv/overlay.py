@@ -31,7 +31,7 @@ class Generation:
         """The (expiry time, version) of keys that were overwritten or removed, and must leave the expiry index."""
         self.history: list[ChangeRun] = []
         self.size_bytes = 0
-        """Approximate memory use in bytes. Items shared with the history are counted only once, there."""
+        """Approximate memory use in bytes. An item is counted with its change in ``history``, and not again in ``items``."""
         self._sorted_keys: list[bytes] = []
         self._new_keys: list[bytes] = []
 

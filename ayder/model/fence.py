@@ -3,8 +3,8 @@
 A step is one atomic batch of a query's output and progress. A duplicate step, or one from a deposed leader, does not have the
 next sequence number, so each step takes effect only once. The *incarnation* tells a query from a deleted one with the same name.
 
-The replicated state and the KV store each keep their own fence, because they may be at different log indexes after a restart.
-Both call ``check_fence``, so they reach the same decisions.
+A *fence* holds these two numbers. The broker's state and the KV store each keep their own, because they may be at different log
+indexes after a restart. Both call ``check_fence``, so they reach the same decisions.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def check_fence(fence: Fence | None, command: StreamCommand) -> tuple[bool, Fenc
         case DeleteStream():
             return fence is not None, None
         case SetStreamState():
-            if fence is None or command.incarnation not in (0, fence.incarnation):
+            if fence is None or command.incarnation not in (0, fence.incarnation):  # 0 matches any incarnation
                 return False, fence
             return True, fence._replace(running=command.state == RUNNING)
         case StreamStep():

@@ -4,8 +4,9 @@ Records are written in batches called *runs* (``runs.py``). All records of a run
 log entry, which the offset index stores. *Packing* rewrites a log segment, and joins many small runs into one large run that
 compresses well. Each record then needs its own log time, so a list of those is kept next to the joined run.
 
-In the joined run's timestamp column, a record without a producer's timestamp has ``NO_TIMESTAMP`` or ``OMITTED_TIMESTAMP``. The
-id of a webhook event depends on whether the original run had that column, so the two cases must remain distinguishable.
+A producer may also give a record a timestamp of its own. A run has a column for these only if one of its records has one, and
+the id of a record's webhook event depends on whether its run had that column. So that joining does not change the id, a record
+without a timestamp gets one of two markers: ``NO_TIMESTAMP`` or ``OMITTED_TIMESTAMP``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class JoinedRecords:
         self.erased_sizes: dict[int, int] = {}
         """The original sizes of the erased records, by index."""
         self.record_bytes = 0
-        """The total size of the records as they were written (``sizes.py``)."""
+        """The total size of the keys and values, counting erased records at their original size."""
         self.header_bytes = 0
 
     @property
@@ -66,7 +67,7 @@ class JoinedRecords:
         Most batches of a log that grows one record at a time qualify, and this is several times faster than ``add``.
         """
         version, flags, erased, count, value_bytes, key_bytes, header_bytes, producer_bytes = _peek_header(data)
-        # One record has one end position for its value, and one for each flag (key, headers).
+        # The keys follow a table of end positions: one for the value, and one each for the key and headers if their flag is set.
         keys_at = RUN_HEADER_BYTES + producer_bytes + _END_BYTES * (1 + flags.bit_count())
         headers_at = keys_at + key_bytes
         value_at = headers_at + header_bytes

@@ -3,6 +3,9 @@
 The log consists of segment files, a *checkpoint* holds the broker's state at one log index, and an *export* is a full copy of the
 KV store. This module decides the order of opening and which files are discarded after data loss. All functions block and run in a
 worker thread.
+
+A segment is *sealed* once it is complete and has a footer with its indexes. A *member* is a node of a cluster. A standalone node
+can be *converted* into a member, and its ``member`` file then records its cluster.
 """
 
 from __future__ import annotations
@@ -110,7 +113,7 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
         remove_member(config.storage.data_dir)
     endpoint = members.peer_endpoint(config, data.member_file) if is_member else None
     was_converted = is_member and data.member_file is not None
-    # A converted node that has lost its log must not fall back on its standalone configuration, in which it is the only voter.
+    # A converted node's settings still describe a standalone node. If it has lost its log, they would make it the only voter.
     has_lost_membership = was_converted and members.newest_membership(state.membership, memberships) is None
     founders = () if has_lost_membership else members.founders(config)
     return StartingPoint(checkpoint_index, older_checkpoint(checkpoints, checkpoint_index), memberships, endpoint, founders)
@@ -135,7 +138,7 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
         monotonic_ns=time.monotonic_ns,
         node_id=config.raft.node_id,
         cluster_id=_cluster_id(config, member_file),
-        # The id of a new directory. It exceeds those of this node's earlier ones, unless the clock was set back.
+        # Used only for a new directory. Peers need a higher number for each directory that this node has, so it is the time.
         incarnation=time.time_ns() // 1000 if is_member else 0,
     )
     if storage.log == "memory":
@@ -177,8 +180,8 @@ def _begin_start(
 ) -> tuple[StartRecord, StartFile | None]:
     """Record on disk that this member has started, and return the record and its open file (``None`` if there is none).
 
-    ``applied_index`` is that of the KV store. The KV store and the sealed segments contain only committed entries, so both
-    give a lower bound for the commit index.
+    The record includes the highest index that is known to be committed. Only committed entries reach the KV store (which is at
+    ``applied_index``) or a sealed segment, so either may raise that index.
     """
     run_id = int.from_bytes(os.urandom(8), "little")
     if not log.survives_restart:
@@ -221,8 +224,8 @@ def reconcile_log(log: MemberLogStore, checkpoints: CheckpointStore, exports: Se
             "%s: this node cannot vote until a leader has repaired it or, in a new cluster, all initial members have started",
             text,
         )
-        # A truncated segment has lost its footer. Its metadata is rebuilt by applying its entries again, so no checkpoint may
-        # cover it.
+        # A truncated segment has lost its footer, which is rebuilt by applying its entries again. A checkpoint after the start
+        # of that segment would cause those entries to be skipped.
         checkpoints.drop_after(log.unsealed_first_index - 1)
     newest = checkpoints.newest()
     checkpoint_index = 0 if newest is None else newest[0]
@@ -232,8 +235,8 @@ def reconcile_log(log: MemberLogStore, checkpoints: CheckpointStore, exports: Se
 def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
     """Return whether the KV store can be rebuilt from one of the KV export files and the remaining log.
 
-    Entries after the newest export are removed from the log only if they changed no KV key (``KvFlusher.release``). That is
-    not true of older exports, and after a truncation the newest export may lie beyond the end of the log.
+    The newest export is always enough, because every later entry that changed a key is kept (``KvFlusher.release``). If the log
+    was truncated before that export, an older one must be used, and the log must then have every entry that follows it.
     """
     if not exports or log.first_index == 1 or max(exports) <= log.last_index:
         return True

@@ -1,9 +1,9 @@
 """Starts a new cluster from the data directory of a stopped node, for when a majority of the old cluster is lost for good.
 
-The new directory gets the newest checkpoint that verifies, the sealed segments up to it, the exports of the KV store, and every
-later log entry. A survivor cannot know which of its last entries were committed: the leader may have acknowledged them without
-telling it. So all are kept, and the new cluster commits them. Membership entries become no-ops, because the configuration names
-the new members. The KV store's database (LMDB) is not copied; the first start rebuilds it, as after any restore.
+The new directory gets the newest intact checkpoint, the log's segment files up to it, the exports (full copies) of the KV store,
+and every later log entry. The stopped node cannot know which of its last entries were committed, because the leader may have
+acknowledged them to clients without telling it. So all are kept, and the new cluster commits them. Membership entries become
+no-ops, because the configuration names the new members. The KV store's database is not copied; the first start rebuilds it.
 
 The source is verified before the new directory is touched, and is never written to. Everything here blocks.
 """
@@ -43,7 +43,7 @@ from ayder.storage.start_record import StartFile
 
 @attrs.frozen
 class _Position:
-    """A position in the log, and the correction that is added to log time to get record timestamps there."""
+    """A position in the log. ``log_time_ms + correction_ms`` is the wall-clock time at which that entry was written."""
 
     index: LogIndex = 0
     term: Term = 0
@@ -83,7 +83,7 @@ def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState) 
     findings = Findings()
     start = _newest_checkpoint(source, log, findings)
     names = [*_files_until(source, log, start.index), *_exports(source, log, findings)]
-    parts = tuple(Part(name, os.path.getsize(f"{source}/{name}"), crc=0) for name in names)  # their contents were verified
+    parts = tuple(Part(name, os.path.getsize(f"{source}/{name}"), crc=0) for name in names)  # already verified, so no checksum
     files = DirectorySet(source, Manifest(start.index, start.term, start.log_time_ms, log.meta.cluster_id, b"", parts))
     findings.report += _report(source, log, start)
     append_rest = partial(_append_entries, log, start.index, config, identity)
@@ -133,7 +133,7 @@ def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
     exports = KvExports(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
     indexes = [index for index in exports.indexes() if index <= log.recovered.last_index]
     intact = [index for index in indexes if exports.verifies(index)]
-    # Entries that changed KV keys may be removed from the log once the newest export file covers them.
+    # If the newest export (``indexes[0]``) is damaged, the log must be complete from the newest intact one onwards.
     if indexes and indexes[0] not in intact and log.view.complete_from > max(intact, default=0) + 1:
         raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
     findings.report += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]

@@ -31,12 +31,12 @@ class BootstrapNode(ReportingNode):
     def awaited_founders(self) -> list[NodeId]:
         """The initial members that the first election waits for, because they have not yet reported that they may vote.
 
-        The list is empty once this node has a term, because the node that started that term has already waited. A peer whose
-        release sends no reports is not waited for once any message from it has arrived.
+        The list is empty once this node has a term, because the node that started that term has already waited. Older releases
+        send no such reports, so for a peer that runs one, any message ends the wait.
         """
-        # Step 1 is done. The incarnation grows whenever the node becomes damaged, so 0 means that it never was.
+        # Step 1 is done if the node was damaged (its incarnation number is then above 0) and no longer is.
         has_founded = self.repair.incarnation > 0 and not self.damaged
-        if not (has_founded and self.is_blank and self.rollback.run_id):  # without a run id, no reports are exchanged
+        if not (has_founded and self.is_blank and self.rollback.run_id):  # ``run_id`` is 0 if reports are not in use
             return []
         unheard, reports = self.rollback.unheard(self._other_voters), self.memory.reports
 

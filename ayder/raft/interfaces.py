@@ -32,7 +32,7 @@ class BlockSource(Protocol):
         """
 
     def frees_disk(self, index: LogIndex) -> bool:
-        """Return whether the pending log entry at ``index`` contains only commands that free disk space."""
+        """Return whether the proposed log entry at ``index`` contains only commands that free disk space."""
 
     def leadership_lost(self) -> None:
         """Handle the loss of leadership.

@@ -9,7 +9,7 @@ The rules that change this state are in ``consensus.py``, which also describes t
 A node is *damaged* if it has lost synced data, and its *incarnation* is a number that grows with each such loss (``repair.py``).
 
 Invariants: a batch returned by ``take_ready`` stays in flight until the driver reports its outcome. A message that depends on
-a write is sent only after that write is synced (guarantee R-6). References: paper figure 2; thesis 3.8.
+a write is sent only after that write is synced (guarantee R-6). See figure 2 of the Raft paper, and Ongaro's thesis, 3.8.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Role(enum.Enum):
 
 @attrs.frozen(slots=True)
 class Ready:
-    """A batch of changes to write in one append. Nothing in it counts, and no message is sent, until it is synced.
+    """A batch of changes to write in one append. They take effect, and ``messages`` are sent, only once it is synced.
 
     The write order is: ``remembered``, ``damaged_incarnation`` (sets the damaged flag), the snapshot (replaces the whole
     log), the entries (replace any suffix from their first index), term and vote, and ``repaired`` (clears the damaged flag).
@@ -53,7 +53,7 @@ class Ready:
     repaired: bool = False
     messages: tuple[Outbound, ...] = ()
     damaged_incarnation: int = 0
-    """If the data directory turned out to be an old copy, the new number that identifies this loss of data. Otherwise 0."""
+    """The node's new incarnation number, if its data directory has turned out to be an outdated copy. Otherwise 0."""
     remembered: StartRecord | None = None
     """The record of this node's starts and of what it has seen of its peers, or ``None`` if it need not be written."""
 
@@ -88,7 +88,7 @@ class NodeState:
     * ``snapshot`` is the newest snapshot on disk, and ``memberships`` are the MEMBERSHIP entries after it.
     * ``damaged`` means that the node lost synced data and is not yet repaired. ``incarnation`` grows with each such loss.
     * ``had_log`` means that an earlier log was set aside as unusable. Such a node is empty but cannot bootstrap a cluster.
-    * ``start`` describes this start and what was recorded before it. It is ``None`` on a standalone node.
+    * ``start`` counts this node's starts and those of its peers, to detect outdated data directories. A standalone node has none.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class NodeState:
         self._verified_index: LogIndex = 0
         """The index up to which appends have shown that this log matches the current leader's."""
         self._had_other_members = False
-        """Whether the cluster has had another member since startup, which may hold entries that did not fit on this disk."""
+        """Whether the cluster has had other members since startup. They may have entries that this node failed to write."""
         self._settled_index: LogIndex = 0
         """The index that a follower must apply before ``may_lack_records`` is false; 0 until the leader's first append."""
         self._configure()
@@ -167,7 +167,7 @@ class NodeState:
         return self._ticks_waited >= self._timeout_ticks - (self._election_ticks // 2 if is_second_attempt else 0)
 
     def _goes_first(self, other: RequestVote) -> bool:
-        """Return whether to reject a pre-vote because this node's own is in progress and the two would split the vote.
+        """Return whether to reject the pre-vote ``other``, because this node is campaigning too and they would split the vote.
 
         Of two nodes with equal logs, the one whose name sorts later has priority. This lasts only a quarter of an election
         timeout, so that a node that cannot win does not block the other for long.
@@ -236,8 +236,7 @@ class NodeState:
     def copies(self, index: LogIndex) -> int:
         """Return how many voters are known to have synced this entry (guarantee D-1).
 
-        A leader tracks each voter, including any that has since lost the entry. Other nodes know only that a majority has a
-        committed entry.
+        A leader tracks each voter, and omits any that has lost data. Other nodes know only that a majority has a committed entry.
         """
         lead = self.leadership
         if lead is not None and (index > self.commit_index or self.commit_index >= self.term_start_index):
@@ -252,9 +251,8 @@ class NodeState:
     def may_lack_records(self, applied_index: LogIndex) -> bool:
         """Return whether the state at ``applied_index`` may still refer to records that have been deleted from disk.
 
-        This can happen after the state is loaded from a checkpoint or snapshot, because the commands that removed those
-        records come later in the log. It ends once a leader has applied the first entry of its term, or a follower has applied
-        everything up to the first append that it received.
+        A checkpoint or snapshot can list records whose deletion comes later in the log. This is therefore true until the node has
+        caught up: as a leader, to the first entry of its term, and as a follower, to the first append that it received.
         """
         settled = self.term_start_index if self.leadership is not None else self._settled_index
         return not settled or applied_index < settled

@@ -7,15 +7,15 @@ same case. Entries that this node acknowledged may be committed although it no l
 for may still be campaigning. The node therefore does not vote, and leaders do not count it, until one of three conditions
 holds:
 
-* *Barrier*: a leader saw this incarnation, *then* proposed an entry, and a majority of the voters that excludes this node has
-  that entry. Once this node's log is verified and synced up to that entry, in that leader's term, the node may vote again.
-  Its vote in that term goes to that leader.
+* *Barrier*: a leader that has learnt of this incarnation proposes a new entry, the barrier, and commits it without counting this
+  node. Once this node has synced the same log up to the barrier, in that leader's term, it may vote again. It may already have
+  voted in that term, so it records its vote as given to that leader.
 * *Restore agreement*: the whole cluster was restored and resumes together (``restore_agreement.py``).
 * *Bootstrap*: every other initial member (founder) has told this incarnation that it has no term, vote or entry. There has
   then been no leader yet, unless more than a minority of the founders lost their disks.
 
 Invariant: the damaged flag is cleared only by a barrier of the current term and this incarnation, or by all nodes together.
-References: guarantee R-16; FAST'18; ADR 0019 has the full argument.
+ADR 0019 has the full argument. See also guarantee R-16, and the paper "Protocol-Aware Recovery" (FAST'18).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _ReceivedBarrier(NamedTuple):
 class Repair:
     """Tracks whether this node has lost synced data (is damaged), and the conditions under which it may vote again.
 
-    ``founders`` are the other initial members, if this node is an initial member itself.
+    ``incarnation`` grows with each loss. ``founders`` are the other initial members, if this node is an initial member itself.
     """
 
     def __init__(self, incarnation: int, damaged: bool, founders: Collection[NodeId] = (), *, unsaved: bool = False) -> None:
@@ -62,7 +62,7 @@ class Repair:
     def founder_is_blank(self, node_id: NodeId, incarnation: int) -> None:
         """Record that another initial member has no term, vote or entry.
 
-        The reply is ignored if ``incarnation`` is outdated, which means that this node has lost data since it asked.
+        ``incarnation`` is the value that this node's query carried. If the node has lost data since then, the reply is ignored.
         """
         if incarnation == self.incarnation:
             self._unheard.discard(node_id)
@@ -81,8 +81,8 @@ class Repair:
     def is_due(self, term: Term, verified_index: LogIndex) -> bool:
         """Return whether this node, which has lost data, may now vote again.
 
-        That is the case once its log has reached the entry that the leader of ``term`` asked for (the barrier), the cluster
-        turns out to be new, or all voters resume together after a restore.
+        ``verified_index`` is how far its log matches that of the leader of ``term``, and must reach the entry that this leader
+        asked for. The node may also vote if the cluster turns out to be new, or all voters resume together after a restore.
         """
         reached = self._barrier is not None and self._barrier.term == term and verified_index >= self._barrier.log_index
         return self.damaged and (reached or self.founds or self.resumes_after_restore)

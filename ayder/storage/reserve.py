@@ -2,11 +2,11 @@
 
 Deleting needs space before it frees any: a log entry, new segments, footers, checkpoints and compacted copies. The file
 ``reserve`` holds that space. A disk is often full because another program keeps writing to it, and that program takes whatever
-is freed. So the reserve is never released ahead of time: a write that fails for lack of space shrinks it by a small step and is
-retried at once (``ReserveFiles``), and space that is freed afterwards refills it before clients may use it.
+is freed. So the reserve is never released ahead of time. Instead, a write that fails for lack of space shrinks it by a small step
+and is retried at once (``ReserveFiles``). When space is freed later, the reserve is refilled before clients may write again.
 
 The reserve has at least the configured size. On a disk with little free space it grows to fit a copy of the largest segment,
-because a segment with retained records is freed only by copying them. The file has no content, so it is never synced for
+because compaction must copy a segment's remaining records first. The file has no content, so it is never synced for
 durability.
 
 The reserve is in one of three states:
@@ -14,7 +14,7 @@ The reserve is in one of three states:
 * *Normal*: it has its target size, and clients may write.
 * *Short* (``is_short``): a write has drawn on it, or the disk had no space to fill it. The next client append first tries to
   refill it, and is rejected unless at least a quarter of the configured size is then held.
-* *Reclaiming*: the log cleaner is freeing space, between ``lend_reserve`` and ``take_reserve``. Client writes are rejected.
+* *Reclaiming* (``reclaiming``): the log cleaner is using it to free space on a full disk. Client writes are rejected.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class Reserve:
                 wanted = max(configured, largest_segment_bytes + configured // 2)
             self._reclaiming_bytes = max(wanted, self._normal_bytes)
             if not self.reclaiming:
-                # Growing must not swallow the space that a deletion has just freed for clients.
+                # Grow only if that takes at most half of the free space, so that a deletion leaves room for clients.
                 is_affordable = free >= 2 * (wanted - self.held_bytes)
                 self._normal_bytes = wanted if is_affordable else max(configured, min(self._normal_bytes, self.held_bytes))
             self.refill()

@@ -46,7 +46,7 @@ class _ActivePass:
 
 
 class ArchiveEraser:
-    """Applies pending erasures to the archive while this node leads. ``new_nonce`` returns 8 random hex digits."""
+    """Applies pending erasures to the archive while this node is the leader. ``new_nonce`` returns 8 random hex digits."""
 
     def __init__(self, node: ArchivedNode, catalog: ArchiveCatalog, erasures: ErasureList, new_nonce: Callable[[], str]) -> None:
         self._node = node
@@ -70,7 +70,7 @@ class ArchiveEraser:
     def _ready(self, cursor: ArchiveCursor) -> list[str]:
         """Return the names of the erasure lists that can be applied: their erasures are archived and complete on every member."""
         reached, history_id = min(cursor.end.index, self._node.erased_everywhere()), str(cursor.history_id)
-        # Erasures from an earlier history (archived log) have indexes that are not comparable, and count as ready.
+        # An archive can hold several logs (histories). An erasure from an earlier log has nothing to wait for in this one.
         return [
             name
             for name, erasures in self._erasures.pending.items()
@@ -95,7 +95,7 @@ class ArchiveEraser:
             self._active = None
             self._pause(str(error), _DAMAGE_RETRY_S)
         except BaseException:
-            self._active = None  # steps that have raised would appear to be complete
+            self._active = None  # a generator that has raised would look finished if it were resumed
             raise
         finally:
             self.busy = False

@@ -1,4 +1,8 @@
-"""The log cleaner's interface to the KV store, which needs some log entries for longer than the checkpoints do."""
+"""The log cleaner's interface to the KV store.
+
+The cleaner normally removes log entries once the two retained checkpoints cover them. The KV store is not in the checkpoints. It
+is rebuilt from an *export file* (a full copy of it) and the later entries, so it may need entries for longer.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class LogDependent(Protocol):
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Ensure that an export file includes all changes so far, and return its log index, or 0 if the state is unused.
 
-        Raises ``StorageFull`` or ``CorruptLog``.
+        The newest export at or before ``needed_until`` is not deleted. Raises ``StorageFull`` or ``CorruptLog``.
         """
 
     async def rewrite_files(self) -> LogIndex:

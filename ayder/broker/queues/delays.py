@@ -1,4 +1,8 @@
-"""Record headers that delay delivery to queues or restrict delivery to one group."""
+"""Record headers that delay delivery to queues or restrict delivery to one group.
+
+When a group's failed record is *redriven*, a copy is appended to the topic, with an ``ONLY_FOR`` header that names the group.
+*Log time* is the clock that timestamps log entries.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,8 @@ Delivery = tuple[int, str]
 def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
     """Return a producer's headers as they are stored. Raises ``AyderError`` (invalid_request) for an unreadable delay.
 
-    Delays are rewritten in the form that ``delivery_of`` reads. ``ONLY_FOR`` is removed, because a worker that forwards a
-    redriven record with its headers is sending a new record, which every reader must see.
+    Delays are rewritten in the form that ``delivery_of`` reads. The header ``ONLY_FOR``, which restricts a record to one
+    group, is removed: a worker may forward a record with all its headers, and every group must receive the new record.
     """
     accepted = []
     for name, value in headers:
@@ -67,7 +71,7 @@ def delivery_of(headers: bytes, log_time_ms: int, correction_ms: int) -> Deliver
     """Read the delivery constraints from a record's encoded headers.
 
     ``log_time_ms`` is the time at which the record was appended. Subtracting ``correction_ms`` converts a wall-clock time to
-    log time. Malformed delays, which release 0.2.0 accepted, are ignored.
+    that clock. Release 0.2.0 stored delay headers without validating them, so a malformed one is possible, and is ignored.
     """
     until_ms, only_for = 0, ""
     for name, value in decode_headers(headers):

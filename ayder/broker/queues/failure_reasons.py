@@ -1,11 +1,11 @@
 """Store why an attempt failed, encrypted so that the reason cannot be read once its record is erased.
 
 A reason is often an exception's message, and may quote personal data. It is replicated, so it is copied to the log, checkpoints,
-backups and the archive, where an erasure could not find it by its record's key. It is therefore encrypted with a key that is
-derived from the record's own key, value and headers. Erasing the record destroys that key for every copy at once, including a
-reason that a worker reports while the erasure is in progress.
+backups and the archive, where it would be hard to find when its record is erased. It is therefore encrypted with a secret that is
+derived from the record's key, value and headers. Erasing the record destroys the secret, which makes every copy unreadable, even
+of a reason that a worker reports while the erasure is in progress.
 
-The cipher is XOR with the output of SHAKE-256. Its input includes the offset and the lease number, so no two reasons share it.
+The cipher is XOR with a SHAKE-256 keystream. The offset and the lease number are hashed too, so no keystream is used twice.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def last_reason(records: InFlightRecords, record: LeasedRecord, now_ms: int) -> 
     state = records.state_of(record.offset)
     if state is None or (state.lease and state.until_ms > now_ms):
         return None
-    if state.lease:
+    if state.lease:  # it has expired without a response from the worker
         return EXPIRED_REASON
     failure = records.failures.get(record.offset)
     if failure is None or failure.attempt != state.attempts:

@@ -4,10 +4,14 @@ A record becomes due when it is appended, or later when its delay, its backoff o
 holds it, or while it must wait for an earlier record of its key or partition. The lag is therefore 0 for a queue whose workers
 keep up, however many records are delayed, and grows steadily once they stop.
 
-The records that the queue has read are stored with their due times, in *chunks* of columns. The delays of the unread ones, from
-the partition's *frontier* on, are in their headers, which a background thread reads up to the first record without a delay. The
-result is remembered until the queue moves past it, and one measurement reads a limited amount, so a long series of delayed
-records is read once, over several measurements. A partition for which nothing could be read yet is assumed to have no delays.
+In each partition, the *floor* is the first unfinished offset, and the *frontier* is the first that the queue has not read. Due
+times come from two places:
+
+* Before the frontier, the queue stores them, in *chunks* that each cover many records.
+* From the frontier on, any delay is in the record's headers. A thread *scans* these up to the first record without a delay. One
+  measurement scans a limited amount, and the next continues from there. Until its scan begins, a partition counts as undelayed.
+
+An operator can *cancel* a record, or *expedite* it, which makes it due at once. A *uid* identifies a partition.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ _RECORD_COST: Final = 512
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 256 << 10
 _MAX_DUE_CHUNKS: Final = 4
-"""Number of chunks with due records that are examined in a partition. Later ones rarely hold an older one."""
+"""Maximum number of chunks with due records to examine in a partition. A later chunk rarely has the longest-waiting record."""
 
 
 class QueueAges(NamedTuple):
@@ -57,11 +61,11 @@ class _UnreadScan(NamedTuple):
     start: int
     end: int
     marks: tuple[int, int]
-    """The numbers of unread records that were cancelled, and that were set to run now, when the scan began."""
+    """How many unread records had been cancelled, and how many expedited, when the scan began."""
     due_ms: int | None = None
-    """The log time at which the first of the records becomes due."""
+    """The earliest due time among the scanned records."""
     due_offset: int = 0
-    """The offset of that record."""
+    """The offset of the record with that due time."""
     is_final: bool = False
     """Whether no later record can become due before ``due_ms``."""
 
@@ -102,7 +106,7 @@ class _PartitionLag:
         return self.scan is not None and not self.scan.is_final and self.scan.end < self.next_offset
 
     def places(self) -> Iterator[Place]:
-        """Yield the due records for which the append time is needed."""
+        """Yield the records that count as due since they were appended, so that their append times can be looked up."""
         if self.untimed is not None:
             yield Place(self.uid, self.untimed)
         if self.scan is not None and self.scan.end == self.scan.start:
@@ -159,7 +163,7 @@ class QueueLag:
                 continue
             part = _PartitionLag(queue, uid, records, partition.next_offset, records.floor)
             parts.append(part)
-            if is_redrive_queue(queue):
+            if is_redrive_queue(queue):  # an internal queue without workers, so it has no lag
                 continue
             now_ms = self._driver.clock_ms()
             if queue.settings.order == BY_PARTITION and records.chunks:
@@ -247,6 +251,7 @@ class _Scanner:
             if scan.due_ms is None or due_ms < scan.due_ms:
                 scan = scan._replace(due_ms=due_ms, due_offset=offset)
             assert scan.due_ms is not None
+            # Later records cannot be due before they were appended. With ordering by partition, they also wait for this one.
             if scan.due_ms <= appended_ms or part.queue.settings.order == BY_PARTITION:
                 return scan._replace(end=offset + 1, is_final=True)
         return scan._replace(end=base_offset + run.count)

@@ -1,7 +1,10 @@
 """Find and dead-letter records whose last attempt ended with a nack or an expired lease.
 
 To *dead-letter* a record is to move it to the queue's dead-letter topic. A worker can also have a record dead-lettered at once,
-after a permanent failure. Its reason is copied into the dead letter.
+after a permanent failure. The reason that the worker gives is copied into the dead letter.
+
+A *lease* reserves records for one worker, and is identified by a number. A *uid* identifies a partition among all topics. An
+*erased* record has had its contents removed at a user's request, so it is acknowledged instead of dead-lettered.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from ayder.model.records import Record, partition_uid
 
 _NO_REASON: Final = "the worker gave no reason"
 NOT_MOVED: Final = "not_moved"
-"""The reason for rejecting a record whose dead letter, or an earlier one of the request, was too large. It stays leased."""
+"""The rejection reason for a record that stays leased, because its dead letter or an earlier record's was too large."""
 
 Range = tuple[int, int, int, int]
 """Consecutive records of one lease: partition, first offset, count, lease."""
@@ -95,10 +98,10 @@ async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Seq
 
 
 def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
-    """Return the empty ranges to nack after the records ``dead`` are dead-lettered, one for each partition.
+    """Return the ranges to nack in order to end the leases of the records that follow the dead-lettered ranges ``dead``.
 
-    In a queue that is ordered by partition, a failure must end the leases of all later records. Dead-lettering does not do that,
-    but nacking an empty range right after the dead letters does. Other queues need no such ranges.
+    In a queue that is ordered by partition, a failure must end the leases of all later records. A nack does that even if its
+    range is empty, so each partition gets an empty range just after its dead-lettered records. Other queues need none.
     """
     if queue.settings.order != BY_PARTITION:
         return []
@@ -141,7 +144,7 @@ class LastAttempts:
                 yield whole, False  # the state machine reports any invalid receipts
                 continue
             is_last = [False] * count  # stays false for records that the lease no longer holds
-            for number, start, end in records.pieces(first, count):
+            for number, start, end in records.pieces(first, count):  # a chunk stores the state of many records, in columns
                 chunk = records.chunks[number]
                 for at in range(start, end):
                     is_last[chunk.offsets[at] - first] = chunk.leases[at] == lease and chunk.attempts[at] >= limit
@@ -173,7 +176,7 @@ class LastAttempts:
         return result
 
     async def dead_letter_now(self, dispatcher: Dispatcher, ranges: Sequence[Range], reason: str) -> NackResult:
-        """Dead-letter leased records, whatever attempts they have left. A record that is rejected keeps its lease."""
+        """Dead-letter leased records, even if they have attempts left. Any that cannot be moved are reported as rejected."""
         queue, result, moved = dispatcher.queue, NackResult(), list[Range]()
 
         def rejections(held: Range) -> dict[int, str]:
@@ -181,6 +184,7 @@ class LastAttempts:
             return dict(reversed(self._state.queues.refusals(queue.queue_id, (held,))))
 
         for partition, first, count, lease in coalesced(ranges):
+            # ``TOO_EARLY`` only means that an earlier record is unfinished, and this call may be about to finish that one.
             stale = {offset for offset, why in rejections((partition, first, count, lease)).items() if why != TOO_EARLY}
             remaining = dict.fromkeys(range(first, first + count))
             for held in coalesced([(partition, offset, 1, lease) for offset in remaining if offset not in stale]):
@@ -246,7 +250,10 @@ class LastAttempts:
         return plan
 
     async def dead_letter_exhausted(self, dispatcher: Dispatcher) -> None:
-        """Dead-letter the records in ``dispatcher.exhausted``, or acknowledge them if they are erased. Raises ``AyderError``."""
+        """Dead-letter the records that the dispatcher found to have no attempts left, and acknowledge those it found erased.
+
+        Raises ``AyderError``.
+        """
         listed, dispatcher.exhausted = dispatcher.exhausted, []
         # A late release or new settings may have given a record another attempt since it was listed.
         exhausted = [

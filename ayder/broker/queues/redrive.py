@@ -1,12 +1,14 @@
 """Move a queue's dead letters (copies of its failed records) back to their original topic, or discard them.
 
-One such operation is a *redrive*. The *progress queue*, a queue on the dead-letter topic in the group ``<group>.redrive``,
-records which dead letters have been moved or discarded. Its ``frontier`` is the first offset that it has not seen, and its
-``floor`` the first that is not finished. A redrive reads the topic itself instead of receiving from that queue, because it must
-stop at the offsets where the topic ended when it began, continue where its previous request stopped, and merge the partitions in
-the order in which the dead letters were written.
+Either operation is a *redrive*. The *progress queue*, an internal queue on the dead-letter topic in the group
+``<group>.redrive``, records which dead letters have been moved or discarded. In each partition, its ``frontier`` is the first
+offset that it has not seen, and its ``floor`` is the first that is not finished.
 
-A dead letter that another queue on the dead-letter topic has finished, such as one that an SQS client deleted, is left out.
+A redrive reads the topic directly instead of receiving from the progress queue. That lets it ignore dead letters that arrive
+after it began, resume from a cursor, and merge the partitions in the order in which the dead letters were written.
+
+The dead-letter topic may also have ordinary queues, such as an SQS client's. By default, a dead letter that one of those has
+acknowledged is left out.
 """
 
 from __future__ import annotations
@@ -205,7 +207,7 @@ class _Redrive:
             self._result.looked_at += 1
             origin = letter.origin
             if letter.offset >= records.frontier:
-                # Queues with the same group name on different topics share the progress queue.
+                # Match on the group alone, because queues of other topics with this group name share the progress queue.
                 unread.append((letter.offset, GROUP in origin and redrive_group(origin[GROUP]) == self._progress.group))
             is_own = (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group)
             if is_own and self._is_available(number, letter.offset) and self._chosen(letter):
@@ -249,7 +251,7 @@ class _Redrive:
         raise AssertionError("nothing cancels the shielded scope")
 
     def _next_batch(self, limit: int) -> list[_Selected]:
-        """Return the oldest selected dead letters, stopping where a partition must be read further to know which is next."""
+        """Return the oldest dead letters read so far. Stop when a partition runs out, as its unread ones may be next oldest."""
         batch, size = list[_Selected](), 0
         for selected in heapq.merge(*filter(None, self._selected)):
             batch.append(selected)
@@ -288,7 +290,8 @@ class _Redrive:
     async def _lease(self, batch: Sequence[_Selected]) -> dict[tuple[int, int], LeasedRecord]:
         """Lease and read dead letters, and return those that still exist by (partition, offset).
 
-        The leases expire at once. They stay valid for the move, and an interrupted redrive does not delay the next one.
+        The leases last 0 ms, so that an interrupted redrive does not delay the next one. The move can still use them, because an
+        expired lease is accepted until the record is leased again.
         """
         ranges = coalesced([(selected.partition, selected.offset, 1, 0) for selected in batch])
         ops = [QueueOp(QueueOpKind.LEASE, number, first, count, 0, 0) for number, first, count, _ in ranges]

@@ -1,7 +1,7 @@
 """Dispatch state for a partition that all of a queue's workers share.
 
 The state exists only on the leader. It is built from the partition's *in-flight* records, and follows their changes. Those are
-the unfinished records before the *frontier*, the first unread offset, and are stored in *chunks* of columns. Selected records
+the unfinished records before the *frontier*, the first unread offset. One *chunk* stores many of them. Selected records
 count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is not
 authoritative: if it were wrong, the state machine would reject the lease.
 
@@ -9,7 +9,9 @@ An in-flight record moves through two structures on its way to redelivery:
 
 1. ``_heap`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
    about the same with a million in flight as with one. Entries are not updated, so each is checked when it is popped.
-2. ``_ready`` holds the records that proved to be due and are first for their key. ``available_range`` takes them from there.
+2. ``_ready`` holds the records that are due and wait for no other record. ``available_range`` takes them from there.
+
+A record is *due* once its lease, delay or backoff has expired.
 
 In a queue that is ordered by key, the unfinished records of each key form a linked list, and only its head may be delivered.
 """
@@ -32,7 +34,7 @@ _HEAP_SLACK: Final = 1024
 """Number of outdated heap entries that are tolerated, however few records are in flight."""
 _CHUNKS: Final = 50
 _KEYED_CHUNKS: Final = 1
-"""Number of chunks of in-flight records scanned per call, chosen so that a call takes a few milliseconds."""
+"""Number of chunks that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
 
@@ -47,11 +49,11 @@ def key_hash(key: bytes) -> int:
 class CrossPartitionOrder:
     """Keeps each key's records in order after adding partitions to the topic has moved the key to another partition.
 
-    Each item of ``Queue.growths`` holds the offsets at which the partitions ended when some were added, and is kept until all
-    earlier records are finished. The queue reads those records before any later one, so that it knows their keys. A later
-    record then waits only if an earlier record with the same key is unfinished.
+    Each time partitions are added, the end offsets of the existing ones are appended to ``Queue.growths``. Call the records
+    before those offsets *old*. The queue reads all old records first, so that it knows their keys. A new record then waits only
+    if an old record with the same key is unfinished. The offsets are dropped once all old records are finished.
 
-    While ``queue.growths`` is not empty, ``partitions`` must hold the completely scanned state of every partition.
+    While ``queue.growths`` is not empty, ``partitions`` must hold every partition, each with its initial scan complete.
     """
 
     def __init__(self, queue: Queue, partitions: Mapping[int, SharedPartition]) -> None:
@@ -116,7 +118,8 @@ class SharedPartition:
         self._heap: list[tuple[int, int, int, bool]] = []
         """Record ranges by due time: (due log time, first offset, count, requeue).
 
-        ``requeue`` is true if this may be the records' only entry, so that those that prove not to be due must be pushed again.
+        When an entry is popped, some of its records may not be due yet. They are pushed again only if ``requeue`` is true.
+        Otherwise they already have a newer entry.
         """
         self._ready: deque[tuple[int, int]] = deque()
         """Ranges that are available now, as (first offset, count)."""
@@ -328,9 +331,10 @@ class SharedPartition:
     def offer(
         self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str, limit: int = -1
     ) -> Iterator[QueueOp]:
-        """Yield operations that lease, park (hold back) or skip the next unread records, given their keys and constraints.
+        """Yield operations for the next unread records, whose keys are ``keys`` and whose delays are in ``deliveries``.
 
-        The records after the first ``limit`` leased ones stay unread.
+        A record is skipped if it is addressed to a group other than ``group``, parked (held back) if it must wait, and otherwise
+        leased. This stops once ``limit`` records are leased; -1 means no limit.
         """
         keyed = self.records.keyed
         open_op: tuple[int, int] | None = None

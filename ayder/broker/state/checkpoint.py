@@ -45,11 +45,16 @@ _WITH_SCHEMAS: Final = 4
 _LEVEL_1: Final = 5
 _LEVEL_2: Final = 6
 IMAGE_VERSION: Final = 7
-"""The newest image version. Earlier versions lack the image's trailing fields and topic schemas.
+"""The newest image version. A release rejects an image whose version is newer than its own.
 
-The oldest sufficient version is written, so that the previous release can read the image: version 5 at feature level 1, 6 at
-level 2 and 7 at level 3. From version 4 on, any of these fields may be missing, and the previous release ignores unknown
-trailing fields.
+To allow a downgrade, the version that is written depends on the feature level:
+
+* Level 0: version 1 to 4, whichever is the first to have the fields in use. Release 0.1.0 reads these.
+* Level 1: version 5, which release 0.2.0 reads.
+* Level 2: version 6, which release 0.3.0 reads.
+* Level 3: version 7.
+
+Unused fields at the end of ``StateImage`` may be omitted, and get their defaults when the image is decoded.
 """
 _MAGIC: Final = b"AYSTATE"
 _PREFIX_BYTES: Final = len(_MAGIC) + 1
@@ -64,7 +69,7 @@ class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     bytes_taken: int
     bytes_before_start: int
     seen: dict[bytes, Seen]
-    """Full idempotency keys, recorded before feature level 2."""
+    """Idempotency keys stored in full. From feature level 2 on, new keys are hashed and stored in ``compact`` instead."""
     compact: tuple[int, list[memoryview]] | None = None
     """The number of hashed idempotency keys, and the byte strings that hold them (``key_window.py``). Omitted if none."""
 
@@ -120,6 +125,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(StateImage)
 _PAUSE_BYTES: Final = 64 << 10
 _CHUNK_COST_BYTES: Final = 64
+"""What a byte string of hashed idempotency keys counts towards ``_PAUSE_BYTES``. It is small, because they are not copied."""
 _PAUSE_PARTITIONS: Final = 1000
 
 
@@ -203,7 +209,7 @@ class Snapshot:
         pieces: list[bytes] = []
         since_pause = 0
         for piece in self._pieces(pause):
-            if isinstance(piece, tuple):  # a header and a shared chunk: no encoding was needed
+            if isinstance(piece, tuple):  # a header and a byte string of hashed idempotency keys
                 pieces += piece
                 since_pause += _CHUNK_COST_BYTES
             else:
@@ -233,7 +239,7 @@ class Snapshot:
             yield from pieces
 
     def _oldest_format(self) -> tuple[int, str]:
-        """Return the oldest image version for the fields after the topics, and the last field that must be written."""
+        """Return the image version to write and the last ``StateImage`` field in use. Topic schemas may need a newer version."""
         if self._level >= LEVEL_3:
             return IMAGE_VERSION, "sections"
         if self._level > 1:

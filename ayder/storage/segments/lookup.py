@@ -5,9 +5,9 @@ footer that gives three values for every partition: its end offset, the log time
 bytes written to it before that run. These never decrease from one segment to the next, so bisection finds the segment that
 contains an offset, a time or a byte count. It also skips segments without runs of the partition.
 
-Compaction can merge several segments into the oldest one. Until the others are removed, they follow the merged segment and
-duplicate its runs, so the values drop once and then rise again. Lookups need no special case for this: bisection ends at a
-segment whose value is above the target while its predecessor's is not, and every such segment contains the target.
+There is one exception, just after compaction has merged several segments into the oldest of them. End offsets of 10, 20 and 30
+become 30, 20 and 30 until the other two are removed. Bisection still works: it finds a segment whose value is above the target
+and whose predecessor's is not, and any such segment has a copy of the target.
 
 In a *packed* segment, an index entry describes a *chunk*: a compressed group of records that were written at different times.
 ``find_run``, ``find_time`` and ``find_bytes`` therefore look inside the chunk, and return an entry for a single record.
@@ -53,7 +53,7 @@ class View:
     unsealed: tuple[UnsealedSegment, ...] = ()
 
     _sealed_complete_from: LogIndex = attrs.field(init=False, repr=False, eq=False)
-    """The first log index in the unbroken series of uncompacted sealed segments just before the unsealed ones, or 0."""
+    """The index from which the sealed segments have every entry, or 0 if the last sealed segment is compacted or missing."""
 
     @_sealed_complete_from.default
     def _find_sealed_complete_from(self) -> LogIndex:
@@ -120,8 +120,8 @@ class Views:
     Both the writer thread and workers derive new views from the current one, and the lock prevents lost updates. Readers
     fetch the current view atomically, without that lock.
 
-    When the whole log is replaced, new files reuse names that readers know. ``closed`` therefore waits for lookups in
-    progress and blocks new ones.
+    When the whole log is replaced, a reader with an old view could open a new file that has the same name. The replacement is
+    therefore done inside ``closed``, which keeps readers out.
     """
 
     __slots__ = ("_closed", "_lock", "_readers", "_readers_changed", "current")

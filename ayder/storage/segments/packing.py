@@ -3,16 +3,17 @@
 The records are grouped in *chunks* (``chunk.py``), each with consecutive records of one partition. A *uid* identifies a
 partition, its *log start* is its oldest retained offset, and a ``Mask`` selects records whose contents must be erased.
 
-The body starts with one frame that has no payload. It repeats the index, term and log time of the oldest entry of the sources,
-by which an archive recognises a log (``archive/histories.py``). The chunks follow in the order of the offset index, which has
-one element for each, with the log time of its *last* record.
-
 A *source* is one of the older segments. It holds either *runs* (batches of one partition's records, as they were produced) or
 chunks. Runs and small chunks are joined. Other chunks are copied without being decompressed, unless they have lost records.
 
+The body starts with one *frame* (an encoded log entry) without a payload. It repeats the index, term and timestamp of the
+sources' oldest entry, because the archive identifies a log by them (``archive/histories.py``). The chunks follow. The segment's
+offset index lists them in the same order, each with the time at which its *last* record was appended.
+
 A record's *byte position* is the total size of the keys and values written to its partition before it. Invariant: the records
-of a chunk are consecutive both in offset and in byte position, so each record's position follows from the sizes before it. Only
-in an ``UNSIZED`` chunk, where a release before 0.4.0 erased records, are those sizes unknown.
+of a chunk are consecutive both in offset and in byte position, so each record's position follows from the sizes before it.
+Releases before 0.4.0 did not keep the size of a record that they erased. A chunk with such a record is flagged ``UNSIZED``,
+and is never joined with another, because the positions in it cannot be computed.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES
 _MAX_CHUNK_BYTES: Final = 64 << 10
 _MIN_CHUNK_BYTES: Final = 8 << 10
 _TOPIC_CHUNKS_BYTES: Final = 3 << 20
-"""Target size of one chunk from every partition of a topic, in total. That much fits in one reader's share of the read cache."""
+"""Divided by a topic's number of partitions, this gives its chunk size. A reader can then cache one chunk of every partition."""
 
 
 class ChunkWriter:

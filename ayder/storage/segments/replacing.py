@@ -1,14 +1,13 @@
 """Rewrites a sealed segment with modified payloads, keeping every entry readable as part of the log.
 
-The archive uses this to remove erased data from the segments of its snapshots. Compaction would not do, because it keeps only
-records, and a node restored from a snapshot may need the other commands too: KV commands after the KV export, and entries that
-a follower lacks.
+The archive uses this to remove erased data from the segments of its snapshots. It cannot use compaction, which keeps only the
+records. A node that is restored from the snapshot may need whole entries, to rebuild its KV store or to send them to a follower.
 
 A *frame* is an encoded log entry, and a *run* is a batch of records in its payload. A *packed* segment has no entries, only
 compressed groups of records (*chunks*), which are replaced instead.
 
-The header and the checksum that the next segment continues from (``chain_out``) are preserved, so no other segment has to
-change.
+Each frame's checksum is seeded with the previous one, even across segments. The rewritten segment keeps its header and the seed
+that it passes to the next segment (``chain_out``), so no other segment has to change.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 
 Change = Callable[[Frame, bytes], bytes]
-"""A function that returns a frame's new payload. It may change command bodies, but not their number or order."""
+"""Takes a frame and its payload, and returns the new payload. It may change command bodies, but not their number or order."""
 _BLOCK_WORDS = ELEMENT_BYTES[BLOCKS] // 8
 
 
@@ -113,7 +112,7 @@ class _MovedFrames:
         header, self.seed = encode_header(self.seed, frame.index, frame.term, frame.log_time_ms, frame.kind, new)
         start, self.position = self.position, self.position + len(header) + len(new)
         at = _BLOCK_WORDS * self._next_block + 1  # each element is (log index, position)
-        if at < len(self.blocks) and self.blocks[at] == frame.position:  # otherwise a later frame replaced this entry
+        if at < len(self.blocks) and self.blocks[at] == frame.position:  # the index omits entries that Raft overwrote
             self.blocks[at] = start
             self._next_block += 1
         self._move_runs(frame, start - frame.position, {} if new == old else _new_run_places(old, new))

@@ -7,8 +7,8 @@ The log cleaner asks about every segment whenever a log start offset moves. ``Re
 and afterwards only the entries of partitions whose log start has moved inside that segment.
 
 To find those segments without reading them, the cache gives each partition a bit, and keeps for each segment a bitmap of the
-partitions that have retained runs in it: about 1.3 MB for 1,900 segments and 5,000 partitions. Counts belong to a
-``SealedSegment`` object, and a rewrite, a merge or an installed snapshot creates new objects, so they cannot outlive their file.
+partitions that have retained runs in it. That takes about 1.3 MB for 1,900 segments and 5,000 partitions. The cache is keyed by
+``SealedSegment`` object. A file that is rewritten or replaced gets a new object, and so is counted again.
 
 Invariant: every cached count is exact for the ``log_starts`` of the latest call. Counts can only be reduced, so the cache is
 emptied if a caller passes an older ``log_starts`` than the previous caller did.
@@ -118,8 +118,8 @@ class _Cached:
 class RetainedCounts:
     """Caches how many record batches, and how many bytes, each sealed segment still retains. Called from worker threads.
 
-    A ``MappingProxyType`` of log start offsets must never change. Passing the same one again then costs nothing, whereas any
-    other mapping is compared with the previous one.
+    Each call compares ``log_starts`` with the mapping of the previous call. To skip that, pass the same ``MappingProxyType``
+    again. Its contents must then never change.
     """
 
     def __init__(self) -> None:
@@ -163,7 +163,7 @@ class RetainedCounts:
             if cached is None or segment.segment_id in view.copied:
                 continue
             if lowest_added_uid is not None and lowest_added_uid <= cached.highest_absent_uid:
-                continue  # runs that were counted as deleted may belong to a partition that had only just been added
+                continue  # count again: a partition that was missing, and so counted as deleted, may just have been new
             if cached.partitions & moved:
                 try:
                     moved &= ~self._update(segment, cached, self._bits.uids(cached.partitions & moved), old)
@@ -177,14 +177,14 @@ class RetainedCounts:
 
         Partitions are removed only with their whole topic, and a deleted topic's uids are never used again.
         """
-        # Partition 0 stands for its topic. Time has gone back if a topic has lost partitions, or a deleted topic has reappeared.
+        # They are older if an existing topic has lost partitions, or a deleted topic is back. A topic exists if partition 0 does.
         has_shrunk = any(partition_uid(topic_of(uid), 0) in self._log_starts for uid in removed)
         return has_shrunk or any(uid <= self._highest_removed_uid and partition_uid(topic_of(uid), 0) not in old for uid in added)
 
     def _update(self, segment: SealedSegment, cached: _Cached, uids: list[int], old: Mapping[int, int]) -> int:
         """Update a segment's count for the partitions ``uids``, whose log start offsets have changed since ``old``.
 
-        Returns the bitmap of the partitions whose new log start is not beyond this segment, so later segments are unaffected.
+        Returns the bitmap of those partitions that need no update in later segments, as their log start is not beyond this one.
         """
         emptied, finished = [], []
         retained = attrs.evolve(cached.retained)  # other threads may still be using the previous count

@@ -6,6 +6,9 @@ trailer stays in memory. Index pages go into a shared, bounded cache, so memory 
 An index is an array of fixed-size *elements*, each made of 64-bit integers (*words*). A *frame* is an encoded log entry, a *run*
 is a batch of one partition's records, and a *uid* identifies a partition. A *packed* segment holds compressed groups of records
 (*chunks*) instead of frames.
+
+The four parts are ``BLOCKS`` (the file position of each log entry), ``TERMS`` (where each Raft term begins), ``RUNS`` (the offset
+index) and ``DIRECTORY`` (one ``PartitionEnd`` per partition).
 """
 
 from __future__ import annotations
@@ -110,6 +113,7 @@ class PartitionEnd(NamedTuple):
     runs: int
     """The number of record runs (batches) that the partition has in this segment."""
     last_bytes_before: int
+    """The number of bytes written to the partition before its newest run, which was appended at ``last_time_ms``."""
     last_time_ms: int
 
 
@@ -130,7 +134,7 @@ class SealedSegment:
         self._run_bytes = -1
         """Cached total size in bytes of the segment's record runs, or -1 if it has not been computed."""
         self.forgotten_bytes = forgotten_bytes
-        """Size of the deleted record runs that the file holds but its index omits. It is not stored, so a restart resets it."""
+        """Size of the deleted records that are still in the file but not in its index. It is 0 after a restart."""
         self.generation = next(_generations)
         self.name = name
         self.trailer = trailer
@@ -167,7 +171,7 @@ class SealedSegment:
         return scan_chunks(self.read, CHUNKS_START, self.trailer.frames_end, self.name)
 
     def page(self, part: int, element: int) -> tuple[memoryview, int]:
-        """Return the verified footer page that contains an element of index ``part``, and the page's first element number."""
+        """Return the page that holds row ``element`` of the footer index ``part``, and the number of the page's first row."""
         where = self.trailer.parts[part]
         number = footer.page_of(part, element)
         position, length, first = footer.page_span(where, part, number)
@@ -269,7 +273,7 @@ class SealedSegment:
 
     # -- entries --------------------------------------------------------------------------------------------------
     def frames(self) -> Iterator[Frame]:
-        """Yield all frames, verifying each. Raises ``CorruptLog`` if the checksum chain ends early."""
+        """Yield all frames, verifying each. Raises ``CorruptLog`` at the first one that fails its checksum."""
         end = SEGMENT_HEADER_BYTES
         frames_end = CHUNKS_START if self.trailer.packed else self.trailer.frames_end
         header = SegmentHeader.decode(self.read(end, 0))
