@@ -29,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
     arguments = move_flags_after_command(list(sys.argv[1:] if argv is None else argv))
     if not arguments:
-        print(overview(), end="", file=sys.stderr)  # An empty variable in a script must not look like success.
+        print(overview(), end="", file=sys.stderr)  # fail, so that `ayder $UNSET` in a script is noticed
         return 2
     if arguments[0] == "help" and len(arguments) > 1:
         arguments = [*arguments[1:], "--help"]
@@ -43,7 +43,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name.partition("=")[0] in CLIENT_FLAGS:
         print("ayder: no command given, as in `ayder -s URL topic ls`; `ayder --help` lists all commands", file=sys.stderr)
         return 2
-    if name.startswith("-") or name in NODE_COMMANDS:  # The C implementation was started with flags only.
+    if name.startswith("-") or name in NODE_COMMANDS:  # flags alone start a node, as in ayder's C predecessor
         from ayder.cli.commands.local import serve  # noqa: PLC0415  (imports the settings)
 
         return serve.main(arguments)

@@ -139,8 +139,8 @@ class _Client(SqlMethods[W]):
             timeout: The time limit in seconds (default: the client's), to which the node's limit for the scan is added.
 
         Returns:
-            The JSON response. If ``truncated`` is true, continue from ``next_offsets`` and ``next_skip_rows``, and pass
-            back a full join's ``end_offsets``.
+            The JSON response. If ``truncated`` is true, more rows remain. To get them, repeat the join from the response's
+            ``next_offsets``, with its ``next_skip_rows`` as ``emit.skip_rows``. For a full join, also pass its ``end_offsets``.
 
         Raises:
             Incomplete: The window did not fit in the node's memory, or retention deleted records before they were read.
@@ -254,7 +254,7 @@ class Client(_Client[Blocks]):
     def close(self) -> None:
         """Flush all producers, end the iterators that wait for new data, and close the connections.
 
-        Such an iterator ends after its current item, even if it has a backlog. Other iterators and requests complete.
+        Such an iterator ends after its current item, even if more are available. Other iterators and requests run to completion.
 
         Raises:
             AyderError: A producer failed to store its records, and had not raised that error yet.

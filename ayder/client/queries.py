@@ -53,7 +53,7 @@ def time_limit_s(query: Any) -> float:
 def incomplete_message(query: Any, response: Mapping[str, Any]) -> str | None:
     """Return why a result is incomplete, or ``None`` if it is complete or is one page of a result that is read in pages.
 
-    The node decides this. The message is built here only for nodes of older releases.
+    The node sends the reason in the field ``incomplete``. Older releases do not, so for them it is derived from other fields.
     """
     if "incomplete" in response:
         return str(response["incomplete"])
@@ -81,7 +81,8 @@ def run_query(
         logger.warning("%s", warning)
     if (message := incomplete_message(body, response)) is not None:
         cause = "deleted" if response.get("deleted") else response["stopped_by"]
-        # If a JSON query reached a size limit, or a limit that it set itself, only warn: its caller may be reading in pages.
+        # For a one-line query (``"query" in body``), every cause is unexpected. A JSON query gets only a warning
+        # if it reached a size limit or a limit that it set itself, because its caller may be reading in pages.
         is_unexpected = "query" in body or (cause in ("deleted", "memory", "max_ms") and cause not in body)
         if is_unexpected and _covers_whole_topic(body):
             raise Incomplete(message, code=cause, status=200, details=response)

@@ -86,7 +86,7 @@ def csv_objects(
     columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers) for name in names]
     observed = _observed(rows, columns)
     number = number_reader(observed, names, delimiter, decimals)
-    for _ in observed:  # ``number_reader`` reads no rows when ``decimals`` is given
+    for _ in observed:  # the columns must see every row, even those that ``number_reader`` did not need
         pass
     readers = [(column.name, column.reader(number)) for column in columns]
     warnings = [warning for column in columns for warning in column.warnings(number)]
@@ -112,7 +112,8 @@ class _Rows:
     """Iterates over the rows that are not blank.
 
     ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
-    delimiter. Inside quotes the reader just continues with the next piece. Outside quotes it returns a partial row.
+    delimiter. If a piece ends inside a quoted cell, the reader continues with the next one. Otherwise it returns the cells so far
+    as if they were a row, and ``_rows`` joins these partial rows.
     """
 
     def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:

@@ -4,7 +4,7 @@ Every few seconds, a worker thread calls ``stat`` on each credential's files. If
 validated as a whole, then applied atomically on the event loop. The old credential stays in effect until then. Invalid files
 change nothing; they are reported, and retried at every check.
 
-SIGHUP makes ``ayder serve`` read all files at once, or shut down if its terminal was closed. A process that was started with the
+SIGHUP makes ``ayder serve`` reload immediately, or shut down if its terminal was closed. A process that was started with the
 signal ignored, for example by ``nohup``, keeps ignoring it.
 """
 
@@ -47,7 +47,7 @@ _RELOADED: Final = ("auth.tokens", "auth.anonymous_scopes", "sqs.credentials", "
 class Credential(ABC):
     """A credential whose files are reloaded together. ``name`` identifies it in logs and warnings.
 
-    If the files hold more than this credential, ``source`` is their name for reports of a failed reload.
+    ``source`` replaces ``name`` in reports of a failed reload. It is for files that hold other things too, such as the settings.
     """
 
     def __init__(self, name: str, source: str = "") -> None:
@@ -157,7 +157,7 @@ class CredentialReloader:
 
 # -- tokens -----------------------------------------------------------------------------------------------------------
 class Tokens(Credential):
-    """The configured tokens (or else the generated one) and the anonymous scopes.
+    """The tokens in the settings (or the token that the node generated), and the scopes of requests without a token.
 
     This credential reads the settings file. It passes the new settings to ``listeners``, which reload their own parts.
     """
@@ -208,6 +208,7 @@ class _Certificate(Credential):
         with open(path, encoding="ascii", errors="replace") as file:
             pem = file.read(_MAX_CERTIFICATE_CHARACTERS)
         validity, now_s = common_validity(pem), wall_clock_ms() // 1000
+        # An expired certificate is rejected only on a reload, when there is a previous one to keep.
         if self._pem and not validity.begins_s <= now_s < validity.ends_s:
             raise ValueError(
                 f"{path} is not currently valid; it is valid from {_day(validity.begins_s)} to {_day(validity.ends_s)}"

@@ -3,9 +3,9 @@
 With a task waiting on each socket, every request would cost a registration, a wait and a task switch, about a fifth of the
 CPU time of a small request. Here a descriptor is registered once, and its callback runs whenever it is readable.
 
-One event-loop iteration of the poller runs the callbacks of all readable descriptors and then, if requested,
-``iteration_ended``. That is how all records received in one iteration are written together. A request made outside an
-iteration schedules a new one.
+One *iteration* of the poller runs the callbacks of all readable descriptors. It then calls ``iteration_ended``, if anyone has
+asked for that with ``end_iteration``. This lets all records that were received in one iteration be written together. Calling
+``end_iteration`` between iterations schedules a new one.
 
 Invariants: every readable descriptor is served once before any is served again; an iteration runs at most
 ``MAX_CALLBACKS_PER_ITERATION`` callbacks, and other tasks run after at most ``_MAX_CONSECUTIVE_ITERATIONS`` iterations.

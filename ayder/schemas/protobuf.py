@@ -1,8 +1,8 @@
 """Decodes binary or canonical JSON Protobuf payloads to plain (JSON-like) values.
 
-A *framed* payload starts with a Confluent header. Its *message indexes* give the position of the payload's message type in the
-*writer's* schema, the one that it was encoded with. The message of the same name in the *reader's* schema, the one that the codec
-was built with, then decodes it. See Protocol Buffers, "ProtoJSON Format", and ``confluent.py``.
+The *writer's* schema is the one that a payload was encoded with, and the *reader's* is the one that the codec was built with.
+A *framed* payload starts with a Confluent header, whose *message indexes* locate a message type in the writer's schema. The
+payload is decoded with the reader's message type of the same name. See "ProtoJSON Format" and ``confluent.py``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _MAX_PARSED_BYTES: Final = 64 << 20
 """Maximum memory that the library may allocate for one payload."""
 _FIELD_BYTES: Final = 8
 _MAX_INLINE_FIELDS: Final = 50_000
-"""Maximum work for decoding JSON on the event loop: the number of objects times the fields of the widest message.
+"""Maximum work for decoding JSON on the event loop: the number of objects times the most fields that any message has.
 
 The library visits every field of each object. Payloads above the limit are decoded in a thread.
 """
@@ -89,6 +89,7 @@ class ProtobufCodec:
         aliases = dict(field_aliases or {})
         self._new_names = {name: given if isinstance(given, str) else name for name, given in aliases.items()}
         self._spellings = {name: given for name, given in aliases.items() if not isinstance(given, str)}
+        # ``needs_default`` names the fields to fill in when proto3 omits them. It may use an alias, so add the real name too.
         renamed = [name for name, new_name in self._new_names.items() if new_name in options.needs_default]
         options = attrs.evolve(options, needs_default=options.needs_default.union(renamed))
         self._plain = PlainMessages(pool, options, apply_defaults=apply_defaults)

@@ -1,9 +1,9 @@
 """Codecs for registered schemas, selected by name or by each value's schema id, and compatibility between versions.
 
 A *framed* value starts with a Confluent header, which holds the id of the *writer's* schema, the one that it was encoded with.
-Avro resolves that schema against the *reader's*, the one that the request asks for. Protobuf decodes with the reader's schema,
-because fields are numbered, but needs the writer's to identify the message. A value with an unknown id is decoded with the
-reader's schema alone, because the id may come from another registry.
+The *reader's* schema is the one that the request asks for. Avro needs both to decode a value. Protobuf decodes with the reader's
+schema, and needs the writer's only to find the name of the message type. A value with an unknown id is decoded with the reader's
+schema alone, because the id may come from another registry.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class CodecBySchemaId:
     _fallback: Codec | None
     """The codec for values whose id is not registered. Without one, they are undecodable."""
     reader_text: str | None
-    """The reader's schema. ``_make`` parses it, so its length helps to decide whether that runs in a thread."""
+    """The text of the reader's schema. Callers use its length to decide whether to build codecs in a thread."""
     _codecs: dict[int, Codec] = attrs.field(factory=dict)
     _errors: dict[int, str] = attrs.field(factory=dict)
     """Cached build errors by schema id, because a failed build takes as long as a successful one."""

@@ -1,7 +1,7 @@
 """The schema registry's index (``Directory``): every subject (named schema), with its versions, ids and compatibility rule.
 
-The index is immutable, and holds only the KV keys of schema texts. That keeps it small, and lets one compare-and-set change the
-whole registry atomically. Callers are responsible for checking the compatibility rule.
+Each schema's text is stored under its own KV key, to which the index refers. The index is thus small enough to be one KV value,
+so a single compare-and-set changes the whole registry atomically. Callers must check the compatibility rule.
 
 Invariants: ids are never reused, version numbers are not reused while their subject exists, and both only increase.
 """

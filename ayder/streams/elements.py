@@ -26,10 +26,10 @@ _GROUP_WORK: Final = 5
 def elements_of(
     aggregate: Aggregate, window: Window | None, rules: Rules
 ) -> Callable[[dict[str, Any]], Iterator[dict[str, Any]]] | None:
-    """Return a function that yields a copy of a record for each element of its array ``aggregate.each``, or ``None`` if unset.
+    """Return a function that unnests the array field ``aggregate.each``, or ``None`` if the query names no such field.
 
-    The function yields nothing if the field is missing or null, and one object if it is not an array. It raises
-    ``Undecodable`` for more than ``MAX_ELEMENTS`` elements. The limit is lower for queries with many windows or aggregates.
+    The function yields one copy of a record per element, nothing if the field is missing or null, and one copy if it is not an
+    array. It raises ``Undecodable`` for more than ``MAX_ELEMENTS`` elements, or fewer with many windows or aggregates.
     """
     path = aggregate.each
     if path is None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from ayder.streams.rules import SECOND, THIRD
 
 STREAMS_LEVEL: Final = 2
-"""The feature level at which every member supports ``rules`` 3, approximate aggregates, and groups split over several KV keys."""
+"""The feature level of release 0.3.0, which added ``rules`` 3, approximate aggregates, and groups stored in several KV keys."""
 _FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
 _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
 """The fields, and the values of fields, that release 0.1.0 lacks."""
@@ -22,11 +22,11 @@ _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 
 
 def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid query specification that releases before feature level 2 reject, possibly repeated."""
+    """Yield the keywords in a valid query specification that release 0.2.0 rejects, possibly repeated."""
     if definition.get("rules", 0) > SECOND:
         yield f"rules {definition['rules']}"
     aggregate = definition.get("aggregate", {})
-    yield from aggregate.keys() & {"order_by", "limit"}  # valid only if empty, but older releases reject unknown fields
+    yield from aggregate.keys() & {"order_by", "limit"}  # release 0.2.0 rejects these fields even if they are empty
     if _compares_fields(definition.get("filter")):
         yield "value_field"
     for measure in aggregate.get("measures", ()):

@@ -1,4 +1,4 @@
-"""Sorts the groups of a result and keeps the first N, in steps that are short enough for the event loop.
+"""Sorts the groups of an aggregate query and keeps the first N, in steps that are short enough for the event loop.
 
 Numbers, including strings in number syntax, sort before other strings in ascending order. ``null`` is last in both directions.
 Groups that are equal in every column keep their order.
@@ -21,14 +21,14 @@ from ayder.streams.spec import Aggregate
 _RUN_ENTRIES: Final = 1000
 """Number of entries that are sorted or freed in one step."""
 _REVERSED_BYTES: Final = bytes(max(254 - byte, 0) for byte in range(256))
-"""Reverses the order of the bytes that UTF-8 uses, and leaves 255 free as a terminator."""
+"""A translation table that makes UTF-8 strings sort in reverse. Appending the unused byte 255 puts "a" after "ab"."""
 _NULL: Final = (2, 0)
 
 
 def sort_key(value: Any, *, descending: bool) -> tuple[int, Any]:
     """Return a key that sorts values in the requested direction when the keys are sorted in ascending order.
 
-    The key's first item ranks the types: numbers and strings are 0 and 1, or 1 and 0 if ``descending``, and ``null`` is 2.
+    The key's first item orders the types: numbers come before strings, or after them if ``descending``, and ``null`` is last.
     """
     compared = comparable(value)
     if compared is None:
@@ -69,7 +69,7 @@ def _key_field(at: int) -> Callable[[Group], Any]:
 
 
 class Sorter:
-    """Sorts groups in short lists (runs), and merges these lazily. With a small ``limit``, it keeps only the best so far."""
+    """Sorts groups in short lists (runs), and merges these lazily. If ``limit`` is small, groups beyond it are dropped early."""
 
     def __init__(self, limit: int | None) -> None:
         self._limit = limit

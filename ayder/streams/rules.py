@@ -9,23 +9,30 @@ from __future__ import annotations
 from typing import Final, Literal
 
 Rules = Literal[1, 2, 3, 4]
-"""The rules version. It is saved in stored specifications, where an absent version means 1.
+"""The rules version. It is saved with a continuous query, and is 1 if absent. Each version changes the previous one as follows.
 
-Version 1: paths match nested fields only. Numeric times are milliseconds, and leap seconds are rejected. Output rows whose key
-field is missing overwrite each other in the query's KV table. JSON with a byte-order mark, a lone surrogate or ``NaN`` is
-undecodable, as are payloads with fields that their schema lacks. Invalid Avro logical types are applied instead of ignored, and a
-``float`` is shown with the digits of a ``double``. The message indexes in a Confluent header refer to the reader's Protobuf
-schema instead of the writer's, and a 0 that proto3 omits is a missing field.
+Version 2:
 
-Version 2: paths also match names that contain dots. Microseconds and nanoseconds are detected. Rows without a key are not
-written to the table. The JSON and payloads listed above are accepted. Avro and Protobuf follow their specifications.
+* A path such as ``a.b`` also matches a field whose name contains the dot, and not only a nested field.
+* A numeric time may be in microseconds or nanoseconds as well as milliseconds, and leap seconds are accepted.
+* Rows whose key field is missing are left out of the query's KV table, instead of overwriting each other.
+* JSON may contain a byte-order mark, a lone surrogate or ``NaN``. A payload may have fields that its schema lacks.
+* Invalid Avro logical types are ignored instead of applied, and a ``float`` is no longer shown with the digits of a ``double``.
+* The message indexes in a Confluent header refer to the writer's Protobuf schema instead of the reader's.
+* A field that proto3 omits because it is 0 no longer counts as missing.
 
-Version 3: a filter compares two strings as text, even if both look like numbers. Continuous queries have one watermark per
-partition, and a row that is made from one record keeps that record's key unless the query has ``partition_by``.
+Version 3:
 
-Version 4: ``gt``, ``ge``, ``lt`` and ``le`` compare two strings in number syntax as numbers. Output records keep their event
-time. A record that would make two sessions of a group overlap is late. A source without ``decode`` also reads values that
-have Confluent framing (``topic_schemas.py``).
+* A filter compares two strings as text, even if both look like numbers.
+* Continuous queries have one watermark per partition.
+* A row that is made from one record keeps that record's key, unless the query has ``partition_by``.
+
+Version 4:
+
+* ``gt``, ``ge``, ``lt`` and ``le`` compare two strings as numbers if both look like numbers.
+* Output records keep their event time.
+* A record is dropped as late if it would make two session windows of one group overlap.
+* A source without ``decode`` also reads values that have a Confluent header (``topic_schemas.py``).
 """
 FIRST: Final = 1
 SECOND: Final = 2

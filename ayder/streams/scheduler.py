@@ -94,9 +94,9 @@ def _overloaded(limiter: trio.CapacityLimiter) -> AyderError:
 async def execute(
     machine: Machine, merge: Merge, scheduler: QueryScheduler, deadline: float, codecs: Sequence[Codec] = ()
 ) -> None:
-    """Feed ``machine`` from ``merge`` until the records run out, it stops, or the deadline (``trio.current_time``) passes.
+    """Feed the records of ``merge`` to the query operator ``machine``, until they run out, it stops, or ``deadline`` passes.
 
-    ``codecs`` are the machine's codecs, by source. Values that are slow to decode are decoded in a thread between time slices.
+    ``codecs`` has the decoder of each input topic. Values that are slow to decode are decoded in a thread between time slices.
     """
     preferred = [codec.preferred if isinstance(codec, FallbackCodec) else codec for codec in codecs]
     slow_codecs = {source: codec for source, codec in enumerate(preferred) if isinstance(codec, SlowCodec)}
@@ -105,7 +105,7 @@ async def execute(
             await merge.fill()
         async with scheduler.time_slice() as until:
             ended = _feed_until(machine, merge, until, slow_codecs)
-        if isinstance(ended, Batch):  # skip the deadline check until the value is fed, so every call makes progress
+        if isinstance(ended, Batch):  # a slow value. Ignore the deadline until it is fed, so that every request makes progress
             await slow_codecs[ended.source].prepare(ended.values[0])
         elif ended:
             return

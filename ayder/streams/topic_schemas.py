@@ -1,9 +1,10 @@
 """Builds the codec for a source of a query.
 
 A source is an input topic, and its ``decode`` field says how to decode the values. Without that field, these are tried in order:
-the topic's schema, its earlier versions, the schema that a Confluent header identifies, and plain JSON. A topic export does the
-same (``schemas/topic_values.py``), but uses the ``.proto`` names of Protobuf fields. Queries default to their lowerCamelCase JSON
-names, unless the topic holds JSON without Confluent headers.
+the topic's schema, its earlier versions, the schema that a Confluent header identifies, and plain JSON.
+
+By default, Protobuf fields get their JSON names, such as ``userId``. They keep their ``.proto`` names, such as ``user_id``, if
+the topic holds JSON without Confluent headers.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def implied_decode(source: Source, schema: TopicSchema | None, registry: SchemaR
 
 
 async def source_codec(decode: Decode, path: str, schemas: Schemas, options: ReadOptions) -> Codec:
-    """Build the codec for ``decode``, including its fallbacks. Raises ``SpecRefused``."""
+    """Build the codec for ``decode``, with its fallbacks. ``SpecRefused`` errors name ``path``, its place in the request."""
     reader = None
     if decode.fallback and decode.schema is not None:
         reader = schemas.find(decode.schema, decode.version)

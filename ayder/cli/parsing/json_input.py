@@ -24,7 +24,7 @@ _MAX_BYTES: Final = 256 << 20
 _DOCUMENT_WAIT_S: Final = 1.0
 """Seconds for which multi-line JSON is read before the objects that are complete so far are sent."""
 _BYTES_PER_EXTRA_S: Final = 1 << 20
-"""Each time this many bytes are buffered, that wait grows by a second, because the whole buffer is parsed again after it."""
+"""``_DOCUMENT_WAIT_S`` is extended by a second per this many buffered bytes, because each attempt parses the whole buffer."""
 _ARRAY_WAIT_S: Final = 5.0
 """Maximum time, in seconds, that a program such as ``sqlite3`` or ``ssh`` may take to exit after printing a one-line array."""
 _ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
@@ -33,7 +33,8 @@ _ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
 def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
     """Read the first line and whatever follows it promptly. Return the data and whether the input ended.
 
-    UTF-16 text is read to its end, because it cannot be split at the byte LF.
+    The data starts with ``beginning``, which was read earlier. UTF-16 text is read to its end, because it cannot be split into
+    lines before it is decoded.
     """
     data, deadline, limit = bytearray(beginning), None, _MAX_BYTES
     while deadline is None or (len(data) < limit and has_input(descriptor, deadline - time.monotonic())):
@@ -42,7 +43,8 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
         ends_first_line = deadline is None and b"\n" in chunk and not data.isspace()
         if ends_first_line and not _may_be_utf16(bytes(data[:256])):
             deadline, limit = time.monotonic() + _READ_AHEAD_S, len(data) + _READ_AHEAD_BYTES
-            if _ARRAY_LINE.fullmatch(data):  # it is one record if another line follows, and otherwise a file of records
+            # An array on one line is a single record if more lines follow. If the input ends, each element is a record.
+            if _ARRAY_LINE.fullmatch(data):
                 has_input(descriptor, _ARRAY_WAIT_S)
                 deadline = time.monotonic() + _READ_AHEAD_S
     return bytes(data), False

@@ -1,7 +1,8 @@
 """Runs the SQL statement of a pipeline on batches of records from its *source*, the topic that it transforms.
 
-The statement becomes a correlated subquery in which the source has a single record. DuckDB still evaluates the whole batch at
-once, but the rows cannot depend on the batching, and each row is known to belong to one record, whose key and time it inherits.
+The statement is wrapped in a correlated subquery, so it sees the source as a table with just one record. DuckDB still evaluates
+the whole batch at once, but the result does not depend on how the records were batched. Each output row comes from one record,
+and inherits that record's key and time.
 Any other topics, tables or files in the statement are *reference tables*, which are copied once at the start.
 """
 
@@ -120,7 +121,7 @@ class Statement:
 
 
 def _output_row(columns: dict[str, tuple[str, Any]]) -> str:
-    """Return the SQL for a struct with a row's JSON, key and time, given the reference and type of each result column."""
+    """Return the SQL for a struct with a row's JSON, key and time. ``columns`` maps names to (SQL expression, type)."""
     row, fields = {}, {}
     for name, (column, kind) in columns.items():
         if name.lower() == "_key":
@@ -137,7 +138,10 @@ def _output_row(columns: dict[str, tuple[str, Any]]) -> str:
 
 
 def prepare(database: Database, query: str, source: str | None, parameters: object) -> Plan[Statement]:
-    """Run the statements before the last, check the last one, and read its other tables. Raises ``Invalid`` or ``NotFound``."""
+    """Prepare the last statement of ``query`` to transform the topic ``source`` (by default, the first topic that it reads).
+
+    Earlier statements are executed once, and any other tables are copied. Raises ``Invalid`` or ``NotFound``.
+    """
     parser = database.parser
     last = yield from database.execute_all_but_last(query)
     tree = yield from database.run(partial(parser.parse, last.query))

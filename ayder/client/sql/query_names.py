@@ -1,7 +1,8 @@
 """Finds the names that a query uses, so that the other fields of a topic need not be converted to columns.
 
 ``tree`` is DuckDB's syntax tree of the query, as nested dictionaries. The *metadata columns* of a topic are ``_key``,
-``_partition``, ``_offset``, ``_timestamp`` and ``_value``. If a field has such a name, the column gets more leading underscores.
+``_partition``, ``_offset``, ``_timestamp`` and ``_value``. If the records have a field with such a name, the metadata column
+gets another leading underscore, as in ``__key``.
 """
 
 from __future__ import annotations
@@ -97,6 +98,7 @@ def field_names(tree: Node) -> set[str] | None:
             qualifiers = [node[part].lower() for part in ("catalog", "schema") if node.get(part)]
             names.update(qualifiers)
             last_names.update(qualifiers[-1:])
-    # A table's name stands for its whole row, and a field whose name is empty or repeated gets a name with an underscore.
+    # A table's name, used as a column, selects the whole row. The column ``_`` stands for a field with an empty name, and ``x_1``
+    # may stand for the second of the fields ``x`` and ``X``. In these cases the names do not show which fields are read.
     may_read_any = tables & last_names or any(name == "_" or name.endswith("_1") for name in names)
     return None if may_read_any else names

@@ -11,11 +11,17 @@ from ayder.client.sql.topic_copy import TopicCopy
 from ayder.client.sql.value_types import MAX_COLUMNS, ValueType, quoted, sql_type
 
 _NOT_COPIED: Final = "CASE WHEN error('a field was read without being named; select * in a subquery') THEN NULL::{} END"
-"""Stands for a field that the query does not name. DuckDB can then still suggest it, but can never read it as NULL."""
+"""The SQL for a field that was not copied because the query does not name it. Reading it raises an error.
+
+The column still exists, so that DuckDB can suggest its name for a misspelt one.
+"""
 
 
 def view_of(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
-    """Return the query over one of the copy's tables, which is registered as ``source``. Raises ``Invalid``."""
+    """Return a query with one column per field, over the table ``source`` of a topic's local copy. Raises ``Invalid``.
+
+    ``is_parsed`` says that the table already has a column for each field, instead of the JSON text.
+    """
     kind = copy.inference.type
     fields = kind.get("struct") if isinstance(kind, dict) else None
     if fields is None and "_value" not in copy.metadata:
@@ -53,7 +59,7 @@ def select_from(
             value = _NOT_COPIED.format(column_type)
         elif parsed_fields is not None:
             column, parsed_as = parsed_fields.get(name, ("NULL", "null"))
-            if parsed_as == "double" and column_type == "VARCHAR":  # the column also holds the field's integers
+            if parsed_as == "double" and column_type == "VARCHAR":  # an integer parsed as 1.0 must be shown as 1
                 column = f"regexp_replace({column}::VARCHAR, '[.]0$', '')"
             value = f"to_json({column})" if column_type == "JSON" else f"{column}::{column_type}"
         elif label == name:

@@ -4,8 +4,8 @@ Types have the form that ``GET /broker/topics/{topic}/value-type`` returns: the 
 ``{"struct": {field: type}}``, ``{"list": type}`` or ``{"map": type}``. ``"null"`` means that no value has been seen yet,
 ``"mixed"`` holds scalars of different types as text, and ``"json"`` fits anything.
 
-Sampling would miss a field that appears late and round a late fraction in an integer column, so every value is checked. That is
-fast because the current type is compiled to a msgspec decoder, and only the values that it rejects are inspected in Python.
+Every value is checked, because a sample could miss a rare field, or the only fraction in a column of integers. That is fast
+because the current type is compiled to a msgspec decoder, and only the values that it rejects are inspected in Python.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ REJECTED: Final = (msgspec.DecodeError, RecursionError, ValueError)
 decode_any = msgspec.json.Decoder(float_hook=float).decode
 _decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 LOWER_CASE_TIME: Final = r'[0-9]t[0-9]{2}:|[0-9]z"'
-"""RFC 3339 and msgspec allow these letters in a timestamp, but DuckDB would read it as NULL."""
+"""Matches a lower-case ``t`` or ``z`` in a timestamp. RFC 3339 and msgspec allow them, but DuckDB reads such a value as NULL."""
 
 
 class TypeInference:
     """Widens a type until it fits every value that it is shown."""
 
     def __init__(self, declared: ValueType | None = None, needed: Collection[str] | None = None) -> None:
-        """Start from the type of the topic's schema, if it has one.
+        """Start from ``declared``, the type of the topic's schema, if it has one.
 
         ``needed`` are the lower-case names of the fields whose types matter, or ``None`` if all do. Other fields may be missing
         from ``type``, or have a type that is too narrow.
@@ -71,7 +71,7 @@ class TypeInference:
         self._compile()
 
     def needed_fields(self) -> dict[str, tuple[str, ValueType]]:
-        """Return the struct attribute and the type of each needed field that has been seen."""
+        """Map each field that the query needs, once it has been seen, to its attribute name in decoded structs and its type."""
         fields = self.type.get("struct", {}) if isinstance(self.type, dict) else {}
         return {name: (f"f{at}", kind) for at, (name, kind) in enumerate(fields.items()) if name.lower() in (self._needed or ())}
 
@@ -83,7 +83,7 @@ class TypeInference:
             fields = self.needed_fields()
             checked = repr(fields.values())
             if set(self._needed) == set(map(str.lower, fields)) and all(map(is_supported, fields)):
-                kind = struct_type(fields, is_complete=False)  # no needed field can still appear
+                kind = struct_type(fields, is_complete=False)  # all needed fields are known, so others can be ignored
             else:
                 kind = struct_type({name: (f"f{at}", "json") for at, name in enumerate(self.type["struct"])} | fields)
         self._decoder = msgspec.json.Decoder(kind)
@@ -98,7 +98,7 @@ class TypeInference:
 
     def decode_lines(self, lines: bytes, count: int) -> list[Any] | None:
         """Do the same as ``decode``, faster, for ``count`` values that contain no line feeds and are separated by them."""
-        # msgspec would accept a value that spans two lines. None does if every line feed is between a } and a {.
+        # msgspec would accept one value that spans two lines. That is ruled out if every line feed is between "}" and "{".
         if lines.count(b"}\n{") != count - 1:
             return None
         try:
@@ -145,7 +145,7 @@ def without_repeated_fields(values: list[bytes]) -> list[bytes]:
 
     def rewritten(text: bytes) -> bytes:
         encoded = msgspec.json.encode(_decode_exactly(text))
-        # Decoding drops repeated fields, and with them their colons. Colons that were escaped in strings are now literal.
+        # Each field has a colon, so fewer colons mean that a repeated field was dropped. Encoding turns ``\u003a`` into a colon.
         return encoded if encoded.count(b":") < text.count(b":") + text.lower().count(b"\\u003a") else text
 
     def checked(text: bytes) -> bytes:
@@ -241,7 +241,7 @@ def _decoded_as(kind: ValueType) -> Any:
 
 
 def struct_type(fields: dict[str, tuple[str, ValueType]], *, is_complete: bool = True) -> Any:
-    """Define a msgspec struct, given each field's attribute name and type. With ``is_complete``, it rejects other fields."""
+    """Define a msgspec struct, given each field's attribute name and type. If ``is_complete``, unknown fields are errors."""
     fields = {name: field for name, field in fields.items() if is_supported(name)}
     names = {attribute: name for name, (attribute, _) in fields.items()}
     types = [(attribute, _nullable(kind), None) for attribute, kind in fields.values()]

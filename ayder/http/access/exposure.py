@@ -1,8 +1,8 @@
 """Works out from the route table which endpoints each of ``auth.skip_prefixes`` makes available without a token.
 
-A prefix is compared with the raw path, so it opens more than it seems to: every method, every longer name
-(``/broker/topics/gh`` also matches ``gh-private``), and, because the router ignores a trailing slash, the parent of a prefix that
-ends with one (``DELETE /broker/topics/gh/``).
+A prefix is compared with the raw path, so it opens more than it seems to. It applies to every method, and to longer names:
+``/broker/topics/gh`` also matches the topic ``gh-private``. Even ``/broker/topics/gh/`` lets anyone delete the topic ``gh``,
+because the router ignores a trailing slash.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ def _names(given: list[tuple[str, bool]], template: list[str], templates: list[l
             start = "/".join(text for text, _ in given[at:])
             _, ends_with_slash = given[-1]
             return [*names, f'{noun} "{start}" and every {noun} below it' if ends_with_slash else _starting_with(noun, start)]
-        is_shadowed = is_whole and any(other[: at + 1] == [*template[:at], text] for other in templates)  # literals win
+        # If another route has this text as a literal segment, the router prefers that route.
+        is_shadowed = is_whole and any(other[: at + 1] == [*template[:at], text] for other in templates)
         if is_shadowed or (parameter in _NUMBERS and not text.isdigit()):
             return None
         names.append(f'{noun} "{text}"' if is_whole else _starting_with(noun, text))

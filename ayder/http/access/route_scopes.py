@@ -1,11 +1,10 @@
 """Checks the scope that a route requires, and names the narrowest missing scope in the 403.
 
-Most routes name their resource in the path. The others name it in the query or the body, and their handlers check it. A token
-with no scope at all for such a route's action never reaches the handler, but its 403 should still say ``consume:orders`` rather
-than ``consume``. So a stand-in handler, which only looks up the name, rejects the request.
+A *scope* is an action and, optionally, a resource, as in ``consume:orders``. Most routes name the resource in the path. Others
+name it in the query or the body, and their handlers check it. If a token may not perform the action on any resource, the real
+handler never runs. A substitute handler then reads the name from the body, so that the 403 can still say ``consume:orders``.
 
-There is one exception: a client that may read a topic may fetch that topic's schema without ``schemas:read``, so that it can
-decode the values.
+A client that may read a topic may also fetch that topic's schema without ``schemas:read``, so that it can decode the values.
 """
 
 from __future__ import annotations
@@ -47,7 +46,8 @@ def require_scope(principal: Principal, match: Match) -> None:
 def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
     """Return ``match`` if the request has the route's scope. Otherwise raise, or return a match whose handler rejects it.
 
-    A body is read for the sake of the error message only if the token is valid and the body is at most ``max_body_bytes`` long.
+    That handler reads the body in order to name the missing scope. It is used only if the token is valid and the body is at most
+    ``max_body_bytes`` long.
     """
     principal, scope = request.principal, match.route.scope
     assert scope is not None

@@ -1,7 +1,8 @@
 """Keeps requests without a token away from the queues of outbound webhooks.
 
-An anonymous ``consume`` scope lets anyone work on a topic under any group name. A webhook's group belongs to the operator,
-whether or not its queue exists yet. So does the internal group that tracks which of its dead letters were returned to the queue.
+If requests without a token have the ``consume`` scope, anyone can consume the topic under any group name. Two groups per webhook
+are excepted, even before their queues exist: the one that it delivers from, and the internal one that tracks which of its dead
+letters were returned to the queue.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from ayder.http.frontends.relay import Relay
 from ayder.model.clocks import next_wake
 from ayder.supervision import Supervisor
 
-# Silence is counted in the node's ticks, so that a pause of the node or of the whole machine kills no frontend.
+# Silence is measured in ticks, the node's pings every 0.25 s. If the node itself is paused, no ticks pass and nothing is killed.
 _UNRESPONSIVE_TICKS: Final = 4
 _HUNG_TICKS: Final = 20
 _START_TICKS: Final = 480
@@ -55,6 +55,7 @@ class _Frontend:
         self.merger = merger = Merger(context, server, channel)
         self._state, self._broker = server.state, context.broker
         self._held_bytes = 0
+        """The memory that the frontend last reported for unsent responses. It is included in the node's total."""
         channel.before_flush = self._before_flush
         channel.handlers = {
             wire.Input: relay.receive, wire.Block: merger.receive, wire.Refund: merger.refund, wire.Ping: self._replied,

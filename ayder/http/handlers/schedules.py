@@ -3,8 +3,8 @@
 A schedule produces a record to a topic at a fixed interval, or at the times given by a cron expression.
 
 Access to a schedule depends on the scopes for its topic. Writing a schedule needs ``produce`` on its topic, and on the topic of
-the schedule that it replaces. Requests without a token have no access, because a schedule outlives its request and is not
-subject to rate limits.
+the schedule that it replaces. Requests without a token have no access, because they could use a schedule to go on producing
+records without a rate limit.
 """
 
 from __future__ import annotations

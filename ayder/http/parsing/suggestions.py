@@ -2,8 +2,8 @@
 
 A typo is one extra, missing or changed letter, or two adjacent letters swapped. Typos are detected only for parameters of at
 least five letters, because shorter names are too similar to each other. Parameters that affect the result of a write are also
-recognised in other naming styles (``idempotencyKey``) and without their unit (``ttl``). Other variants, such as ``timeout``,
-are harmless to ignore.
+recognised in other naming styles (``idempotencyKey``) and without their unit (``ttl``). For other parameters, such variants
+(``timeout`` for ``timeout_ms``) are ignored, because that does no harm.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PARAMETERS: Final = frozenset(
     b" timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
     b" linearizable_timeout_ms".split()
 )
-"""All query parameters, followed by two that only the earlier C server reads. None of them is treated as a typo."""
+"""The names that are never treated as typos. The last two are unused, but clients of ayder's C predecessor may send them."""
 _UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
 """Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
 OWN_DELAY_PREFIX: Final = b"ayder-del"
@@ -39,8 +39,8 @@ _MAX_TOPICS: Final = 300
 _LONGEST: Final = max(map(len, PARAMETERS)) + 1
 _MAX_SEGMENTS: Final = 8
 _BUDGET: Final = 2
-"""Maximum cost of the differences between a path and a suggestion. A typo or a missing parameter costs 1, and an extra segment
-or a missing fixed one costs 2."""
+"""Maximum cost of the differences between a path and a suggestion. A typo or a missing path parameter costs 1. An extra segment
+or a missing literal segment costs 2."""
 
 
 def is_typo(given: bytes, right: bytes) -> bool:
@@ -105,7 +105,7 @@ class _Fit(NamedTuple):
 def _fit(template: Sequence[bytes], given: Sequence[bytes], budget: int) -> _Fit | None:
     """Compare the segments of a path with those of a template. Return ``None`` if the differences cost more than ``budget``.
 
-    A path parameter may be missing. So may any fixed segment except the last, which identifies the operation.
+    Any segment may be missing from the path, except the template's last literal one, which identifies the operation.
     """
     if budget < 0:
         return None
@@ -119,7 +119,7 @@ def _fit(template: Sequence[bytes], given: Sequence[bytes], budget: int) -> _Fit
     if _is_parameter(first):
         fits.append(_fit(rest, given, budget - 1))  # the parameter is missing
     elif not all(map(_is_parameter, rest)):
-        fits.append(_fit(rest, given, budget - 2))  # the fixed segment is missing
+        fits.append(_fit(rest, given, budget - 2))  # the literal segment is missing
     if given:
         fits.append(_fit(template, given[1:], budget - 2))  # the path has an extra segment
         if _is_parameter(first):

@@ -1,8 +1,8 @@
 """Finds SQS queues, and stores the attributes that have no equivalent in a topic or its queue.
 
-An SQS queue exists if its topic, the queue of the group ``sqs`` and its ``Metadata`` all exist. The metadata is one key in an
-internal KV namespace, so it is replicated, backed up and archived. Retention and the redrive policy are not copied into it:
-they are read from the topic and the queue, so that both APIs always agree.
+An SQS queue has three parts, which must all exist: a topic, a queue on that topic for the consumer group ``sqs``, and
+``Metadata``. The metadata is one key in an internal KV namespace, so it is replicated, backed up and archived. Retention and the
+redrive policy are read from the topic and the queue instead, so that the SQS API and ayder's own (*native*) API always agree.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Metadata(msgspec.Struct):
     throughput_limit: str = "perQueue"
     tags: dict[str, str] = {}
     purges: int = 0
-    """Number of times that a FIFO queue was purged. It is part of its deduplication keys, so that a purge forgets them."""
+    """Number of times that a FIFO queue was purged. Deduplication keys include it, so older keys stop matching."""
 
 
 _decode_metadata = msgspec.json.Decoder(Metadata).decode
@@ -141,8 +141,8 @@ def read_key(context: Context, key: bytes) -> bytes | None:
 def created_by_sqs(topic: Topic) -> bool:
     """Return whether ``CreateQueue`` created this topic. SQS operations never reconfigure or delete any other topic.
 
-    Such a topic is recognised by the unusual size of its idempotency window, which is set atomically with the topic's creation
-    and never changes. A flag in the metadata would be missing if the leader failed between the two writes.
+    Such a topic remembers an unusual number of idempotency keys, which is set when it is created and never changes. A flag in the
+    queue's metadata would be unreliable, because the leader may fail after creating the topic and before writing the metadata.
     """
     return (topic.idempotency_window_entries, topic.idempotency_window_ms) == (DEDUPLICATION_ENTRIES, DEDUPLICATION_MS)
 

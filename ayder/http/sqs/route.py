@@ -1,4 +1,4 @@
-"""The SQS endpoints: the root, because Celery keeps only the host and port of its broker URL, and each queue's URL."""
+"""The SQS endpoints: each queue's URL, and ``/``. The API has no path prefix, because Celery drops the path of its broker URL."""
 
 from __future__ import annotations
 

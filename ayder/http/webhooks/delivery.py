@@ -8,7 +8,7 @@ Before a delivery leases its first record, it releases the leases that earlier l
 
 * *Up*: all workers send, except during a pause that a failure has caused.
 * *Down*, after ten failures in a row: the workers take turns to send a *probe*, which is one record after each pause. The
-  receiver is up again as soon as it accepts or rejects a record.
+  receiver is up again as soon as it accepts a record, or responds with an error that concerns only that record.
 * *Gone*, after a 410: nothing is sent until a reload of the configuration replaces the delivery.
 
 Invariants: a record is acknowledged only after a 2xx response. A record whose request was cancelled or never sent is released,
@@ -52,7 +52,7 @@ _LEASE_MARGIN_MS: Final = 10_000
 _WAIT_MS: Final = 5_000
 _PROBE_WAIT_MS: Final = 500
 _PROBE_CANDIDATES: Final = 1000
-"""A probe picks the record with the fewest attempts among this many, so a few that always fail cannot keep the hook down."""
+"""A probe leases this many records and sends the one with the fewest attempts, so that it avoids records that always fail."""
 _RETRY_S: Final = 1.0
 _STOP_GRACE_S: Final = 2.0
 """Time that requests in progress get to finish when a delivery is stopped."""
@@ -92,7 +92,7 @@ class Delivery:
         self._node = node
         self._counts = counts
         self.client = ThirdPartyClient(config.url, client_context, config.timeout_ms)
-        # The names are the same on every node, so a new leader's workers own their predecessors' partitions.
+        # A queue that is ordered by partition assigns partitions to worker names. Fixed names let a new leader keep them.
         self._workers = [f"{_WORKER_PREFIX}{number}" for number in range(config.concurrency)]
         self._last_inherited = last_inherited
         self._has_taken_over = False
@@ -203,7 +203,7 @@ class Delivery:
         return _Lease(queue, topic, event_of(node.config.cluster.name, slice_page(page, offset, 1), lease))
 
     async def _take_over(self, queue: Queue, topic: Topic) -> None:
-        """Release the leases of earlier leaders, and the partitions of workers that a lower ``concurrency`` has removed."""
+        """Release the leases that earlier leaders granted, and any partitions assigned to workers that no longer exist."""
         async with self._taking_over:
             if self._has_taken_over:
                 return

@@ -57,7 +57,7 @@ class AvroCodec:
         writer = reader if writer_schema_text is None else checked_schema(writer_schema_text)
         self._framed = framing == "confluent"
         self._json = encoding == "json"
-        # The reader's schema is first resolved against itself, which gives the converters for its own defaults.
+        # Resolve the reader's schema against itself first. That provides the functions that convert its default values.
         resolution = Resolution(reader, reader, {}, lenient=options.like_first_release)
         defaults = JsonReader(reader, resolution.tag, apply_defaults=True)  # rejects defaults of the wrong type
         if writer is not reader:
@@ -127,7 +127,8 @@ def _strict(parsed: Any) -> Any:
 def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
     """Return a copy of one parsed type whose enum symbols and union branches are in dicts by index.
 
-    References to enum and fixed types in unions are inlined, or fastavro would return each value together with its type name.
+    ``named`` has the enum and fixed types by name. A union's references to them are replaced by their definitions, because
+    fastavro would otherwise return each value together with its type name.
     """
     if isinstance(parsed, list):
         branches = (named.get(branch, branch) if isinstance(branch, str) else branch for branch in parsed)
@@ -143,7 +144,10 @@ def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
 
 
 def _plain_defaults(own: Resolution, reader: JsonReader) -> dict[int, Any]:
-    """Return the default of each field in the reader's schema as a JSON-like value, keyed by ``id(field)``."""
+    """Return the default of each field in the reader's schema as a JSON-like value, keyed by ``id(field)``.
+
+    ``own`` is that schema resolved against itself, and ``reader`` has parsed its defaults.
+    """
     plain = {}
     for field, base in reader.base_defaults().items():
         convert = own.fields[field]

@@ -1,7 +1,7 @@
 """Limits the number of values in a binary Avro payload, so that decoding cannot block the event loop for long.
 
-One byte can encode an array item, and that item can be a record of records. The limit is therefore enforced on the number of
-reads that fastavro makes, based on how many values the schema can produce per read.
+The payload's size is no guide, because a single byte can decode to many nested records. Instead, the schema determines the most
+values that one read from the payload can produce, and the number of reads that fastavro may make is limited accordingly.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class LimitedReader:
 
     def read(self, size: int = -1, /) -> bytes:
         data = self._read(size)
-        if size != 1 or data < b"\x80":  # a varint is read byte by byte, and counts once
+        if size != 1 or data < b"\x80":  # a varint is read byte by byte, so count only its last byte
             self._reads_left -= 1
             if self._reads_left < 0:
                 raise Undecodable("the payload has too many values to decode")

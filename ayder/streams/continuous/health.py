@@ -1,6 +1,6 @@
 """Reports the continuous queries that have failed or are dropping records, for example because these are late or undecodable.
 
-A query (``Stream``) commits its work in numbered *steps*, each of which replicates its counters, so every member can report this.
+A query (``Stream``) commits its work in numbered updates. Each one includes the query's counters, so every member knows them.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class _Drops:
 class StreamHealth:
     """Tracks when each query last dropped a record.
 
-    Queries that use version 1 or 2 of the query semantics do not store that time, because older releases could not read it. For
-    those, it is the time at which this node saw their counters rise.
+    A query normally stores that time with its counters. One that uses version 1 or 2 of the query semantics does not, because it
+    must remain readable by release 0.2.0. For such a query, this node uses the time at which it saw the counters rise.
     """
 
     streams: Callable[[], StreamTable]

@@ -1,7 +1,7 @@
 """The request body of ``PUT /streams/{name}``: a query or a join, plus its destination.
 
 Fields that limit a response (``limit``, ``emit_rows``, ``max_rows``, ``max_bytes``, ``max_ms``) apply only to dry runs.
-Validation gives the same guarantees as in ``streams/spec.py``.
+As for other queries (``streams/spec.py``), validation rejects unknown fields and reports each error with its JSON path.
 """
 
 from __future__ import annotations

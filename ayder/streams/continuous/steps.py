@@ -50,7 +50,7 @@ class StateLimits:
     max_groups: int = 1_000_000
     max_memory_bytes: int = MEMORY_BYTES
     allows_chunks: bool = True
-    """Whether a large group may be split over several KV entries (``group_state.py``), which older releases cannot read."""
+    """Whether a large group's state may be split over several KV entries. False while release 0.2.0 may have to read it."""
 
     def check_memory(self, memory_bytes: int, holder: str, advice: str) -> None:
         """Raise ``StepTooLarge`` if ``memory_bytes`` exceeds the limit. ``holder`` says what uses the memory, for the message."""
@@ -71,7 +71,7 @@ class OutRow(NamedTuple):
     table_key: bytes | None = None
     """The row's key in the table, or ``None`` if it is written only to the topic."""
     has_record_key: bool = False
-    """Whether ``key`` is the input record's key. It is then never shortened, because erasure would not find it."""
+    """Whether ``key`` is the input record's key. If so, it is never shortened, so that erasing that key finds the row."""
     timestamp_ms: int | None = None
     """The output record's timestamp, or ``None`` for the time at which it is written."""
 
@@ -100,7 +100,7 @@ class Counters:
     dropped_at_ms: int = 0
     """Wall-clock time at which a record was last dropped, or 0 if unknown."""
     without_number: int = 0
-    """Number of values that numeric measures skipped. Their records still count in their groups."""
+    """Number of values that aggregates such as ``sum`` skipped as non-numeric. Their records still count in their groups."""
     _dropped_before: int = attrs.field(init=False, eq=False)
     """Value of ``dropped`` when ``dropped_at_ms`` was last set."""
 
@@ -124,7 +124,8 @@ class Counters:
     def dump(self, rules: Rules) -> tuple[int, ...]:
         """Return the counters to store, in the order of the constructor's arguments.
 
-        Older versions of the query semantics (``rules``) store fewer, because an older release may take over such a query.
+        A query with an older version of the semantics (``rules``) may later run on an older release, so it stores only the
+        counters that the release with that version knows.
         """
         counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
         if rules >= FOURTH:
@@ -227,7 +228,8 @@ def key_of(parts: Sequence[str]) -> str:
 def table_key_of(key: bytes, rules: Rules) -> bytes:
     """Return the KV key under which a row is stored in the output table.
 
-    An empty row key becomes ``""``. Under version 1 of the query semantics it becomes ``all``, as if the query had no key fields.
+    A KV key cannot be empty, so an empty ``key`` becomes two quotation marks, or the word ``all`` if ``rules`` (the version of
+    the query semantics) is 1.
     """
     return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
 

@@ -3,8 +3,8 @@
 Several times a second, and after each change, the running tasks are reconciled with the replicated table of queries. A new
 leader needs no other information. On each node, a query is in one of these states:
 
-* *Without a task*: it gets one as soon as it is running or has pending erasures, if this node is the leader and queries are not
-  suspended.
+* *Without a task*: it gets one when it has work to do, this node is the leader, and ``suspended()`` is not in effect. A paused or
+  failed query has no work, unless it has a pending erasure.
 * *With a task* (``_tasks``): the task is cancelled if any of those conditions ends, or the Raft term changes. If it fails, the
   query is marked as failed through the log. If it is interrupted, the query is *backing off*.
 * *Backing off* (``_backoffs``): it gets a new task after a delay, which doubles with each interruption.
@@ -54,7 +54,7 @@ logger = logging.getLogger("ayder.stream_engine")
 
 _TASK: Final = "continuous_queries"
 _UPKEEP: Final = "(all queries)"
-"""The subject of failures that concern no single query. It is not a valid query name."""
+"""Takes the place of a query name when a failure that concerns no single query is reported."""
 _INTERVAL_S: Final = 0.2
 _INITIAL_BACKOFF_S: Final = 0.1
 _MAX_BACKOFF_S: Final = 5.0
@@ -96,7 +96,7 @@ class StreamSupervisor:
     schemas: SchemaRegistry
     now_ms: Callable[[], int]
     raise_level: Callable[[], Awaitable[None]]
-    """Raises the feature level to ``STREAMS_LEVEL``."""
+    """Switches the cluster to the newer formats of feature level ``STREAMS_LEVEL`` (``streams/feature_gates.py``)."""
     available_bytes: int
     """Memory available to the node."""
     supervisor: Supervisor
@@ -162,8 +162,8 @@ class StreamSupervisor:
     async def suspended(self) -> AsyncIterator[None]:
         """Stop all continuous queries until the context exits.
 
-        Whatever the queries have already proposed precedes, in the log, anything proposed inside the context, such as an erasure
-        of records. This waits only a few seconds for the tasks to exit; a query that takes longer notices the erasure by itself.
+        This is used to erase records: an erasure that is proposed inside the context follows the queries' writes in the log.
+        The tasks get only a few seconds to exit. A query that takes longer detects the erasure by itself.
         """
         self._suspensions += 1
         try:
@@ -193,7 +193,7 @@ class StreamSupervisor:
     def _reconcile(self, nursery: trio.Nursery) -> None:
         """Cancel the tasks that should no longer run, and start the missing ones."""
         driver, state = self.driver, self.state
-        # ``has_fence``: an erasure is proposed but not yet applied. That can outlast ``suspended()`` if its request timed out.
+        # ``has_fence`` is true until a proposed erasure is applied. If its request timed out, ``suspended()`` has already exited.
         is_suspended = self._suspensions or self.proposals.has_fence
         serving = driver.ready and not self.proposer.shutting_down and not is_suspended
         term = driver.consensus.current_term

@@ -10,8 +10,8 @@ grammar, a middle dot separates alternatives.
     UNIT      for a numeric FIELD: s, ms, us, ns, or ymd for dates such as 20260301
     CONDITION comparisons combined with and, or, not, ( )
     ITEM      * · FIELD · count · sum(FIELD), avg, min, max, first, last, distinct, p50, p95, p99 · with "as NAME"
-    compare   = != > >= < <= · in (a, b) · contains · prefix · exists · missing · since TIME · before TIME
-    value     a number · true, false, null · 'text' · `field` · an unquoted word, which is text or a field (see ``words``)
+    compare   a FIELD followed by: = != > >= < <= · in (a, b) · contains · prefix · exists · missing · since TIME · before TIME
+    value     a number · true, false, null · 'text' · `field` · an unquoted word, which is text or a field (see words.py)
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ _CALENDAR: Final = ("day", "week", "month", "all")
 _CLAUSES: Final = ("where", "group", "select", "window", "order", "limit")
 _END: Final = ""
 _MAX_DEPTH: Final = 100
-"""Maximum nesting of parentheses and ``not``. It is above the node's limit and well below the recursion limit."""
+"""Maximum nesting of parentheses and ``not``. It only prevents ``RecursionError``; validation has a lower limit."""
 _Item = TypeVar("_Item")
 Order = list[tuple[str, bool]]
 """A sort order, as pairs of a column name and whether it is descending."""
 
 
 class ParsedQuery(NamedTuple):
-    """A parsed query: the request body, and the clauses that a continuous query cannot have."""
+    """A parsed query. ``order`` and ``limit`` are kept out of ``body``, because a continuous query cannot have them."""
 
     body: dict[str, Any]
     """The request body."""

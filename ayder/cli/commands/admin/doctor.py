@@ -45,7 +45,7 @@ def run(options: Options) -> int:
     is_local = options.data is not None or options.config is not None
     data = measured = _inspect_machine(options) if is_local else {}
     if not is_local or options.server or options.context:
-        data = measured | _inspect_node(options)  # Prefer the node's resource limits: this process has the shell's.
+        data = measured | _inspect_node(options)  # the node's own limits override those of this shell
         if "sync_s" in measured:
             data["sync_s"] = measured["sync_s"]
     results = list(findings({**data, "now_s": time.time()}))
@@ -96,7 +96,7 @@ def _inspect_node(options: Options) -> dict[str, Any]:
         for name, path in _ENDPOINTS.items():
             status, body = get(url, path, target.token, timeout_s=timeout_s)
             response = json.loads(body)
-            if status in (401, 403) and name != "streams":  # the list needs the consume scope
+            if status in (401, 403) and name != "streams":  # /streams needs the consume scope, so it is optional
                 raise CommandExit(REFUSED, f"{response['message']}; `ayder doctor` needs a token with the admin scope")
             if status == 200:
                 data[name] = response

@@ -1,7 +1,7 @@
 """Handlers for ``GET /admin/checkup``, which returns the data that `ayder doctor` evaluates, and for raising the feature level.
 
 Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them. The *feature
-level* determines which commands the log may contain. After an upgrade, the leader can raise it by itself after a delay.
+level* determines which commands the log may contain. The leader can also raise it automatically, some time after an upgrade.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     """
     body = to_utf8(body, meter)
     text = body[:-1] if body.endswith(b"\n") else body
-    meter.allocate(len(text))  # the values of the run
+    meter.allocate(len(text))  # for the stored values
     lines = text.split(b"\n") if len(text) <= _SPLIT_UNCOUNTED_BYTES else []
     breaks = len(lines) - 1 if lines else text.count(b"\n")
     are_objects = lines_start_with_objects(text, breaks)
@@ -109,7 +109,8 @@ def json_records(
 ) -> list[bytes] | None:
     """Split a JSON array or a series of indented objects into records. Return ``None`` if each line is a record instead.
 
-    A single line is split further only if the body is declared as JSON or may come from ``curl -d``, which drops line feeds.
+    A body of one line can hold several records only if ``content_type`` is JSON, or is the default of ``curl -d``, which removes
+    the line feeds from a file.
     ``are_objects`` says that every line starts like a JSON object (``lines_start_with_objects``).
     """
     try:
@@ -120,7 +121,7 @@ def json_records(
         return values
     if text.lstrip().startswith(b"[") and b"\n" not in text.strip():
         if not values:
-            return None  # like any array that holds no objects, it is a line
+            return None  # an empty array is stored as one record
         raise AyderError(
             ErrorCode.INVALID_REQUEST,
             "the body is a JSON array on one line, which is ambiguous. Send Content-Type: application/json to store "
@@ -163,7 +164,7 @@ def csv_lines(
     *,
     drops_markers: bool = False,
 ) -> Lines:
-    """Convert the rows of a CSV file to JSON objects.
+    """Convert the rows of a CSV file to JSON objects. ``csv_objects`` describes the options.
 
     Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
     """
@@ -330,7 +331,7 @@ def typed_record(line: JsonRecord, max_key_bytes: int, max_headers: int) -> Type
 def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
     """Encode a record's headers for storage. Raise ``AyderError`` if there are too many, or one has an invalid length."""
     values = [text.encode() for text in headers.values()]
-    # The full check is slow, so it is skipped where it cannot fail. 63 characters take at most 252 bytes in UTF-8.
+    # ``checked_headers`` is slow, so call it only if a limit may be exceeded. A name of 63 characters always fits in 255 bytes.
     if len(values) > max_headers or "" in headers or len(max(values, key=len)) > 0xFFFF or len(max(headers, key=len)) > 63:
         return encode_headers(checked_headers(zip(headers, values, strict=True), max_headers))
     encoded = encode_headers(zip(headers, values, strict=True))

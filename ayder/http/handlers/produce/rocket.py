@@ -1,10 +1,11 @@
 """Produces to rocket topics, whose records are stored in memory instead of the log (guarantees RK-1 to RK-3).
 
 The records are stored by the time the handler returns. The response is *held* until the next event-loop iteration, and sent
-together with others (``RocketTopics.hold``). It claims no durability: ``sealed`` and ``durable`` are false, ``batch_id`` is 0,
-and the offset is valid only within the reported *epoch*, which ends when this node stops being the leader.
+together with others (``RocketTopics.hold``). Its offset is valid only within the *epoch* that it names: the period for which
+this node stays the leader and so keeps the records.
 
-In this module, ``live`` is a topic's in-memory state, and a *run* is the encoded records for one partition.
+In this module, ``live`` is a topic's in-memory state, and a *run* is the encoded records for one partition. ``live.claims``
+holds the JSON fields that every response has: the epoch, and those that say that nothing is on disk, such as ``"durable":false``.
 
 These requests are counted under separate route templates, so that they do not distort the latency histograms of durable
 writes.
@@ -105,7 +106,7 @@ def store_records(
 ) -> Deferred:
     """Store records that may each name a partition and key. If this raises ``AyderError``, nothing was stored.
 
-    ``untraced_body`` is the request body without trace headers, by whose digest a retry is recognised.
+    ``untraced_body`` is the request body without trace headers, which may differ in a retry. Its digest identifies the request.
     """
     started_ns = time.monotonic_ns()
     live = _live(context, request, topic, head.options, _BATCH_ROUTE)
@@ -123,9 +124,9 @@ def store_records(
 
 
 def _live(context: Context, request: Request, topic: Topic, options: ProduceOptions, counted_as: Match) -> RocketTopic:
-    """Return a rocket topic's in-memory state, and count the request under the route ``counted_as`` in metrics.
+    """Return a memory-only topic's state, and count the request under the route ``counted_as`` in metrics.
 
-    Raises ``AyderError`` if the request specifies ``ack``, or an ``epoch`` whose records have since been lost.
+    Raises ``AyderError`` if the request specifies ``ack``, or if its ``epoch`` shows that the topic has lost its records since.
     """
     request.route = counted_as
     if options.ack.level:

@@ -1,8 +1,8 @@
 """Encodes queue messages, which are records with their receipts, as JSON.
 
 Each record is delivered to one worker, so its JSON is not cached for other readers. Most topics hold text without keys or
-headers, and such records take a fast path: their values are encoded together as one string, and the JSON between them is
-shared. The fast path repeats the message format of ``http/encoding/pages.py``, and a test checks that the two agree.
+headers. Such records take a fast path, which escapes all their values in one call and builds the surrounding JSON only
+once. The fast path repeats the message format of ``http/encoding/pages.py``, and a test checks that the two agree.
 
 A receipt has 32 hexadecimal digits: 16 for the record's offset, followed by 16 for its partition and lease number.
 
@@ -24,7 +24,7 @@ from ayder.model.records import partition_of
 
 _AHEAD_RECORDS: Final = 100
 _AHEAD_BYTES: Final = 1024
-"""Maximum average record size, in bytes, at which the records after a requested one are encoded in advance."""
+"""``next_message`` encodes up to ``_AHEAD_RECORDS`` records in advance, unless their average size exceeds this."""
 _THOUSAND: Final = [b"%03d" % number for number in range(1000)]
 _HEX: Final = [b"%03x" % number for number in range(4096)]
 """Precomputed last three digits of offsets, in decimal and hexadecimal. Consecutive offsets mostly differ only in these."""
@@ -87,7 +87,7 @@ def _plain_parts(piece: Slice, first: int, receipt_end: bytes) -> list[bytes] | 
         hex_prefix, hex_digits = b"", [b"%016x" % offset for offset in range(first, first + count)]
     else:
         hex_prefix, hex_digits = b"%013x" % (first // 4096), _HEX[low_hex : low_hex + count]
-    # Each record has six parts. The sixth, which fills the list at first, ends the record and begins the next one.
+    # Each record has six parts. The sixth ends the record and begins the next. Fill the list with it, then set the other five.
     parts = [b'%b","attempt":1},{"offset":%b' % (receipt_end, decimal_prefix)] * (6 * count)
     parts[0::6] = decimal_digits
     parts[1::6] = [b',"partition":%d,"key":"","timestamp_ms":%d,"value":"' % (partition_of(run.uid), cached.timestamp_ms)] * count

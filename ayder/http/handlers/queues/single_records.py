@@ -14,8 +14,8 @@ one. ``OpBatcher`` reports their outcomes in that order, which takes ``_SingleRe
 Invariants:
 
 * The dispatcher learns the outcome of a proposed lease exactly once. Until then, it cannot rebuild its view of the queue.
-* If the acknowledgement was applied and the lease was not, the response is an empty, incomplete page and not an error, because
-  an error would say that nothing happened.
+* If the acknowledgement was applied and the lease was not, the response has no messages and is marked as incomplete. An error
+  response would wrongly say that nothing happened.
 * A record that is leased for a client that has disconnected is released, so that this does not use one of its attempts.
 """
 
@@ -102,9 +102,10 @@ class _SingleReceive(Deferred):
     is_acknowledged: bool
     """Whether the acknowledgement's outcome is known. Also true if the request acknowledges nothing."""
     extra: bytes = b""
+    """The response's JSON fields that report the acknowledgement."""
     error: AyderError | None = None
     is_ack_only: bool = False
-    """Whether the request only acknowledges a record, without leasing another."""
+    """Whether proposing the lease failed, so that only the acknowledgement is awaited."""
     is_lease_resolved: bool = False
 
     def acknowledged(self, rejection: str, _log_index: int) -> None:
