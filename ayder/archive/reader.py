@@ -3,7 +3,8 @@
 The log is archived as a series of *log objects*, each a batch of entries. Reading stops at the first one that is damaged or
 missing, so everything that was read is intact. ``LogEnd`` records where and why it stopped.
 
-A *history* is one gapless archived log with its snapshots. A snapshot's files are split into objects called *chunks*.
+A *history* is one gapless archived log with its snapshots. A snapshot's files are split into objects called *chunks*. *Log time*
+is the steady clock stored in each entry; adding the log object's ``correction_ms`` gives the wall-clock time.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _Result = TypeVar("_Result")
 
 @attrs.frozen
 class SnapshotRef:
-    """A snapshot in a particular history."""
+    """Identifies an archived snapshot by its name and its history, the gapless archived log that it belongs to."""
 
     history_id: HistoryId
     name: SnapshotId
@@ -81,7 +82,7 @@ class ArchivedSet:
         return self._parts[name].size
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read a byte range. This loads the whole file into memory, unless the range is in the cached last bytes of the file."""
+        """Read a byte range of the file ``name``. This downloads the whole file, unless the range is in its cached trailer."""
         trailer_start = self.size_of(name) - TRAILER_BYTES
         if position >= trailer_start and name in self._trailers:
             return self._trailers[name][position - trailer_start :][:length]
@@ -107,10 +108,10 @@ def entries_after(
     until_ms: int | None,
     change: Callable[[LogObject], LogObject] = lambda log: log,
 ) -> Iterator[list[LogEntry]]:
-    """Yield the entries after a snapshot, up to the log time ``until_ms``, one list per log object.
+    """Yield the archived entries after a snapshot, up to the log time ``until_ms``, as one list per downloaded object.
 
-    ``end`` is updated as entries are read. ``change`` transforms each object, and is called from several threads. May raise
-    ``BucketError``.
+    ``end`` is updated with the last entry read, and with any damage that stops the reading. ``change`` transforms each object,
+    and is called from several threads. May raise ``BucketError``.
     """
     names = [info.name for info in log_of(catalog.bucket, snapshot.history_id, 0)]
     # Start with the object that contains the first entry after the snapshot.
@@ -149,7 +150,10 @@ def entries_after(
 def later_commands(
     catalog: ArchiveCatalog, snapshot: SnapshotRef, end: LogEnd, until_ms: int | None
 ) -> Iterator[tuple[LogEntry, Command]]:
-    """Yield ``(entry, command)`` for each command logged after a snapshot. May raise ``BucketError`` or ``CorruptLog``."""
+    """Yield ``(entry, command)`` for each command logged after a snapshot, up to the log time ``until_ms``.
+
+    ``end`` is updated with the last entry read. May raise ``BucketError`` or ``CorruptLog``.
+    """
     for entries in entries_after(catalog, snapshot, end, until_ms):
         for entry in entries:
             if entry.kind is EntryKind.BLOCK:

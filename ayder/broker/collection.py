@@ -36,7 +36,7 @@ LogStarts = dict[int, tuple[int, ...]]
 
 
 def by_uid(starts: LogStarts) -> Mapping[int, int]:
-    """Return the log start offset of each partition, by uid. The result is read-only, so a store may cache its conclusions."""
+    """Return each partition's first retained offset, by partition id. It is read-only, so results based on it can be cached."""
     return MappingProxyType(
         {partition_uid(topic_id, number): start for topic_id, topic in starts.items() for number, start in enumerate(topic)}
     )
@@ -107,8 +107,8 @@ class SegmentCollector:
     def waste_bytes(self, infos: Sequence[SegmentInfo], export_bytes: int | None = None) -> int:
         """Return how many bytes of deleted records garbage collection could eventually free in these segments.
 
-        This includes segments that are too recent to be collected yet. Pass the size of a KV export file as ``export_bytes`` to
-        also count the commands that such a file would make unnecessary, less the size of the file.
+        This includes segments that are too recent to be collected yet. KV commands can be freed too, but only after a copy of
+        the KV store is written. To count them, pass the size of that copy as ``export_bytes``; it is subtracted from the gain.
         """
         collectable = self._collectable(infos)
         records = sum(self._dead_bytes(info) for info, _ in collectable)
@@ -157,8 +157,8 @@ class SegmentCollector:
 def neighbours_to_join(infos: Sequence[SegmentInfo], allowed: Collection[int], max_bytes: int) -> list[list[int]]:
     """Return groups of adjacent ``allowed`` segment ids that are worth merging. ``infos`` lists all segments, oldest first.
 
-    A segment is merged with newer ones that together are at least half its size. A record is therefore copied a logarithmic
-    number of times, and each remaining segment is either close to ``max_bytes`` or more than twice as large as the next.
+    A segment is merged with the following ones if together they are at least half its size, and the result is at most
+    ``max_bytes``. Sizes thus grow geometrically, so each record is copied only a logarithmic number of times.
     """
     finished: list[list[int]] = []
     sizes: list[int] = []

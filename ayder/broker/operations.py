@@ -1,8 +1,8 @@
 """Transaction operations and the conditions under which each can take effect.
 
-Each operation identifies the state that it reads and changes with hashable values. ``transactions.py`` uses them to detect
-conflicts between transactions in the same block (the batch of commands that becomes one log entry). A ``uid`` identifies a
-partition among all topics.
+Each operation has ``reads`` and ``changes``: hashable *conflict identifiers* for the state that it depends on and the state that
+it modifies. ``transactions.py`` compares them to detect conflicts between transactions in the same *block*, the batch of commands
+that becomes one log entry. A ``uid`` identifies a partition among all topics.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ANY: Final = -2
 NOTHING: Final = -1
 """Expected offset that matches only if the group has not committed one."""
 _SETTLED: Final = "settled"
-"""Prefix of the conflict identifier for a committed offset that is moved by queue acknowledgements."""
+"""Marks the conflict identifier of a queue's acks and nacks. They conflict with a commit for the group, not with each other."""
 
 _Ranges = tuple[tuple[int, int, int, int], ...]
 """Ranges of consecutive records under one lease, as (partition, first offset, count, lease)."""
@@ -96,7 +96,7 @@ class Append:
 
 @attrs.frozen(slots=True)
 class KeyChange:
-    """Put or delete a KV key, as an encoded unconditional command."""
+    """Put or delete a KV key. ``tag`` and ``body`` are the encoded command; ``evaluate`` checks the condition beforehand."""
 
     key: bytes
     """The key in its stored form."""
@@ -134,7 +134,7 @@ class Commit:
     expected: int
     """The offset that must currently be committed, or ``NOTHING`` or ``ANY``."""
     skipped: range = range(0)
-    """Offsets that hold only redriven copies for other groups. The group is never shown them, so it cannot commit them."""
+    """Offsets that are hidden from this group, so it cannot commit them: dead letters returned to another group's queue."""
 
     def is_gap_skipped(self, next_offset: int, expected_next_offset: int) -> bool:
         """Return whether the group is behind its expected position only by records that are hidden from it."""
@@ -220,7 +220,8 @@ class CommitAll:
         current = max(start, 0 if committed is None else committed + 1)
         if part.is_gap_skipped(current, expected):
             return
-        # Retention may move the position, but must not hide that another consumer has committed since.
+        # Positions before the log start count as equal, because retention deleted the records between them. The second test
+        # still detects that another consumer has committed in that range.
         if current != max(start, expected) or (committed is not None and committed >= expected):
             text = f"the group's next offset in partition {command.partition} is {current}"
             raise _failed(text, partition=command.partition, expected=expected, current=current)
@@ -276,6 +277,7 @@ class Settle:
         return self._places | {(_SETTLED, *place) for place in self._groups}
 
     def evaluate(self, view: TransactionView) -> None:
+        # ``TOO_EARLY`` means that an earlier record of an ordered partition is unfinished. That prevents an ack, but not a nack.
         rejected = [
             (offset, reason)
             for offset, reason in view.state.queues.refusals(self.queue.queue_id, self.held)
@@ -291,7 +293,7 @@ class Settle:
     @property
     def command(self) -> tuple[int, bytes]:
         ending = [(held, QueueOpKind.DEAD_LETTER) for held in self.exhausted] + [(held, QueueOpKind.ACK) for held in self.erased]
-        ops = [QueueOp(kind, *held, 0) for held, kind in sorted(ending)]  # partition ordering finishes records in order
+        ops = [QueueOp(kind, *held, 0) for held, kind in sorted(ending)]  # an ordered queue needs them in offset order
         ops += self.notes
         ops += [
             QueueOp(self.kind, partition, first, count, lease, self.delay_ms) for partition, first, count, lease in self.ranges

@@ -1,8 +1,8 @@
 """Resolves blocks (batches of commands) that this node proposed as leader but had not committed when it stepped down.
 
 A later leader either has such a block's entry in its log and commits it, or puts a different entry at that index. This node
-finds out which when it applies that index, so waiting clients get a definite result instead of "unknown". It may find out
-sooner: terms never decrease along a log, so no entry of an older term can follow an applied entry.
+learns the outcome when it applies that index, so waiting clients get a definite result instead of "unknown". A block also fails
+as soon as an earlier entry with a newer term is applied, because terms never decrease along a log.
 
 Invariant: each block is resolved once, and its waiters are notified by their deadlines at the latest. See section 3.6 of the
 Raft thesis (a committed entry is never replaced) and guarantees R-3 and R-4.
@@ -45,8 +45,8 @@ class UndecidedBlocks:
     def applied(self, entry: LogEntry, results: Sequence[Result], replaced: AyderError) -> None:
         """Notify the waiters of the blocks whose outcome is decided now that ``entry`` has been applied.
 
-        The block that ``entry`` holds completes, and blocks that can no longer be committed fail with ``replaced``. If a
-        snapshot replaced the preceding entries, the outcome of their blocks is unknown.
+        A block is a batch of commands. The one in ``entry`` completes with ``results``, and those that can no longer be committed
+        fail with the error ``replaced``. Blocks at earlier indexes, which a snapshot skipped, fail with an unknown outcome.
         """
         settled = [undecided for undecided in self._blocks if undecided.index <= entry.index or undecided.term < entry.term]
         if not settled:

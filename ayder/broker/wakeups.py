@@ -1,4 +1,4 @@
-"""Wakes the readers that are waiting for new records."""
+"""Wakes the readers that are waiting for new records. A ``uid`` identifies a partition among all topics."""
 
 import trio
 
@@ -10,12 +10,12 @@ class Wakeups:
 
     def __init__(self) -> None:
         self.events: dict[int, trio.Event] = {}
-        """The events that have not been set yet, by partition uid or ``whole_topic`` key."""
+        """The events that have not been set yet, by partition ``uid``, or by ``whole_topic(uid)`` for a whole topic."""
         self.shutting_down = False
         """Whether the node is stopping, so that readers must not wait again."""
 
     def grown(self, uid: int) -> trio.Event:
-        """Return an event that is set when the partition next receives records or its topic is deleted.
+        """Return an event that is set when the partition with the id ``uid`` next receives records or its topic is deleted.
 
         Pass ``whole_topic(uid)`` to wait for any partition of the topic.
         """

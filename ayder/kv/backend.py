@@ -1,9 +1,9 @@
 """The interface of KV storage backends, which LMDB and the in-memory backend implement.
 
-An *item* is a key's encoded version, expiry time and value. The *revision* counts the store's changes, and the *history* lists
-the recent changes for watchers.
+The *revision* counts the store's changes, and a key's *version* is the revision at which it was last written. An *item* is a
+key's encoded version, expiry time and value. The *history* lists the recent changes for watchers.
 
-All calls are synchronous. As in ``storage/interface.py``, methods are grouped by the threads that may call them:
+All calls are synchronous. The methods of ``KvBackend`` are in three groups, according to the threads that may call them:
 
 * *memory*: take a few microseconds and never wait for the writer, so the event loop may call them.
 * *writer*: block on disk I/O. Only the store's writer thread calls them, one at a time.
@@ -41,7 +41,7 @@ class KvStats(NamedTuple):
     applied_index: int
     log_time_ms: int
     revision: int
-    """The latest version assigned. The next change gets this plus one."""
+    """The number of the latest change. The next change gets this plus one."""
     keys: int
     live_bytes: int
     """Total size of the stored keys and items, in bytes."""
@@ -136,9 +136,9 @@ class KvBackend(Protocol):
         """Return up to ``limit`` expiry index entries that are due at or before ``until_ms``, earliest first."""
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
-        """Return about ``max_bytes`` of history records with changes after revision ``after``, and at least one if any exist.
+        """Return the history after revision ``after`` as (first revision, record) pairs, up to about ``max_bytes``.
 
-        The first record may start at or before ``after``.
+        At least one record is returned if any exist. A record can hold several changes, so the first may include older ones.
         """
 
     def condemn(self, reason: str) -> None:

@@ -57,9 +57,9 @@ class ExpiryLoop:
         self._tick_if_stale(now_ms)
 
     def _tick_if_stale(self, now_ms: int) -> None:
-        """Append a clock tick if log time lags by more than a sixteenth of the time to the next expiry (250 ms to 10 s).
+        """Append an empty command if the last entry's timestamp is too far behind ``now_ms``, so that TTLs keep counting down.
 
-        This also keeps the remaining TTL that readers see up to date.
+        The allowed lag is a sixteenth of the time until the next key expires, but at least 250 ms and at most 10 s.
         """
         next_ms, log_time_ms = self._store.next_expiry_ms(), self._log.state.log_time_ms
         if next_ms is None:

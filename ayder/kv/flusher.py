@@ -13,8 +13,8 @@ equal hashes show that an export or the backend is up to date.
 
 Invariants (ADR 0020):
 
-* A failed batch stops the node (guarantee S-7), unless it failed for lack of space. In that case its changes are retried with
-  the next batch, and admission control (``api.py``) bounds the memory that they use.
+* A failed batch stops the node (guarantee S-7), unless the disk is full or the backend is being repaired. Its changes then stay
+  in memory for the next batch, and ``api.py`` rejects new writes before they use too much memory.
 * If any key has changed since the newest verified export, the log entries after that export are retained.
 * No entry is removed from the log until the backend is durable past it.
 """
@@ -58,7 +58,7 @@ _TRUST_S: Final = 5.0
 _FULL_RETRY_S: Final = 1.0
 _MIN_ALLOCATION_BYTES: Final = 256 << 10
 _ALLOCATIONS: Final = 6
-"""How many times a flush on a full disk takes space from the log's reserve, each time twice as much."""
+"""How often a flush on a full disk takes space from the *reserve*, the disk space that the log sets aside for emergencies."""
 _MAX_HOLD_S: Final = 5.0
 _UNKNOWN_HASH: Final = b""
 """A placeholder that never equals a real state hash."""
@@ -81,7 +81,7 @@ class _Verified:
             yield key, item
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """Yield one record per change, which is the format that every release can read. Raises ``KvDamaged``."""
+        """Yield one record per change, as older releases cannot read records that hold several. Raises ``KvDamaged``."""
         for revision, record in self._view.history():
             for change in decode_changes(revision, record):
                 yield change.revision, encode_change(change)
@@ -193,6 +193,7 @@ class KvFlusher:
 
     async def _write_batch(self) -> LogIndex:
         self._require_undamaged()
+        # ``freeze`` sets the unflushed changes aside as a batch. ``flushed`` then drops them, and ``thaw`` puts them back.
         batch, backend = self._store.freeze(), self._store.backend
         self._batch = batch
         self._batch_written.clear()
@@ -207,7 +208,7 @@ class KvFlusher:
             self._batch_written.set()
         if self._store.backend is backend:
             self._store.flushed()
-        elif self._batch is batch:  # the backend was repaired meanwhile (otherwise a snapshot replaced the store)
+        elif self._batch is batch:  # a repair replaced the backend meanwhile, and the new one lacks this batch
             self._store.thaw()
         self._batch = None
         return self._store.stored.applied_index
@@ -217,7 +218,7 @@ class KvFlusher:
             raise StorageFull(f"the KV store is damaged and is being repaired: {self._store.damage}")
 
     def _report_if_damaged(self, error: BaseException) -> None:
-        """If ``error`` is ``KvDamaged``, start a repair and raise ``StorageFull``, since nothing was written."""
+        """If ``error`` is ``KvDamaged``, start a repair and raise ``StorageFull``, which makes callers retry later."""
         if isinstance(error, KvDamaged):
             self._store.report(error)
             self._require_undamaged()
@@ -263,9 +264,9 @@ class KvFlusher:
     async def release(self, segments: Sequence[SegmentInfo], limit: LogIndex) -> list[SegmentInfo]:
         """Return those of the log's ``segments`` that the KV store no longer needs. Raises ``CorruptLog``.
 
-        A lost backend is rebuilt from an export and the log after it, and a follower receives the same with a snapshot.
-        Segments after the newest export at or before ``limit`` are therefore retained, unless no key has changed since. Once
-        they are larger than a new export would be, one is written if there is space.
+        The store must remain rebuildable from an export file and the log after it. Only exports up to log index ``limit`` count.
+        If no key has changed since the newest of them, all segments are free. Otherwise only the segments before it are, and a
+        new export is written once the retained segments are larger than that export would be.
         """
         if self._exports is None:
             return list(segments)
@@ -307,10 +308,9 @@ class KvFlusher:
         return True
 
     def _exported(self, limit: LogIndex) -> tuple[LogIndex, LogIndex, bytes]:
-        """Return (newest index, base index, base state hash) for the KV export files. This method blocks.
+        """Return the log index of the newest intact export, and the log index and state hash of the *base* export. Blocks.
 
-        The first is the log index of the newest intact export. The *base* is the newest export at or before ``limit``; if it
-        is missing or corrupt, its index is 0.
+        The base is the newest export at or before log index ``limit``. If it is missing or corrupt, its index is 0.
         """
         exports = self._exports
         assert exports is not None
@@ -336,7 +336,8 @@ class KvFlusher:
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Write a KV export file unless the newest one is still current, and return the current export's log index.
 
-        Returns 0 if the store has never been used or the log is in memory.
+        Older exports are pruned, except the one needed to rebuild the store at log index ``needed_until``. Returns 0 if the
+        store has never been used or the log is in memory.
         """
         if self._exports is None or self._store.state_hash == EMPTY_STATS.state_hash:
             return 0
@@ -347,8 +348,8 @@ class KvFlusher:
         """Export the whole store while it keeps serving, and return the export's log index.
 
         Afterwards, only the two newest exports and the newest one at or before ``needed_until`` are kept; ``None`` keeps them
-        all. ``overwrite`` is passed to ``KvExports.write``. Raises ``StorageFull`` (also if the backend turns out to be
-        damaged) or ``CorruptLog``.
+        all. ``overwrite`` replaces an existing export at the same log index. Raises ``StorageFull`` (also if the backend turns
+        out to be damaged) or ``CorruptLog``.
         """
         assert self._exports is not None, "an in-memory log has no exports"
         async with self._exporting:

@@ -7,11 +7,15 @@ A node has one of three roles:
 * A *candidate* has started a new term. It becomes the leader with a majority of the votes, and otherwise a follower again.
 * A *leader* (``leader.py``) steps down when it sees a later term, loses contact with a majority, or is removed.
 
-``Consensus`` has a chain of three base classes: ``NodeState`` has the state, ``ReportingNode`` detects that the node was started
-on an old copy of its data, and ``BootstrapNode`` starts a new cluster. A node that has lost synced data is *damaged*: it does not
-vote until its log has reached a *barrier*, an entry that the leader proposes for that purpose (``repair.py``). If the leader's
-log conflicts with this node's in a way that Raft rules out, or comes from an *unrelated* cluster of the same name, the node
-records a *contradiction*. It then keeps its log unchanged and stops replying to the leader (``rollback.py``).
+``Consensus`` has a chain of three base classes. ``NodeState`` has the state. ``ReportingNode`` detects that the node was started
+on an old copy of its data. ``BootstrapNode`` starts a new cluster from its initial members, the *founders*.
+
+Two rules go beyond standard Raft:
+
+* A node that has lost synced data is *damaged*. It does not vote until its log has reached a *barrier*, an entry that the leader
+  proposes for that purpose (``repair.py``).
+* A node records a *contradiction* if the leader's log conflicts with its own in a way that Raft rules out, or comes from an
+  *unrelated* cluster of the same name. It then keeps its log unchanged and stops replying to the leader (``rollback.py``).
 
 This module decides what each message and tick changes, and which write must be synced before which message is sent. Time is a
 tick count, the wall clock and the timeout jitter are arguments, and the driver reports a finished write by calling
@@ -69,7 +73,7 @@ _FromLeader = AppendEntries | Heartbeat | InstallSnapshot
 
 
 class Consensus(BootstrapNode):
-    """One node of a Raft group. See the module docstring for the call order, and ``NodeState`` for the constructor."""
+    """One node of a Raft group, without I/O. Feed it ticks and messages, and collect its output with the ``take_*`` methods."""
 
     # -- time -----------------------------------------------------------------------------------------------------
     def tick(self) -> None:
@@ -90,7 +94,7 @@ class Consensus(BootstrapNode):
             self.campaign()
 
     def peer_gone(self, peer: NodeId) -> bool:
-        """Note that a peer's process seems to have ended. Return whether it is the leader, and the election was brought forward.
+        """Note that a peer's process seems to have ended. If it is the leader, hold the election sooner and return ``True``.
 
         This node then acts as if the election timeout had passed: it grants pre-votes, and campaigns after a short random delay.
         A wrong guess is harmless, because the leader's next message undoes it and a pre-vote needs a majority that agrees.
@@ -134,7 +138,7 @@ class Consensus(BootstrapNode):
 
     @property
     def _may_win(self) -> bool:
-        """Whether this log is complete enough for a leader. Only after a restore of the whole cluster can it be too short."""
+        """Whether this node may lead. After a restore of the whole cluster, only a node with the most complete log may."""
         return self.log.is_up_to_date(self.last_index, self.last_term)
 
     def _leader_is_alive(self) -> bool:
@@ -152,7 +156,8 @@ class Consensus(BootstrapNode):
             and self.may_vote
             and not (self._leader_is_alive() or self._goes_first(message))
         )
-        term = message.term - 1 if granted else self.current_term  # the sender's own term is ``message.term - 1``
+        # A pre-vote asks about the sender's next term. A grant carries the sender's current term, so as not to advance it.
+        term = message.term - 1 if granted else self.current_term
         self._reply(message.sender, VoteReply(term, self.node_id, message.term, granted, pre_vote=True))
 
     def _on_request_vote(self, message: RequestVote) -> None:
@@ -329,7 +334,7 @@ class Consensus(BootstrapNode):
         if message.barrier is not None:
             self.repair.barrier_received(message.barrier, self.current_term, message.sender)
         prev_index, last = message.prev_index, message.prev_index + len(message.entries)
-        # First check for conflicts that standard Raft rules out. They mean that the cluster has lost entries or has two origins.
+        # First check for conflicts that standard Raft rules out: the leader has lost entries, or is from an unrelated cluster.
         contradiction = self.log.contradiction(prev_index, message.prev_term, message.entries)
         if contradiction is None and self.log.matches(prev_index, message.prev_term):
             contradiction = self.log.forked_before(prev_index, message.entries)
@@ -340,7 +345,7 @@ class Consensus(BootstrapNode):
         if self.rollback.contradiction:
             self._keep_log()
             return
-        self._settled_index = self._settled_index or max(prev_index, message.commit_index)  # see ``may_lack_records``
+        self._settled_index = self._settled_index or max(prev_index, message.commit_index)  # used by ``may_lack_records``
         if prev_index >= self.commit_index and not self.log.matches(prev_index, message.prev_term):
             hint_index, hint_term = self.log.last_not_after(prev_index, message.prev_term)
             self._reply(message.sender, self._append_reply(False, prev_index, hint_index, hint_term))
@@ -375,10 +380,10 @@ class Consensus(BootstrapNode):
         self._reply(message.sender, self._heartbeat_reply(message.round))
 
     def receiving_from(self, peer: NodeId) -> bool:
-        """Note that part of a long message has arrived. Return whether it was treated as an overdue heartbeat of the leader.
+        """Note that part of a long message has arrived from ``peer``, and return whether it was treated as a heartbeat.
 
-        Heartbeats queue behind the message. Without this, an entry that takes an election timeout to transfer would depose
-        every leader that sends it. The reply has heartbeat number 0, which no leader uses, so it confirms no linearizable read.
+        It is if ``peer`` is the leader and a heartbeat is overdue. The real heartbeats are queued behind the message, so a slow
+        transfer would otherwise cause an election. The reply has the unused heartbeat number 0, so it confirms no read.
         """
         if peer != self.leader_id or self._silent_ticks <= self._heartbeat_ticks or self.rollback.contradiction:
             return False
@@ -589,9 +594,8 @@ class Consensus(BootstrapNode):
     def write_failed(self) -> tuple[LogEntry, ...]:
         """Record that the batch in flight failed on a full disk: nothing was written and none of its messages were sent.
 
-        If the group has had no other member since this node started, no other disk can hold the entries, so they are dropped
-        and returned. Otherwise they may be on their way to other members, including removed ones, so they are kept and the
-        next ``take_ready`` returns them again.
+        Return the entries that were dropped as a result. A node that has been the only member since it started drops the batch's
+        entries. Any other node may already have sent them to a peer, so it keeps them, and ``take_ready`` returns them again.
         """
         ready = self.in_flight
         assert ready is not None, self

@@ -1,10 +1,12 @@
-"""The exchange of ``PeerReport`` messages, in which peers describe their start and what they remember of each other.
+"""The exchange of ``PeerReport`` messages, in which each node tells a peer its own state and what it remembers of that peer.
 
 The reports reveal a *stale* data directory: an old copy, such as a restored disk snapshot, that lacks votes or entries which the
-node has acknowledged since. ``rollback.py`` makes the comparison. This module decides when a report is sent and what must be
-written first. If this node turns out to be stale, it marks the node as *damaged*, so that it does not vote until it is repaired
-(``repair.py``). Each such loss of data increases the node's *incarnation* number. A node's *confirmed index* is the last entry
-that it has synced and knows to be committed. See guarantee R-16 and ADR 0030.
+node has acknowledged since. ``rollback.py`` compares a report with this node's disk. This module decides when a report is sent
+and what must be written first.
+
+A node that has lost data, by being stale or otherwise, is *damaged*: it does not vote until it is repaired (``repair.py``). Each
+loss increases its *incarnation* number. A node's *confirmed index* is the last entry that it has synced and knows to be
+committed. A ``run_id`` identifies one start of a node's process. See guarantee R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class ReportingNode(NodeState):
         return [name for name in self.membership.all_voters if name != self.node_id]
 
     def _tick_reports(self) -> None:
-        """Query the peers that have not replied, and schedule the peer record to be written once per election timeout.
+        """Query the peers that have not replied, and save what is known about the peers once per election timeout.
 
         At each heartbeat, a leader also reports how far its own log is synced and committed. Followers have no other way to
         learn that, and need it to detect if the leader later restarts on an old copy of its data.
@@ -94,7 +96,7 @@ class ReportingNode(NodeState):
         self.rollback.unrelated.discard(message.sender)
         if self.log.history.excludes(message.marks):
             self.rollback.unrelated.add(message.sender)
-        if message.asks:
+        if message.asks:  # the sender wants a reply, which must wait until what it says about the sender is on disk
             reply = Outbound(message.sender, self.report_to(message.sender))
             unwritten = self.memory.is_due or (self.in_flight is not None and self.in_flight.remembered is not None)
             outbox = self._send_after_sync if unwritten else self._send_now
@@ -102,13 +104,14 @@ class ReportingNode(NodeState):
         committed_term = self.log.term_at(self.log.commit_index) or 0
         reason = self.rollback.reported(message, self.repair.incarnation, committed_term)
         if reason:
-            self.rollback.reason = "" if self.damaged else reason  # a wiped disk with a wrong clock is not a stale directory
+            # A node that is already damaged, for example by a wiped disk, must not report its directory as merely stale.
+            self.rollback.reason = "" if self.damaged else reason
             self._give_up_vote(max(self.repair.incarnation, message.remembered.incarnation) + 1)
         return bool(reason)
 
     def _give_up_vote(self, incarnation: int) -> None:
         """Record a loss of data, numbered ``incarnation``. The node sends no reply until that is on disk, and does not vote."""
-        self.memory.copied_incarnation = 0 if self.damaged else incarnation
+        self.memory.copied_incarnation = 0 if self.damaged else incarnation  # set only if staleness is the sole damage
         self.repair = Repair(incarnation, damaged=True, unsaved=True)
         self._had_log = True
         self.memory.reports.clear()

@@ -2,12 +2,12 @@
 
 A follower is in one of three states:
 
-* *probe*: the point where the logs match is unknown. One append is sent at a time, and the reply is a match or a hint.
+* *probe*: the point where the logs match is unknown. One append is sent at a time; a rejection says where to try next.
 * *replicate*: the logs match at ``match_index``. Appends are pipelined, up to a *window* of unacknowledged ones (``Limits``).
 * *snapshot*: the follower needs compacted entries, so it is only offered a snapshot.
 
-A follower that has lost synced data reports that it is *damaged*, in a new *incarnation*. The leader then sets a *barrier*: a new
-entry that the follower must reach before it may vote again (``repair.py``).
+A follower that has lost synced data increases its *incarnation* number and reports that it is *damaged*. The leader then sets a
+*barrier*: a new entry that the follower must reach before it may vote again (``repair.py``).
 
 Invariants: ``match_index < next_index``; ``match_index`` decreases only when the follower has lost synced data (a new
 incarnation); a damaged follower counts towards no quorum; ``inflight_bytes`` is the total size of the appends in the window.
@@ -33,7 +33,7 @@ class Limits:
     max_append_bytes: int = (1 << 20) - (64 << 10)
     """Maximum payload bytes per append; a single larger entry is sent on its own.
 
-    An append of several entries, including its headers, fits within the minimum of ``cluster.max_frame_bytes``.
+    The default leaves room for headers within the smallest allowed value of ``cluster.max_frame_bytes``.
     """
     max_inflight_appends: int = 64
     max_inflight_bytes: int = 8 << 20
@@ -127,10 +127,10 @@ class Progress:
 
     # -- replies --------------------------------------------------------------------------------------------------
     def heard(self, now: int, incarnation: int, damaged: bool, leader_last: LogIndex) -> bool:
-        """Record a reply. Return ``False`` if it predates the follower's loss or repair of data and must be ignored (R-16).
+        """Record a follower's reply. Return ``False`` if it was sent before a data loss or a repair, and must be ignored (R-16).
 
-        When damage is first seen, the repair target (barrier) is set to the *next* entry, which the caller must propose
-        (``Leader.barrier_wanted``).
+        ``incarnation`` grows each time the follower loses data, and ``damaged`` means that it awaits repair. A newly damaged
+        follower must catch up to the entry after ``leader_last``, the leader's last index. The caller must propose that entry.
         """
         if incarnation < self.incarnation or (damaged and incarnation == self.undamaged_incarnation):
             return False

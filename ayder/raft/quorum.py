@@ -1,6 +1,7 @@
 """Quorum arithmetic for votes and commitment.
 
-In a joint configuration, a decision needs a majority of both halves: the old voters and the new voters.
+While the voters change, the configuration is *joint*, and a decision needs a majority of both halves: the old voters
+(``outgoing``) and the new ones (``incoming``).
 
 Invariant: any two quorums of one configuration share a member, and so do a quorum of a joint configuration and a quorum of
 either of its halves. References: thesis 3.4 (votes), 3.6 (commitment), 4.3 (joint consensus).
@@ -33,7 +34,7 @@ def committed_index(voters: Collection[str], match_index: Mapping[str, int]) -> 
 
 
 def joint_committed_index(incoming: Collection[str], outgoing: Collection[str], match_index: Mapping[str, int]) -> int:
-    """Return the highest index synced by a majority of ``incoming`` and, unless it is empty, of ``outgoing``."""
+    """Return the highest index synced by a majority of the new voters (``incoming``) and of any old ones (``outgoing``)."""
     index = committed_index(incoming, match_index)
     return min(index, committed_index(outgoing, match_index)) if outgoing else index
 
@@ -51,7 +52,7 @@ def vote_lost(voters: Collection[str], rejected: Collection[str]) -> bool:
 def joint_vote(
     incoming: Collection[str], outgoing: Collection[str], granted: Collection[str], rejected: Collection[str]
 ) -> VoteResult:
-    """Return the result of an election. Winning needs a majority of ``incoming`` and, unless it is empty, of ``outgoing``."""
+    """Return an election's result. Winning needs a majority of the new voters (``incoming``) and any old ones (``outgoing``)."""
     halves = [incoming, outgoing] if outgoing else [incoming]
     if all(vote_won(half, granted) for half in halves):
         return VoteResult.WON

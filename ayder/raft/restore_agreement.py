@@ -2,8 +2,8 @@
 
 Disk snapshots of several machines are never taken at the same instant. The node with the newest one therefore remembers votes
 and entries of the others that their own disks lack. Those disks count as *stale*, so their nodes are marked as *damaged* and
-stop voting, which leaves no majority to repair them. But if every voter is present, nothing that was restored is missing, so
-they can all resume from the most complete log among them.
+stop voting, which leaves no majority to repair them. But once every voter has reported, the most complete of their logs is known
+to have every committed entry that the snapshots contain, so they can all resume from that log.
 
 Invariant: the cluster never resumes before every voter has reported, and never with a disk that lost data or was wiped,
 because such a log says nothing about what the node had acknowledged. See ADR 0030.
@@ -40,7 +40,7 @@ def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerRepor
         return None
     voter_reports = [reports[name] for name in voters]
     can_be_repaired = membership.has_quorum([report.sender for report in voter_reports if not report.damaged])
-    has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)  # ``copied`` means only stale
+    has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)  # damaged, and not merely stale
     if can_be_repaired or has_lost_disk:
         return None
     newest_term = max(report.term for report in voter_reports)

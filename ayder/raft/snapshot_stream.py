@@ -3,11 +3,13 @@
 A snapshot is a *set* of files, called *parts*. The leader *pins* the set, which keeps its files available during the
 transfer.
 
-``InstallSnapshot`` carries only the list of parts (the *manifest*), so it is an *offer*. The follower holds it back, requests the
-parts with ``SnapshotRequest`` in *chunks* of 256 KiB, and passes the offer to consensus once all parts are on disk and verified.
-The follower sets the pace: the leader sends one chunk per request, when the connection to that follower asks for its next
-message. Queued heartbeats therefore go first, and nothing is read ahead. A transfer survives reconnections and leader changes,
-because the next offer of the same set resumes it. The files are handled in ``storage/snapshots/``.
+1. The leader sends an *offer*: an ``InstallSnapshot`` message that carries only the list of parts (the *manifest*).
+2. The follower requests the parts in *chunks* of 256 KiB. The leader reads a chunk only when the connection is ready to send it,
+   so heartbeats are not held up.
+3. Once all parts are on disk and verified, the follower passes the offer to ``Consensus``, which has the log replaced.
+
+A transfer survives reconnections and leader changes, because the next offer of the same set resumes it. The files are handled in
+``storage/snapshots/``.
 
 Invariants: at most ``WINDOW`` chunks are requested at a time, and at most that many are buffered; a leader holds one chunk
 per peer and one pinned set; every wait has a timeout; a set unused for ``PIN_IDLE_S`` is released. Reference: thesis 5.1 -
@@ -124,6 +126,7 @@ class SnapshotSender:
     def offer(self, plan: SendSnapshot) -> InstallSnapshot | None:
         """Return the offer for a follower that needs a snapshot, or ``None`` if the snapshot is still being prepared."""
         pinned = self._pinned
+        # The snapshot must be committed, and recent enough that the log still has the entries after it.
         if pinned is None or not plan.first_index - 1 <= pinned.manifest.index <= self._consensus.commit_index:
             self._pin_wanted.set()
             return None
@@ -208,8 +211,8 @@ class SnapshotSender:
     async def _recover(self) -> None:
         """Try to write a checkpoint because no snapshot was available, and pause before the next attempt (guarantee R-17).
 
-        A checkpoint can only be written once the log is committed, and the quorum for that may depend on the very follower that
-        needs the snapshot. So a leader that cannot commit its log during the pause transfers leadership.
+        A checkpoint needs a committed log, and committing may need the follower that is waiting for the snapshot. To break that
+        deadlock, a leader that cannot commit its log during the pause transfers leadership.
         """
         consensus = self._consensus
         last_index, retry_at = consensus.last_index, trio.current_time() + _PIN_RETRY_S
@@ -392,7 +395,7 @@ class SnapshotReceiver:
         raise _TransferFailed(f"{part.name} failed its checksum twice")
 
     async def _pull(self, index: LogIndex, number: int, part: Part, start: int) -> None:
-        """Download one snapshot file from byte ``start`` onwards, with at most ``WINDOW`` chunk requests in flight."""
+        """Download file ``number`` of the snapshot at log index ``index``, from byte ``start`` on, with pipelined requests."""
         received = requested = start
         timeouts = 0
         while received < part.size:

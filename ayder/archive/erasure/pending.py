@@ -1,8 +1,10 @@
 """The pending erasures of an archive, stored in *erasure lists* (MessagePack objects). Calls block and run in worker threads.
 
 An erasure permanently removes the data with certain keys, which it names by salted hashes (*digests*). It is *pending* while
-the archive may still hold that data, and a restore then omits the data itself. ``eraser.py`` removes the data from the archive
-and then deletes the list. A list is always uploaded before the log entries that contain its erasures.
+the archive may still hold that data. A restore reads the pending erasures and leaves their data out. ``eraser.py`` removes the
+data from the archive and then deletes the list. A list is always uploaded before the log entries that contain its erasures.
+
+``history_id`` names one continuous archived log. ``correction_ms`` converts the time in a log entry to wall-clock time.
 """
 
 from __future__ import annotations
@@ -74,12 +76,12 @@ class ErasureList:
             self.pending = {name: erasures for name, erasures in self.pending.items() if name not in names}
 
     def has(self, index: LogIndex) -> bool:
-        """Return whether the erasure at ``index`` may still be pending."""
+        """Return whether the erasure at log index ``index`` may still be pending. Any may be, if a list is unreadable."""
         return bool(self.damages) or any(erasure.index == index for erasure in self.erasures)
 
 
 def erasures_in(entry: LogEntry, history_id: HistoryId, correction_ms: int) -> list[ArchivedErasure]:
-    """Return the erasures that a log entry starts."""
+    """Return the archive's record of each erase command in ``entry``. ``correction_ms`` converts log time to wall-clock time."""
     timestamp_ms = entry.log_time_ms + correction_ms
     return [
         _to_archived(history_id, entry.index, timestamp_ms, command.topic_ids, command.salt, command.digests)

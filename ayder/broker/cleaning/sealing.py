@@ -4,16 +4,17 @@
 segment is *covered* once it precedes both: no restart needs its entries, even if one checkpoint is damaged. Only covered segments
 are collected or erased.
 
-To cover a recent entry, ``Sealer.cover_wanted`` rolls the open segment (closes it and starts a new one) early, as often as it
-takes. A checkpoint needs a segment that is not empty, so a leader appends a no-op entry, and a follower waits for one.
+To *roll* the open segment is to close it and start a new one. ``Sealer.cover_wanted`` covers a recent entry *early*, without
+waiting for segments to fill: it rolls the segment and writes a checkpoint, repeatedly. An empty segment cannot be rolled, so a
+leader first appends a no-op entry, and a follower waits for one.
 
 A checkpoint holds the whole state, which can be far larger than a segment. Two rules bound the checkpoints' share of the bytes
 written (ADR 0005). Backups, erasures, an operator's request and a full disk override both.
 
-* At the end of a segment, the checkpoint is skipped unless the log since the previous checkpoint is ``_LOG_RATIO`` times as
-  large as that checkpoint. A restart replays at most that much log, plus the open segment.
-* Covering segments early takes two or three extra checkpoints. It is not repeated until the log has grown by ``_LOG_RATIO`` times
-  their size, unless it would free that many bytes (``freed_bytes_per_cover``).
+* A checkpoint is written at the end of a segment only once the log has grown by ``_LOG_RATIO`` times the size of the previous
+  checkpoint. A restart replays at most that much log, plus the open segment.
+* Covering early costs two or three extra checkpoints. Before it is repeated, ``_LOG_RATIO`` times their total size must either
+  have been written to the log, or be freed as a result (``freed_bytes_per_cover``).
 
 Invariant: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
 entries from which to rebuild it.
@@ -54,7 +55,7 @@ _SEALED_POLL_S = 0.02
 _COVER_S = 60.0
 """Maximum time, in seconds, that one call of ``cover_wanted`` spends on checkpoints. The next call continues."""
 _FOLLOWER_COVER_S = 5.0
-"""The shorter ``_COVER_S`` of a follower that reclaims space: on a full disk, it cannot help to commit entries meanwhile."""
+"""Replaces ``_COVER_S`` on a follower that reclaims space. It is short, because a follower with a full disk holds up commits."""
 _ENTRY_POLL_S, _ENTRY_POLLS = 0.1, 30
 """Interval and number of checks while a follower waits for the entry that it needs for its next checkpoint."""
 
@@ -77,7 +78,7 @@ class Sealer:
         self.lock = trio.Lock()
         """Held while a segment is sealed or a checkpoint is written."""
         self.checkpoint_index = self.collectable_index
-        """The log index of the newest checkpoint. Until the first segment is sealed, it may be that of the one before."""
+        """The log index of the newest checkpoint. Until ``_knows_newest`` is set, it may be that of the older checkpoint."""
         self.checkpoint_bytes = 0
         """The size of the newest checkpoint."""
         self._knows_newest = False
@@ -168,7 +169,7 @@ class Sealer:
         self._skipped = None
 
     def _seal(self, end: SegmentEnd) -> None:
-        """Seal a segment. Runs in a worker thread and pauses like ``_write_checkpoint``."""
+        """Seal a segment in a worker thread, pausing now and then so that the event loop can take the GIL."""
         end.state.collect(partial(time.sleep, _ENCODING_PAUSE_S))
         end_offsets, log_starts = end.state.offsets()
         if frees_space(self._store):
@@ -219,7 +220,8 @@ class Sealer:
         """The log index up to which the checkpoints have made segments unnecessary for a restart or a snapshot."""
         if self._driver.alone:
             return self.collectable_index
-        # If the newest checkpoint is damaged, a member builds snapshots from the previous one and the segment that ends there.
+        # A cluster member also keeps the segment that ends at the older checkpoint, hence the - 1. It needs that segment to build
+        # a snapshot if the newest checkpoint is damaged.
         return max(0, self.collectable_index - 1)
 
     @property
@@ -251,7 +253,7 @@ class Sealer:
     async def _write_wanted_checkpoints(self) -> None:
         try:
             while self.awaits_checkpoints and await self._has_open_entry():
-                # A segment is collected as a whole, and entries may have joined it before it was rolled.
+                # Only whole segments are collected, so extend the target to the end of its segment, which may have grown.
                 self.want_covered(self.end_of_segment(self._wanted_index))
                 await self.seal_until(self._store.last_index)
         except StorageFull as full:

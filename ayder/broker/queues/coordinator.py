@@ -1,12 +1,16 @@
 """Serve the requests of queue workers: create queues, wait for records, and acknowledge, nack or extend leases.
 
-A receive repeats these steps until it has records or its deadline passes:
+Each queue has a ``Dispatcher``, which chooses the records to deliver but cannot wait for I/O. A receive repeats these steps until
+it has records or its deadline passes:
 
-1. Do the work that blocks the queue's ``Dispatcher``: read a missing page, end the delays of erased records, and dead-letter
-   the records that have no attempts left.
+1. Do the slow work that the dispatcher needs. Read a page of records from disk, dead-letter the *exhausted* records (those with
+   no attempts left), and end the delays of records whose data has been erased.
 2. Let the dispatcher select records and propose their *leases*, which reserve them for the worker for a limited time. If there
    are none, sleep until there may be some.
 3. Wait until the leases have been applied. If a concurrent change took all the records, start again.
+
+A *feature level* is a version of the log format. An operation that a newer release added can be proposed only once every member
+of the cluster supports its level.
 
 Requests are served only on the leader, and every wait has a deadline. All state here is discarded when leadership changes;
 the next leader rebuilds it from the replicated state.
@@ -106,7 +110,7 @@ class QueueCoordinator:
         self._groups_expire = config.topics.group_idle_ms > 0
 
     def forget_records(self, uids: Collection[int]) -> None:
-        """Drop what was read from these partitions, because some of their records have been erased."""
+        """Drop the cached data of the partitions with the ids ``uids``, because some of their records have been erased."""
         self.dead_letters.forget(uids)
         self.visibility.forget(uids)
         for dispatcher in self._dispatchers.values():
@@ -249,6 +253,7 @@ class QueueCoordinator:
             if batch is not None:
                 if batch.count:
                     await self._wait_applied(dispatcher, batch)
+                # From ``Incomplete.COMMIT`` up, the search for records stopped early, so it may continue past the deadline.
                 until = scan_until if batch.incomplete >= Incomplete.COMMIT else deadline
                 if batch.leased or trio.current_time() >= until or self._proposer.shutting_down:
                     return batch
@@ -258,7 +263,7 @@ class QueueCoordinator:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
     def _is_deleted(self, queue: Queue) -> bool:
-        """Return whether the queue has been deleted but its topic has not, so that the worker's next receive starts a new one."""
+        """Return whether the queue has been deleted but its topic has not. The worker's next receive then recreates the queue."""
         return queue.queue_id not in self._state.queues.by_id and queue.topic_id in self._state.catalogue.by_id
 
     def _must_end_delays(self, dispatcher: Dispatcher) -> bool:
@@ -309,8 +314,8 @@ class QueueCoordinator:
     async def _select(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
         """Choose records, reading one page from disk if there are none in memory.
 
-        The page is chosen, read and used under one lock, so no other worker can replace it. The queue therefore advances with
-        every read, whatever the caches hold.
+        The page is read and used under one lock, so that no other worker can evict it in between. Every disk read therefore
+        makes progress, even if the caches are full.
         """
         batch = await self._acquire(dispatcher, options)
         if batch.count or dispatcher.cache_miss is None:
@@ -341,7 +346,7 @@ class QueueCoordinator:
                 with trio.CancelScope(shield=True):
                     dispatcher.pages.loaded = await self._read(miss)
         finally:
-            dispatcher.cache_miss = None  # Cleared last, because workers that arrive during the read report the same page.
+            dispatcher.cache_miss = None  # Cleared last, because workers that arrive during the read set it again.
 
     async def _read(self, miss: CacheMiss) -> Page:
         if miss.count <= _FEW_RECORDS and miss.max_bytes > _SHORT_READ_BYTES:
@@ -410,7 +415,9 @@ class QueueCoordinator:
         try:
             self._levels.propose(RELEASE_LEVEL)
             kind = QueueOpKind.RELEASE
-        except AyderError:  # a member may run release 0.2.0, which can only count the attempt
+        except (
+            AyderError
+        ):  # a member may run release 0.2.0, which lacks RELEASE; a nack also frees the record but uses an attempt
             kind = QueueOpKind.NACK
         # Last range first, because with partition ordering each operation also ends the leases of later records.
         return [
@@ -432,7 +439,7 @@ class QueueCoordinator:
         return await self._last_attempts.nack(self.dispatcher(queue, topic), ranges, delay_ms, reason)
 
     async def plan_nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> NackPlan:
-        """Prepare a transactional nack that has a reason or includes a last attempt. Raises ``AyderError``."""
+        """Prepare the dead letters and failure reasons that a transaction writes to nack ``ranges``. Raises ``AyderError``."""
         plan = await self._last_attempts.plan_nack(queue, topic, ranges, reason, max_bytes)
         plan.notes = tuple(await self._failure_notes(queue, topic, plan.redeliver, reason))
         return plan
@@ -445,7 +452,8 @@ class QueueCoordinator:
                 self.settle(queue, topic, notes, IGNORE_OUTCOME)
 
     async def _failure_notes(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> list[QueueOp]:
-        # A nack must not raise the feature level: workers that already send reasons would then end the chance to downgrade.
+        # Storing a reason needs feature level 3. Below it, drop the reason instead of raising the level: that would rule out
+        # a downgrade, and workers written for older releases already send reasons.
         if not reason or self._state.level < LEVEL_3:
             return []
         return await failure_notes(self._fetcher, queue, topic, ranges, reason)
@@ -474,7 +482,7 @@ class QueueCoordinator:
         return {Position(rejection.partition, rejection.offset): rejection.reason for rejection in result.rejected}
 
     def require_control(self) -> None:
-        """Propose the feature level that ``PAUSE``, ``CANCEL`` and ``RUN_NOW`` need. Raises ``AyderError``."""
+        """Raise the feature level (log format version) to 3, which pause, cancel and run-now need. Raises ``AyderError``."""
         self._levels.propose(LEVEL_3)
 
     async def _control(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Sequence[Outcome]:

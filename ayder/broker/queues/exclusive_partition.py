@@ -1,4 +1,4 @@
-"""Dispatch state for a partition that is assigned to a single worker, its *owner*.
+"""Finds the next records to deliver from a queue partition that is assigned to a single worker, its *owner*.
 
 ``records`` holds the unfinished records from ``floor`` up to ``frontier``, the first unread offset. They are stored in *chunks*
 of columns, in which ``until`` is the time at which a record's lease or delay ends (``state/in_flight.py``).
@@ -18,10 +18,11 @@ _NEVER: Final = sys.maxsize
 
 
 class ExclusivePartition:
-    """Finds the next records of a partition in strict offset order: a waiting record blocks all later ones.
+    """Finds the next records of a partition in strict offset order: a delayed record blocks all later ones.
 
-    The leased records always precede the waiting ones. This class remembers where they end, so that a call does not scan them
-    again. Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
+    The leased records always come first, and this class remembers where they end so that it need not scan them again.
+    ``records`` reports its changes by calling ``waits`` and ``finished``. ``on_available`` is called when a record may become
+    available earlier than expected.
     """
 
     def __init__(self, records: InFlightRecords, on_available: Callable[[], None]) -> None:
@@ -32,7 +33,7 @@ class ExclusivePartition:
         """An unread record that is known to be delayed until the log time ``delayed_until_ms``."""
         self.delayed_until_ms = 0
         self.lookahead = 0
-        """Number of additional records to read next time, so that a long series of skipped records takes few operations."""
+        """Number of extra records to read next time, so that skipping many undeliverable records takes few log operations."""
         self._leased_to = 0
         """Every unfinished record before this offset has a lease that lasts until at least ``_leased_until_ms``."""
         self._leased_until_ms = _NEVER
@@ -40,6 +41,7 @@ class ExclusivePartition:
         records.watcher = self
 
     def waits(self, first: int, _count: int, until_ms: int) -> None:
+        """Note that the records from offset ``first`` on have a new lease or delay, which ends at ``until_ms``."""
         if first < self._leased_to:
             if self.records.lease_of(first):
                 self._leased_until_ms = min(self._leased_until_ms, until_ms)
@@ -64,7 +66,7 @@ class ExclusivePartition:
         return None
 
     def _next_due_ms(self, now_ms: int) -> int:
-        """Return the log time before which the record after the leased ones is not due, or 0 if no delay is known."""
+        """Return the log time at which the first record without a lease becomes due, or 0 if no delay is known."""
         unleased = self._first_unleased(now_ms)
         if unleased is not None:
             _, until_ms = unleased

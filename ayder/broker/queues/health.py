@@ -30,7 +30,7 @@ MISCONFIGURED: Final = "misconfigured"
 KINDS: Final = (FULL, STUCK, MISCONFIGURED)
 
 _STUCK_ATTEMPTS: Final = 10
-"""Number of deliveries after which a record is stuck if it has no attempt limit; 7 minutes with the default backoff."""
+"""Deliveries after which a record with no attempt limit counts as stuck. They take 7 minutes with the default backoff."""
 _INTERVAL_S: Final = 5.0
 _QUEUES_PER_INTERVAL: Final = 2_000
 _PARTITIONS_PER_REQUEST: Final = 64
@@ -136,7 +136,7 @@ class QueueMonitor:
         return len(self._affected[kind])
 
     def warnings(self) -> list[str]:
-        """Return the health warnings (``Node.warning_sources``). They are public, so they do not name the queues."""
+        """Examine a few more queues, and return the warnings for ``/ready``. That endpoint is public, so they name no queue."""
         partitions = 0
         for _ in range(self._rotation_length()):
             partitions += self._examine_next()
@@ -149,7 +149,7 @@ class QueueMonitor:
         ]
 
     def _rotation_length(self) -> int:
-        """Return an upper bound on the steps that reach every queue, and every deleted queue that is still counted."""
+        """Return enough calls of ``_examine_next`` to visit every queue, including deleted ones still listed with a problem."""
         return len(self._pending) + len(self._state.queues.by_id) + sum(map(len, self._affected.values()))
 
     def _examine_next(self) -> int:

@@ -5,8 +5,8 @@ copies, provided that the leases still hold. A message that is deleted or purged
 
 A task starts as ``RUNNING``, and ends in one of three final states:
 
-* ``COMPLETED``: no message is visible, or it has moved as many as were visible at its start. That limit stops a message that
-  fails again from circulating forever.
+* ``COMPLETED``: no message is available, or the task has moved as many as were available when it started. Without that limit,
+  a message that is dead-lettered again would circulate forever.
 * ``CANCELLED``: by request.
 * ``FAILED``: a message has no destination, or is too large to copy. The message stays in the dead-letter queue.
 
@@ -59,7 +59,7 @@ _PREFIX: Final = namespace_prefix("_sqs_moves")
 _BATCH_MESSAGES: Final = 250
 _BATCH_BYTES: Final = 4 << 20
 _LEASE_MS: Final = 1
-"""The leases expire at once, so that a failover leaves no message hidden. An expired lease is still valid for the move."""
+"""Short, so that a failover leaves no message hidden. The move can use an expired lease until the message is leased again."""
 _RETRY_S: Final = 1.0
 
 
@@ -210,6 +210,7 @@ class MoveTasks:
         is_drained = limit <= 0
         if not is_drained:
             batch = await self._queues.receive(source, dead, ReceiveOptions(limit, _BATCH_BYTES, _LEASE_MS), 0)
+            # From ``Incomplete.COMMIT`` up, the receive stopped early, so an empty batch does not show that the queue is empty.
             is_drained = not batch.leased and batch.incomplete < Incomplete.COMMIT and not source.is_paused
             await self._move(task, source, dead, batch)
         if task.failure:
@@ -222,7 +223,7 @@ class MoveTasks:
         return (task.moved - moved_before) / task.per_second if task.per_second else 0
 
     async def _move(self, task: MoveTask, source: Queue, dead: Topic, batch: LeasedBatch) -> None:
-        """Move leased messages in order, stopping at the first that cannot be moved, and release the rest."""
+        """Move ``batch`` out of the dead-letter topic ``dead``. Stop at the first message that fails, and release the rest."""
         letters = [letter for leased in batch.leased for letter in leased_records(leased.page, leased.lease)]
         done = 0
         try:
@@ -240,11 +241,12 @@ class MoveTasks:
     def _destination(self, task: MoveTask, dead: Topic, letter: LeasedRecord) -> str | None:
         """Return the name of the queue to move a message to, or an empty string if that is unknown.
 
-        Return ``None`` if the message needs no copy, because a redrive through ayder's own API has already handled it.
+        Return ``None`` if the message needs no copy, because the native ``/redrive`` endpoint has already handled it.
         """
         origin = letter.origin
         if origin.get(GROUP) != SQS_GROUP:
             return task.destination
+        # That endpoint keeps its own queue on the dead-letter topic, in which the messages that it has handled are finished.
         progress = self._queues.find(dead, redrive_group(SQS_GROUP))
         if progress and progress.in_flight[dead.partitions[letter.partition].uid].refusal(letter.offset, 0) == FINISHED:
             return None
@@ -253,7 +255,10 @@ class MoveTasks:
         return task.destination
 
     async def _move_to(self, name: str | None, task: MoveTask, source: Queue, dead: Topic, letters: list[LeasedRecord]) -> int:
-        """Return how many of the leading messages were moved to the queue ``name``, and note any failure in ``task``."""
+        """Move ``letters`` in order to the queue ``name``, and return how many were moved. Any failure is noted in ``task``.
+
+        If ``name`` is ``None``, only acknowledge them.
+        """
         if name is None:
             ops = [QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters]
             await submit_and_wait(self._queues.dispatcher(source, dead), ops)

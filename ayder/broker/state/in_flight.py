@@ -3,7 +3,8 @@
 A *lease* gives a record to one worker until a deadline. ``frontier`` is the first offset that the queue has never read. Earlier
 records that are not yet acknowledged are stored here in columns, at 26 bytes per record, or 34 in a queue ordered by key. The
 columns are split into *chunks* of a few thousand records, so that a change moves little memory and checkpoints can share chunks
-copy-on-write. ``broker/queues/`` decides which record to deliver next.
+copy-on-write. ``until`` is the time at which a record's lease or delay ends. All times are *log time*, the replicated clock in
+the log's entries. ``broker/queues/`` decides which record to deliver next.
 
 A record is in one of these states:
 
@@ -11,11 +12,11 @@ A record is in one of these states:
 * *Leased*: it has a lease number, and ``until`` is in the future. ``release`` (a nack) delays it, and ``revoke`` makes it
   available.
 * *Delayed*: it has no lease number, and ``until`` is in the future.
-* *Available*: ``until`` has passed, so ``lease_again`` can lease it. Until then, the receipt of an expired lease stays valid.
+* *Available*: ``until`` has passed, so ``lease_again`` can lease it. Until it does, the last worker can still acknowledge it.
 * *Finished*: before ``frontier`` and no longer stored, because it was acknowledged, dead-lettered, cancelled or trimmed.
 
-A request to cancel an unread record, or to run it now, only adds a *mark* to ``cancelled`` or ``expedited``. Reading up to the
-record would cost as much as the backlog before it. The mark takes effect when the frontier reaches the record.
+A request to cancel an unread record, or to run it now, only *marks* it, by adding its offset to ``cancelled`` or ``expedited``.
+The mark takes effect when the frontier reaches the record. Acting at once would mean reading all the unread records before it.
 
 Invariants: every mark is at or after ``frontier``. Offsets increase within and across chunks, and all are below ``frontier``.
 """
@@ -34,7 +35,7 @@ _SPARSE_RECORDS: Final = CHUNK_RECORDS // 8
 """A chunk with fewer records than this is merged with a neighbour, if both are small."""
 _MAX_ATTEMPTS: Final = (1 << 16) - 1
 MAX_MARKS: Final = 100_000
-"""Maximum number of a partition's unread records that are cancelled or set to run now. Existing logs depend on this value."""
+"""Maximum number of unread records that are cancelled or set to run now. Changing it would change how existing logs replay."""
 
 Refused = tuple[int, str]
 """An offset and the reason why its receipt, or an operation on it, was rejected."""
@@ -68,8 +69,8 @@ class RecordState(NamedTuple):
 class _Hidden(NamedTuple):
     """The cached numbers of records in one ``Chunk`` that cannot be delivered now, because they are leased or delayed.
 
-    They are valid from log time ``from_ms`` to ``until_ms``, while the chunk has ``size`` records. An acknowledgement changes
-    the size, so its fast path need not clear the cache.
+    They are valid from log time ``from_ms`` to ``until_ms``, and only while the chunk has ``size`` records. Removing a record
+    therefore invalidates them, without the cost of clearing the cache.
     """
 
     leased: int
@@ -149,7 +150,7 @@ class InFlightImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     cancelled: list[int] = []
     expedited: list[int] = []
     failures: dict[int, Failure] = {}
-    """The last three fields need feature level 3, and are written only if one of them is not empty."""
+    """Release 0.4.0 added the last three fields. They are omitted while all are empty, so older releases can read the rest."""
 
 
 class InFlightRecords:
@@ -293,9 +294,9 @@ class InFlightRecords:
         return chunk
 
     def add(self, count: int, until_ms: int, lease: int, keys: array[int] | None, *, is_each: bool = False) -> None:
-        """Add the next ``count`` records under ``lease`` until log time ``until_ms``. Lease 0 delays them until then instead.
+        """Lease the next ``count`` unread records until log time ``until_ms``, or only delay them if ``lease`` is 0.
 
-        With ``is_each``, every record gets its own lease, numbered consecutively from ``lease``.
+        ``keys`` holds their key hashes. With ``is_each``, every record gets its own lease, numbered consecutively from ``lease``.
         """
         first = self.frontier
         self.frontier = first + count
@@ -327,7 +328,7 @@ class InFlightRecords:
             self.watcher.waits(first, count, until_ms)
         if self.expedited:
             for offset in _take_range(self.expedited, first, self.frontier):
-                if not lease and until_ms:  # the leader chose this delay before the mark was applied
+                if not lease and until_ms:  # the record was set to run now, so end the delay that was just added
                     self.release(offset, 0)
 
     def skip(self, offset: int) -> None:
@@ -351,7 +352,7 @@ class InFlightRecords:
         return ""
 
     def run_now(self, offset: int, now_ms: int) -> str:
-        """End the delay of an existing record that no worker is processing. The result is like that of ``cancel``."""
+        """End the delay of an existing record that no worker is processing. Return ``""``, or the reason why that failed."""
         if reason := self._why_not_controllable(offset, now_ms):
             return reason
         if offset >= self.frontier:
@@ -373,7 +374,7 @@ class InFlightRecords:
         return LEASED if state.lease and state.until_ms > now_ms else ""
 
     def note_failure(self, offset: int, lease: int, encrypted: bytes, limit: int) -> None:
-        """Store why a record's current attempt failed, if ``lease`` holds the record. The newest ``limit`` reasons are kept."""
+        """Store the ``encrypted`` reason why a record's attempt failed, if ``lease`` holds it. Keep only the newest ``limit``."""
         state = self.state_of(offset)
         if state is None or not lease or state.lease != lease:
             return
@@ -536,7 +537,7 @@ class InFlightRecords:
     def end_leases(self, from_offset: int) -> None:
         """Revoke all leases from this offset on, so that the records are redelivered in order."""
         stop, leases_left = 0, self.leased
-        for chunk in self.chunks:  # stop after the last lease, which a million waiting records may follow
+        for chunk in self.chunks:  # find the last chunk with a lease, to avoid visiting the delayed records after it
             if not leases_left:
                 break
             stop = chunk.offsets[-1] + 1

@@ -1,7 +1,10 @@
-"""The idempotency window of one partition from feature level 2 on, at about 70 bytes per key (ADR 0011).
+"""The idempotency window of one partition, in a compact form of about 70 bytes per key (ADR 0011).
 
 The window remembers the result of each recent idempotent produce request, so that a retry gets the same result. A request's
 records for one partition are a *run*. A *batch* is a request that may have several runs under one idempotency key.
+
+A cluster uses this form once its feature level (the version of its log format) is 2 or more. Keys that were added before then
+stay in the previous form, an ``IdempotencyWindow``, until they expire.
 
 Each key is a fixed-size *row* (``_RECORD``), and rows are stored in arrival order in *chunks* of up to 256. The newest chunk is
 *open*. A full one is an immutable ``bytes`` object that checkpoints share, so neither taking nor writing a checkpoint does any
@@ -9,12 +12,15 @@ work per key. A row has this little-endian layout::
 
     BLAKE2b-128 of the key | digest of the body, 16 bytes | u64 base offset | u64 log index | u64 log time | u32 result
 
-``result`` is the number of records appended. For a batch, bit 30 is set if it had a single run. If it had several, bit 31 is
-set and the other bits are a position in the *tail*, the bytes after the chunk's last row. That position holds a u16 number
-of runs and, for each run, a u64 base offset and a u32 count.
+``result`` has one of three forms:
 
-``find`` decides from a key's age and position whether it has expired. Memory is released later, a chunk at a time, and at the
-same log entry on every node.
+* For a request that is not a batch, it is the number of records appended.
+* For a batch with one run, it is that number with bit 30 set.
+* For a batch with several runs, it is a position in the *tail* (the bytes after the chunk's last row) with bit 31 set. That
+  position holds a u16 number of runs and, for each run, a u64 base offset and a u32 count.
+
+``find`` decides whether a key has expired from its age and the number of newer keys. Memory is released later, a chunk at a
+time, and at the same log entry on every node.
 
 The index is a linear hash table, derived from the chunks and not part of the replicated state. Each bucket is a byte string of
 8-byte *slots*: the first four bytes of a key's hash (its *fingerprint*) and its row number. A key's bucket number is its hash
@@ -40,7 +46,7 @@ _RECORD_BYTES: Final = _RECORD.size
 _TIME: Final = struct.Struct("<48xQ4x")
 _FINGERPRINT: Final = struct.Struct("<I56x")
 _RECORD_OF_KEY: Final = struct.Struct("<32sQQQI")
-"""``_RECORD``, with the hash and the digest as the one field that a ``RECORD_KEYS`` command has for them."""
+"""The same layout as ``_RECORD``, but with the hash and the digest as one field, which is how ``add_hashed`` receives them."""
 _RUN_COUNT: Final = struct.Struct("<H")
 _RUN: Final = struct.Struct("<QI")
 _ONE_RUN: Final = 1 << 30
@@ -88,9 +94,10 @@ class WindowImage(NamedTuple):
 
 
 class CompactWindow:
-    """A partition's newest ``entries`` idempotency keys and all within the minimum lifetime, but none older than ``window_ms``.
+    """The recent idempotency keys of a partition, each with the result of its first request.
 
-    ``older`` holds the keys from before feature level 2. They expire by the same rule and are never converted.
+    A key is kept while it is among the newest ``entries`` keys or younger than the minimum lifetime in ``limits``, but never for
+    longer than ``window_ms``. ``older`` holds keys in the format of earlier releases, which expire by the same rule.
     """
 
     __slots__ = (
@@ -223,7 +230,10 @@ class CompactWindow:
             self._release_older(self.older, first.log_time_ms)
 
     def add_hashed(self, record_keys: bytes, base_offset: int, log_index: int, now_ms: int) -> None:
-        """Add the keys of a ``RECORD_KEYS`` body, which must be new, for consecutive records from ``base_offset`` on."""
+        """Add one new idempotency key for each of the consecutive records from ``base_offset`` on.
+
+        ``record_keys`` has 32 bytes per record: the hash of its idempotency key, then the digest of its value.
+        """
         buckets, chunk_keys = self._buckets, self._chunk_keys
         for offset, at in enumerate(range(0, len(record_keys), RECORD_KEY_BYTES), base_offset):
             record_key = record_keys[at : at + RECORD_KEY_BYTES]
@@ -265,6 +275,7 @@ class CompactWindow:
         new = len(self._buckets)
         if new > self._mask:
             self._mask = self._mask << 1 | 1
+        # The new bucket's number is the old one's plus the mask's top bit. The keys whose hash has that bit move.
         old, bit = new & (self._mask >> 1), (self._mask >> 1) + 1
         slots = memoryview(self._buckets[old]).cast("Q").tolist()  # the low bits of a slot are those of the key's hash
         stay = [slot for slot in slots if not slot & bit]
@@ -325,7 +336,7 @@ class CompactWindow:
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def generations(self) -> tuple[dict[bytes, Seen], ...]:
-        """Return the idempotency keys from before feature level 2, oldest first, in dictionaries that will not change."""
+        """Return the keys in the format of earlier releases, oldest first, in dictionaries that will not change."""
         older = self.older  # read once: a worker thread may be the caller
         return () if older is None else older.generations()
 

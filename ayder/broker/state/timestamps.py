@@ -43,9 +43,10 @@ class Timestamps:
         self.stretches = image.stretches
         """The periods with one correction each, sorted by ``since_ms``. The correction before the first period is 0."""
         self.uncounted_ms = image.uncounted_ms
-        """The part of the current correction that may be downtime which log time missed, or ``None`` if there was none.
+        """Suspected downtime that has not been added to log time yet, or ``None`` if there is none.
 
-        It is zero or negative if an incorrectly set clock masks the downtime.
+        Log time stands still while all nodes are off, so until the gap is confirmed, it is only part of the correction. The value
+        is zero or negative if the wall clock was also set back.
         """
         self.correction_ms = self.stretches[-1].correction_ms if self.stretches else 0
         """The milliseconds that are currently added to log time to get a record's timestamp."""
@@ -66,6 +67,7 @@ class Timestamps:
         """Apply a ``CorrectClock`` command. Entries from ``log_time_ms`` on get the new correction."""
         if command.correction_ms != self.correction_ms:
             kept = [stretch for stretch in self.stretches if stretch.since_ms < log_time_ms]
+            # Drop the stretches that ended before ``forget_before_ms``, as no record is that old.
             kept = kept[max(bisect_right(kept, command.forget_before_ms, key=_since) - 1, 0) :]
             if len(kept) == MAX_STRETCHES:
                 kept[:2] = [Stretch(kept[0].since_ms, kept[1].correction_ms)]
@@ -84,7 +86,10 @@ def correction_at(stretches: tuple[Stretch, ...], log_time_ms: int) -> int:
 
 
 def log_times_from(stretches: tuple[Stretch, ...], timestamp_ms: int) -> Iterator[tuple[int, int | None]]:
-    """Yield the log time spans whose timestamps are at or after ``timestamp_ms``, oldest first, as (start, end or ``None``)."""
+    """Yield the (start, end) ranges of log time whose wall-clock time is at or after ``timestamp_ms``, oldest first.
+
+    ``stretches`` lists the clock corrections. There can be several ranges if the clock was set back. The last has no end.
+    """
     boundaries = [stretch.since_ms for stretch in stretches]
     corrections = [0, *(stretch.correction_ms for stretch in stretches)]
     for start, end, correction_ms in zip([None, *boundaries], [*boundaries, None], corrections, strict=True):

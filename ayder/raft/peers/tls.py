@@ -1,8 +1,8 @@
 """Peer authentication: mutual TLS 1.3 with a single certificate authority. Without TLS, only loopback is allowed.
 
 A certificate belongs to a node if one of its DNS names equals the node id exactly; wildcards and the common name are ignored.
-The dialer checks this before it sends any data, and the listener before it accepts a hello. Host names are not checked,
-because nodes may move. See guarantee H-8.
+The connecting node checks this before it sends any data, and the listening node before it accepts the peer's first message. Host
+names are not checked, because nodes may move. See guarantee H-8.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class PeerContexts(NamedTuple):
 class PeerTls:
     """Paths of PEM files: the cluster's certificate authority, and this node's certificate chain and private key.
 
-    The certificate is used in both directions, so an extended key usage must allow both server and client authentication.
+    The node is both a TLS server and a TLS client. If the certificate restricts its extended key usage, it must allow both.
     """
 
     ca: str

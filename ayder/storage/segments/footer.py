@@ -7,12 +7,16 @@ Each index, or *part*, is an array of fixed-size elements made of little-endian 
 
 * ``BLOCKS``: the log index and position of each frame that is still part of the log, in ascending order.
 * ``TERMS``: the first log index and the term, for each change of term.
-* ``RUNS``: the offset index entries (``run_index.py``), grouped by partition in directory order. A packed segment has one
-  for each chunk, and nothing in the two parts above.
-* ``DIRECTORY``: one element per partition that existed when the segment was sealed, in ascending uid order: uid, end_offset,
-  number of its first entry in RUNS, entry count, last_bytes_before, last_time_ms. If the partition has no run in this
-  segment, the last two are carried over from older segments (-1 if it never had a run). As a result, every column except the
-  two that refer to RUNS is non-decreasing from segment to segment.
+* ``RUNS``: the offsets and file position of each run (``run_index.py``), grouped by partition in ascending uid order. A packed
+  segment has one element for each chunk instead, and its ``BLOCKS`` and ``TERMS`` are empty.
+* ``DIRECTORY``: one element per partition that existed when the segment was sealed, in ascending uid order. Its six words are:
+
+  - the uid, and the partition's next offset (``end_offset``);
+  - the number of the partition's first element in ``RUNS``, and its element count there;
+  - the bytes appended before the partition's newest run (``last_bytes_before``), and that run's log time (``last_time_ms``).
+    The run may be in an older segment. Both are -1 if the partition never had one.
+
+  A partition's ``end_offset``, ``last_bytes_before`` and ``last_time_ms`` therefore never decrease from segment to segment.
 
 A part is split into 4096-byte pages: up to 4092 bytes of whole elements, zero padding, and a CRC-32C of both. The CRC is
 seeded with a *salt* (the segment's last frame checksum plus the part and page numbers), so a page is valid only where it was
@@ -86,7 +90,7 @@ class Trailer:
     chain_in: int
     """The checksum of the log's last frame before this segment."""
     chain_out: int
-    """The checksum of the log's last frame in this segment, as it was before any compaction."""
+    """The checksum of this segment's last frame as it was first written, which the next segment has as its ``chain_in``."""
     own_chain: int
     """The running checksum at the end of the data now in the file. It differs from ``chain_out`` after a rewrite."""
     cluster_id: str
@@ -152,7 +156,7 @@ def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
 
 
 def _salt(own_chain: int, part: int, page: int) -> int:
-    """Return the seed of a page's checksum, which makes the page valid only at its own position."""
+    """Return the seed of a footer page's checksum, from the segment's data checksum and the numbers of the index and page."""
     # The part number goes in the top 4 of the 32 bits, where page numbers do not reach.
     return (own_chain + (part << 28) + page) & 0xFFFFFFFF
 
@@ -161,7 +165,10 @@ class FooterWriter:
     """Writes a segment footer's four indexes in order, piece by piece, so that a large one is never held in memory twice."""
 
     def __init__(self, write: Callable[[bytes, int], None], position: int, own_chain: int) -> None:
-        """Start the footer at ``position``. ``write(data, position)`` must write to the segment file."""
+        """Start the footer at ``position``. ``write(data, position)`` must write to the segment file.
+
+        ``own_chain`` is the checksum at the end of the segment's data, from which the footer's checksums are seeded.
+        """
         self._write = write
         self._own_chain = own_chain
         self.position = position
@@ -174,7 +181,7 @@ class FooterWriter:
         start = self.position
         size = crc = page = 0
         waiting = bytearray()
-        step = _PAGE_CAPACITY - _PAGE_CAPACITY % ELEMENT_BYTES[part]
+        step = _PAGE_CAPACITY - _PAGE_CAPACITY % ELEMENT_BYTES[part]  # the bytes of whole elements that fit in one page
         for chunk in chunks:
             waiting += chunk
             size += len(chunk)
@@ -184,7 +191,7 @@ class FooterWriter:
                 crc = self._put(_paged(waiting, pages, step, part, page, self._own_chain), crc)
                 del waiting[: pages * step]
                 page += pages
-        pages = -(-len(waiting) // step)
+        pages = -(-len(waiting) // step)  # rounded up
         crc = self._put(_paged(waiting, pages, step, part, page, self._own_chain), crc)
         self.parts += (Part(start, size // ELEMENT_BYTES[part], crc, self.position - start),)
 
@@ -208,12 +215,12 @@ def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, o
 
 
 def page_of(part: int, element: int) -> int:
-    """Return the number of the page that contains element ``element`` of the footer index ``part``."""
+    """Return the number of the page that holds an element of a footer index. ``part`` is BLOCKS, TERMS, RUNS or DIRECTORY."""
     return element // (_PAGE_CAPACITY // ELEMENT_BYTES[part])
 
 
 def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
-    """Return a footer page's file position, its length and the number of its first element."""
+    """Return the file position, length and first element number of a page of the footer index that is stored at ``where``."""
     per_page = _PAGE_CAPACITY // ELEMENT_BYTES[part]
     first = page * per_page
     left = where.count - first

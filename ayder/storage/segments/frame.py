@@ -25,6 +25,7 @@ HARD_STATE = 128
 """The kind of a frame that holds the term and vote. All other kinds are ``EntryKind`` values."""
 
 _HEADER = struct.Struct("<IIIIQQqBBHI")
+# The header's two halves: the magic and the checksum, and the remaining fields, which the checksum covers.
 _BEFORE = struct.Struct("<II")
 _COVERED = struct.Struct("<IIQQqBBHI")
 FRAME_HEADER_BYTES = _HEADER.size
@@ -55,14 +56,14 @@ class Frame(NamedTuple):
 
 
 def encode_header(seed: int, index: int, term: int, log_time_ms: int, kind: int, payload: bytes) -> tuple[bytes, int]:
-    """Return the 48-byte header for ``payload`` and the frame's checksum, which seeds the next frame."""
+    """Return the 48-byte frame header for ``payload``, and the frame's checksum. ``seed`` is the previous frame's checksum."""
     covered = _pack_covered(seed, len(payload), index, term, log_time_ms, kind, FRAME_VERSION, 0, 0)
     crc: int = crc32c(payload, crc32c(covered))
     return _pack_before(FRAME_MAGIC, crc) + covered, crc
 
 
 def encode_hard_state(seed: int, last_index: int, state: HardState) -> tuple[bytes, int]:
-    """Return a complete frame with the term and vote, and its checksum, which seeds the next frame."""
+    """Return a complete frame with the term and vote, and its checksum. ``seed`` is the previous frame's checksum."""
     payload = b"" if state.voted_for is None else state.voted_for.encode()
     header, crc = encode_header(seed, last_index, state.term, 0, HARD_STATE, payload)
     return header + payload, crc

@@ -3,7 +3,9 @@
 The footer is written after the frames, and the file is truncated to that length and fsynced. Only then is the trailer written
 and fsynced. A crash in between leaves the segment unsealed.
 
-``footer.py`` describes the indexes, or *parts*. A *run* is a batch of one partition's records, and a *uid* is a partition ID.
+``footer.py`` describes the indexes, or *parts*. A *frame* is an encoded log entry, a *run* is a batch of one partition's
+records, and a *uid* is a partition ID. For each partition, the footer also stores the log time of its newest run
+(``last_time_ms``) and the bytes appended before that run (``last_bytes_before``).
 """
 
 from __future__ import annotations
@@ -30,8 +32,8 @@ def seal_file(
 ) -> tuple[Trailer, int]:  # fmt: skip
     """Write a full segment's footer and trailer. Returns the trailer and the file size. Raises ``OSError``.
 
-    ``terms`` lists the first index and term of each term in the segment. ``end_offsets`` maps each live partition to its next
-    offset at the end of the segment. ``older`` holds the partition states from the previous segment's footer, and
+    ``terms`` has a (first index, term) pair for each Raft term in the segment. ``end_offsets`` maps each live partition to its
+    next offset at the end of the segment. ``older`` holds the partition states from the previous segment's footer, and
     ``all_known`` is false if some of those could not be read.
     """
     unknown = _NEVER if all_known else (-1, segment.header.log_time_ms)
@@ -84,9 +86,9 @@ def _directory(
 ) -> bytes:
     """Build the footer's table of partitions: where each one's offset index is, and its state at the end of the segment.
 
-    ``unknown`` supplies ``last_bytes_before`` and ``last_time_ms`` for partitions missing from ``older``. It must err towards
-    a small size and a late time: a search then looks further back than necessary and runs into the corruption, whereas the
-    opposite error would silently miss records.
+    A partition without records in this segment inherits its last size and time from ``older``, the previous footer, or else from
+    ``unknown``. If that footer is corrupt, ``unknown`` must be a small size and a late time. A search then continues into the
+    corrupt segment and fails, instead of silently missing its records.
     """
     before = {end.uid: (end.last_bytes_before, end.last_time_ms) for end in older}
     directory = array("q")

@@ -5,19 +5,18 @@ follower receives one from the leader when it needs entries that the leader no l
 
 ``incoming/manifest`` holds the set's manifest. Each part is written as ``NAME.part``, then verified, fsynced and renamed, so
 a file with its final name is complete. Parts left from before a crash or from a previous set are reused if their name, size
-and checksum match. That does not prove that the contents match: data that ends with its own CRC does not affect an enclosing
-CRC, so different segments from two nodes can have equal checksums. Before anything is replaced, the segments are therefore
-checked to form one continuous log.
+and checksum match. Two different segments can pass that test, because a file's CRC says little about contents that carry CRCs of
+their own. Before anything is replaced, the segments are therefore also checked to form one continuous log.
 
-The switch changes nothing in the old log until all the new data is durable:
+The *switch* from the old log to the snapshot changes nothing in the old log until all the new data is durable:
 
-1. Write the new open segment next to the parts. Its header continues the set's last segment, and it starts with this node's
-   own term and vote, which are preserved.
+1. Create the segment for new entries next to the parts. It follows the set's last segment, and starts with this node's own term
+   and vote, which are preserved.
 2. Durably write ``incoming/install``. From here on the switch will complete, either now or at the next start.
-3. Delete the segments and the list of removed segments from ``log``, and fsync the directory.
+3. Delete the old segments from ``log``, with the file that lists those removed by retention, and fsync the directory.
 4. Hard-link every part into ``log`` or ``checkpoints``, and fsync the directories.
-5. Write the new log's *watermark*, the position up to which it is synced, to ``meta`` and fsync it. The node's identity and
-   its record of lost data are unchanged.
+5. Write the new log's *watermark*, the position up to which it is synced, to ``meta`` and fsync it. The node's identity
+   stays in that file, as does any note that the node has lost data.
 6. Durably remove ``incoming/manifest``, then ``incoming/install``, and finally remove the other files.
 
 ``incoming`` stays complete until step 6, so steps 3 to 6 are repeated after a crash. See the Raft thesis, section 5.1, and
@@ -106,8 +105,8 @@ class IncomingSet:
     def _resume(self, part: Part) -> int:
         """Prepare to resume receiving one snapshot file, and return the number of its bytes that are already on disk.
 
-        The bytes of an incomplete file are rewritten in place, because an earlier sync of them may have failed
-        (``segments/rewrite_unsynced.py``).
+        An incomplete file is overwritten with its own bytes. If an earlier sync of it failed, the next sync would otherwise
+        skip them (``segments/rewrite_unsynced.py``).
         """
         size = self._received_bytes(part)
         if size and not self.is_complete(part):
@@ -236,7 +235,7 @@ def _check_is_one_log(files: Files, incoming: str, manifest: Manifest) -> None:
     """Raise ``CorruptLog`` unless each segment continues the previous one, as recovery will require after the switch."""
     names = [part.name.removeprefix(f"{LOG}/") for part in manifest.parts]
     dropped = DroppedSegments.load(files, f"{incoming}/{LOG}", names)
-    before = chain = 0
+    before = chain = 0  # the previous segment's id, and the checksum of its last entry
     for name in manifest.segments:
         trailer = _trailer_of(files, incoming, manifest, name)
         if not dropped.covers(before + 1, trailer.segment_id - 1):

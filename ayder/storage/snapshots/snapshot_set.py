@@ -1,8 +1,8 @@
 """Snapshot sets: all the files that a node needs to start from one log index, listed in a manifest.
 
-A set contains a checkpoint, the retained sealed segments up to its index (which hold the only copy of the records), and any
-other files of that state. Each file, or *part*, is named by its path within a data directory, such as ``log/seg-….log``. Both
-followers and backups use these sets.
+A set contains a checkpoint of the node's state, any files that go with it (such as a copy of the KV store), and the retained log
+segments up to its index. The segments are needed because the checkpoint has no records. Each file, or *part*, is named by its
+path within a data directory, such as ``log/seg-….log``. Both followers and backups use these sets.
 
 A set is *pinned* by hard-linking its files into the ``outgoing`` directory, or by copying them if the file system has no hard
 links. The log cleaner can then remove or replace the originals, and the data remains until the pin is released. Sealed
@@ -185,7 +185,7 @@ class SnapshotSets:
         self._links = 0
         """Number of links created so far, which is used to name them."""
         self._known: dict[tuple[str, int], Part] = {}
-        """The previous snapshot's segments by name and file version, so that an unchanged one is checksummed only once."""
+        """The previous snapshot's segments by name and generation, so that an unchanged one is checksummed only once."""
         for name in list_if_exists(files, self._directory):
             remove_if_exists(files, f"{self._directory}/{name}")
 
@@ -194,8 +194,8 @@ class SnapshotSets:
     ) -> PinnedSet:
         """Hard-link the files of the snapshot at checkpoint ``index`` so that they cannot change, and return the snapshot.
 
-        ``extra`` names other files in ``checkpoints/`` to include. Every file that was not in the previous snapshot is read
-        to compute its checksum. Calls are serialised.
+        ``term``, ``log_time_ms`` and ``membership`` go into the manifest. ``extra`` names other files in ``checkpoints/`` to
+        include. Every file that was not in the previous snapshot is read to compute its checksum. Calls are serialised.
 
         Raises ``LookupError`` if the sealed segments do not end at ``index``, or ``OSError`` (``FileNotFoundError`` if a file
         has already been removed).
@@ -216,7 +216,10 @@ class SnapshotSets:
             return PinnedSet(manifest, self._files, paths)
 
     def _link_all(self, store: Pinnable, index: LogIndex, extra: Iterable[str], paths: list[str]) -> list[tuple[str, int]]:
-        """Link the snapshot's files, appending each link to ``paths``. Returns each file's name and version (0: unknown)."""
+        """Hard-link the snapshot's files, appending each link to ``paths``. Return each file's name and generation.
+
+        The generation changes whenever the file is replaced, and is 0 if unknown.
+        """
         names: list[tuple[str, int]] = []
 
         def link(name: str, generation: int) -> None:
