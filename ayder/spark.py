@@ -58,7 +58,7 @@ _LATEST, _EARLIEST = -1, -2
 """The special values in ``startingOffsets``, as in Spark's Kafka source."""
 _RECORDS_TYPE = "application/vnd.ayder.records+ndjson"
 _Offset = dict[str, Any]
-"""The next offset of each partition. ``_TOPIC_ID`` holds the topic's ID, unless the node or the checkpoint predates IDs."""
+"""The next offset of each partition. The key ``_TOPIC_ID`` holds the topic's ID, which older releases did not report."""
 _SparkRow = tuple[bytes | None, bytes, str, int, int, datetime.datetime, dict[str, str]]
 
 
@@ -164,7 +164,7 @@ class _Topic:
     def describe(self) -> tuple[str | None, dict[str, tuple[int, int]]]:
         """Return the topic's ID and the current start and end offset of each partition.
 
-        For a topic that is kept only in memory, the ID is its *epoch*, which also changes when the topic loses its records.
+        A topic that is kept only in memory reports an ``epoch``, which changes when it loses its records. That is used as its ID.
         """
         described = self.client.call("GET", f"/broker/topics/{_quoted(self.name)}")
         bounds = {str(p["partition"]): (p["log_start_offset"], p["high_watermark"]) for p in described["partitions"]}
@@ -192,6 +192,7 @@ class _Topic:
         If ``end`` shows that the topic was recreated or has lost records, raise ``AyderError``, or return the earliest offsets
         if ``failOnDataLoss`` is false.
         """
+        # Resuming is safe if the topic's ID is unchanged and no partition ends before its start offset.
         ids = {offset[_TOPIC_ID] for offset in (start, end) if _TOPIC_ID in offset}
         if len(ids) < 2 and all(offset >= start.get(number, 0) for number, offset in _partition_offsets(end)):
             return start
@@ -202,7 +203,7 @@ class _Topic:
 
     def was_recreated(self, part: _Range) -> bool:
         """Return whether the topic has been deleted and recreated since the offset range ``part`` was planned."""
-        # An older node reports no ID.
+        # A node of an older release reports no topic ID, in which case the topic is assumed to be the same.
         return part.topic_id is not None and self.describe()[0] not in (None, part.topic_id)
 
     def commit(self, group: str, end: _Offset) -> None:
@@ -376,7 +377,7 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         left = limit.max_rows
         share = {number: count * limit.max_rows // total for number, count in waiting.items()}
         left -= sum(share.values())
-        for number, count in waiting.items():
+        for number, count in waiting.items():  # hand out what rounding down has left over
             extra = min(left, count - share[number])
             share[number] += extra
             left -= extra

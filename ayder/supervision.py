@@ -12,9 +12,9 @@ isolates them from each other::
 To *contain* an exception is to log and suppress it, so that the node keeps running. A ``FatalError``, or an exception that leaves
 a ``fatal_on_error`` block, is never contained, whichever task it reaches.
 
-The retry delay of a task or subject starts at ``FIRST_DELAY_S`` and doubles up to ``MAX_DELAY_S``. A failure is current, and
-shown by ``/ready``, until it has not recurred for ``RECOVERY_S``. Contained failures, and nothing else, are logged on
-``ayder.supervision``: at most once a minute for each task and exception type.
+The retry delay of a task or subject starts at ``FIRST_DELAY_S`` and doubles up to ``MAX_DELAY_S``. A failure stays *current*,
+and is shown by ``/ready``, for ``RECOVERY_S`` after its last occurrence. The logger ``ayder.supervision`` reports only contained
+failures, at most once a minute for each task and exception type.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class Supervisor:
             raise rest from None
 
     def is_due(self, task: str, subject: str) -> bool:
-        """Return whether to work on ``subject``, such as a topic, now. That is so unless it failed and its retry is not due."""
+        """Return whether ``task`` may work on ``subject``, such as a topic. It may not during the delay after a failure."""
         return not self._failures or not self.retry_delay(task, subject)
 
     def retry_delay(self, task: str, subject: str) -> float:

@@ -60,7 +60,8 @@ def json_call(method: str, path: str, document: Any, query: dict[str, Any] | Non
 def as_curl(call: Call, url: str, *, may_use_dev: bool) -> str:
     """Render a request as a curl command for a POSIX shell.
 
-    With ``may_use_dev``, the command uses the token ``dev`` if ``AYDER_TOKEN`` is not set.
+    ``url`` is the node's base URL. With ``may_use_dev``, the command uses the development token ``dev`` if ``AYDER_TOKEN`` is not
+    set.
     """
     words = ["curl -sS -L --location-trusted"]
     words.append('-H "Authorization: Bearer ${AYDER_TOKEN:-dev}"' if may_use_dev else '-H "Authorization: Bearer $AYDER_TOKEN"')

@@ -36,6 +36,7 @@ _LEFTOVER_S: Final = 0.25
 _KILL_WAIT_S: Final = 5.0
 """Maximum wait after SIGKILL, which cannot end a process that is stuck in the kernel or belongs to another user."""
 _TERMINAL_ACCESS: Final = (signal.SIGTTIN, signal.SIGTTOU)
+# A shell script: remember the last line read, and at the end of the input kill the process groups that it lists.
 _WATCHDOG: Final = (
     "trap '' HUP INT TERM; while read -r line; do last=$line; done; for group in $last; do kill -s KILL -- -$group; done"
 )
@@ -131,8 +132,9 @@ class Supervisor:
     ) -> int:
         """Run a program until its whole process group has exited, and return the program's shell-style exit code.
 
-        The program is stopped once ``is_held`` reports that its lock or lease, which lasts ``ttl_s`` seconds, is lost. A third
-        of ``ttl_s`` is left at that point, so SIGKILL follows SIGTERM within a quarter of ``ttl_s``, before the expiry.
+        ``value`` is its standard input, and ``variables`` are added to its environment. It runs under a lock or lease that lasts
+        ``ttl_s`` seconds. If renewals fail, ``is_held`` returns false while a third of that time is left. The program then gets
+        SIGTERM, and SIGKILL at most a quarter of ``ttl_s`` later, so that it is gone before the lock or lease expires.
         """
 
         def grace() -> float | None:
@@ -162,6 +164,7 @@ class Supervisor:
 
     def _on_signal(self, number: int) -> None:
         is_repeated, self.stopped_by = bool(self.stopped_by), self.stopped_by or number
+        # Normally SIGTERM stops the programs. With ``lets_finish``, any second signal does instead.
         terminates = is_repeated if self._lets_finish else number == signal.SIGTERM
         if terminates or number == signal.SIGHUP:
             self.is_terminating = True
@@ -290,7 +293,7 @@ def foreground_group() -> int | None:
 
 def set_foreground_group(group: int) -> None:
     """Give the controlling terminal, if there is one, to a process group."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})  # It would suspend a caller in the background.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})  # SIGTTOU would suspend a caller in the background.
     with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
         os.tcsetpgrp(terminal.fileno(), group)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -110,7 +110,7 @@ class ResponseParser:
         if status >= 200 and not self._status:  # interim responses are skipped
             self._status = status
             if self._is_head_request:
-                # httptools cannot be told that no body follows, so its state is of no use for another response.
+                # A response to HEAD has no body, but httptools waits for one. Finish here, and do not reuse the connection.
                 self._reply = Reply(status, self._headers, b"")
 
     def on_body(self, chunk: bytes) -> None:

@@ -9,6 +9,8 @@ A timeout cannot make that distinction, so while a request waits for its respons
 
 Any response makes a node responsive again. Only requests that are safe to repeat are ever abandoned, so a wrong verdict costs
 a retry and nothing else. A client that knows only one address sends no probes.
+
+``node`` is always an address. A ``Plan`` is a generator that yields the HTTP requests to send and receives their responses.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ PROBE_TIMEOUT_S = 1.0
 RESPONSIVE_S = 0.9
 """Time, in seconds, for which a response shows that its node is responsive."""
 SUSPECT_S = 2.0
-"""Time, in seconds, between the probes of a suspect. They may time out, which delays asking the other nodes for the leader."""
+"""Time, in seconds, between the probes of a suspect node. It is long, because each probe may block until its timeout."""
 VERDICT_S = 0.4
-"""Time, in seconds, for which concurrent requests share a verdict about a suspect."""
+"""Time, in seconds, for which concurrent requests reuse the decision whether a suspect node is gone."""
 
 
 class _View(NamedTuple):
@@ -45,7 +47,7 @@ class _State:
     node_id: str = ""
     """Empty until the node has responded."""
     term: int | None = None
-    """The Raft term in the node's last response. Until it responds, a term in which it may have been the leader."""
+    """The Raft term in the node's last response. If it has never responded, the term that another node reported."""
     check_at: float = -math.inf
     """The time until which ``is_gone`` is up to date."""
     is_gone: bool = False
@@ -125,7 +127,7 @@ def _probe(node: str) -> Plan[Reply | None]:
 
 
 def _view(reply: Reply) -> _View | None:
-    """Parse the response to a probe. Return ``None`` if it is not a node's, as when a proxy blocks the path."""
+    """Parse the response to a probe. Return ``None`` if it came from something other than a node, such as a proxy."""
     try:
         fields = reply.json()
         return _View(reply.headers["ayder-node"], int(fields["term"]), fields["leader"])

@@ -75,7 +75,7 @@ class Exchange:
     stop: StopSignal | None = None
     """A signal that aborts the request, which then raises ``Broken``."""
     is_gone: Callable[[], Plan[bool]] | None = field(default=None, repr=False)
-    """Creates the plan that probes the node while no response arrives. If that plan returns true, the request times out."""
+    """Called while the response is late, to check whether the node is gone. If it is, the request fails as a timeout."""
     is_repeatable: bool = True
     """Whether the request is safe to send again. If it is not, ``is_gone`` is consulted only while connecting."""
 
@@ -103,7 +103,7 @@ class Unreachable(Exception):
 
 
 class Broken(Exception):
-    """The connection failed or timed out (``silent``) after the request may have been sent, so it may have taken effect."""
+    """The connection failed during a request, which may therefore have taken effect. ``silent`` means that it timed out."""
 
     def __init__(self, message: str, *, silent: bool = False) -> None:
         super().__init__(message)
@@ -146,12 +146,12 @@ class Pages(Protocol[T_co]):
 
 
 class Follower:
-    """The base class of ``Pages`` that may wait for new data, and are therefore ended by closing their client."""
+    """The base class of iterators that can follow new data, like ``tail -f``. Closing the client ends such an iteration."""
 
     follows = False
-    """Whether this iteration waits for new data. One that does not is never cut short, because it would look complete."""
+    """Whether this iteration waits for new data. If not, it never ends silently on close, as its result would look complete."""
     only_reads = True
-    """Whether the iterator only reads, so that closing the client may abort any of its requests and not just a long poll."""
+    """Whether the iterator only reads. If so, closing the client aborts any of its requests; otherwise, only a long poll."""
 
 
 def next_page_until_closed(items: Pages[T], closed: StopSignal) -> Plan[Sequence[T] | None]:
@@ -213,8 +213,8 @@ class PlanRunner(Generic[T]):
 def until_stopped(plan: Plan[T], stop: StopSignal, *, only_idle: bool = False) -> Plan[T | None]:
     """Run a plan, but return ``None`` instead of continuing once ``stop`` is set.
 
-    With ``only_idle``, the plan is ended only during a long poll or a pause that waits for new data. An iterator that stops at
-    the end of the existing data has neither, and is therefore never truncated.
+    With ``only_idle``, the plan is ended only while it waits for new data, in a long poll or a pause. A plan that only reads
+    existing data then always runs to its end.
     """
     runner = PlanRunner(plan)
     while runner.advance():

@@ -1,4 +1,8 @@
-"""The requests that change a queue's settings, list and control its jobs, and redrive or discard its dead letters."""
+"""The requests that change a queue's settings, list and control its jobs, and redrive or discard its dead letters.
+
+A *job* is a record in a queue. A *dead letter* is a job that has failed its last attempt, and a *redrive* returns it to the
+queue. A ``Plan`` is a generator that yields HTTP requests, so that the blocking and the async client can share it.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,7 @@ def change_jobs(policy: RetryPolicy, url: str, jobs: Sequence[JobReference], **m
     """Send a cancel, run-now or dead-letter request. Raises ``AyderError`` if any of the jobs was rejected."""
     if jobs:
         body = as_bytes({"jobs": _job_ids(jobs), **more})
-        # A retry would be rejected if the first request took effect, and the caller would conclude that the job has run.
+        # Never retry: if the first request took effect, the retry would be rejected, and the caller would think it had failed.
         fields = yield from policy.execute(Call("POST", url, json_of, body=body, repeatable=False))
         _raise_if_rejected(fields["refused"])
 
@@ -111,7 +115,7 @@ def _raise_if_rejected(rejected: Sequence[Mapping[str, Any]]) -> None:
 def settings_call(
     method: str, path: str, order: str | None, max_attempts: int | None, dead_letter: str | None, backoff: Sequence[float] | None
 ) -> Call[None]:
-    """Build the request that sets the settings that are not ``None``. An empty ``dead_letter`` removes the dead-letter topic."""
+    """Build a request with the queue settings that are not ``None``. An empty ``dead_letter`` turns dead-lettering off."""
     if isinstance(backoff, int | float | str | timedelta):
         raise TypeError(f"backoff must be a list of delays, such as [1, 10, 60], not {type(backoff).__name__}")
     backoff_ms = None if backoff is None else [round(seconds_of("each backoff", delay) * 1000) for delay in backoff]
@@ -137,7 +141,10 @@ def redrive(
     discard: bool = False,
     **flags: bool,
 ) -> Plan[int]:
-    """Send redrive or discard requests until they are complete or have reached ``limit``, and return the number of records."""
+    """Return up to ``limit`` dead letters to the queue at ``path``, or ``discard`` them, and return how many were handled.
+
+    ``reason``, ``condition`` and ``jobs`` select the dead letters. ``flags`` are boolean fields of the request.
+    """
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int)):
         raise TypeError(f"limit must be an int, not {type(limit).__name__}")
     if limit is not None and limit < 0:
@@ -170,7 +177,7 @@ def redrive(
             body["cursor"] = fields["next_cursor"]
         elif not fields["more"]:
             break
-        elif not fields[done]:  # release 0.2.0 has no cursor and would scan the same records
+        elif not fields[done]:  # a node of release 0.2.0 returns no cursor, so another request would make no progress either
             raise AyderError(f"{redriven} dead letters were redriven, but the node's release cannot examine the rest; upgrade it")
     if failed:
         raise AyderError(f"{redriven} dead letters were {done}, but {failed} could not be moved; see the node's log")

@@ -9,7 +9,7 @@ block exits, the job reports the first of these outcomes that applies:
 * *nack*, which counts as a failed attempt, after any other exception or ``Job.retry``;
 * *ack* otherwise. A ``Worker`` buffers it (``acks.py``), and an open transaction that includes the job sends it instead.
 
-Records that are received ahead of their turn wait in a ``JobBatch``. A *receipt* is the string that identifies a lease. In a
+Prefetched records wait in a ``JobBatch`` until they are yielded. A *receipt* is the string that identifies a lease. In a
 queue that is ordered by partition, each partition is assigned to one worker, and its records must be acknowledged in order.
 
 Methods that return a ``Plan`` are generators that yield their requests. ``@call`` makes them blocking or async (``plans.py``).
@@ -253,7 +253,7 @@ class Job(BackgroundContext[W], JsonValue):
         self._is_released = False
         self._is_dead = False
         self._renewal = Renewal(session.policy.now, lease)
-        if batch is not None:  # the lease began before the job's turn came
+        if batch is not None:  # the record was prefetched, so its lease is already running
             self._renewal.renewed_at = batch.renewal.renewed_at
         self._acks = acks
         """The buffered acknowledgements of the ``Worker`` that received this job, if any."""
@@ -321,9 +321,10 @@ class Job(BackgroundContext[W], JsonValue):
         if tracing.is_enabled():
             self._span = tracing.ProcessSpan(self.record, self.queue.group)
         return
-        yield
+        yield  # unreachable, but makes this method a generator
 
     def work(self) -> Plan[bool]:
+        """Renew the lease while the ``with`` block runs, and return ``True`` if it is lost. For internal use."""
         now = self._session.policy.now
         while True:
             yield Wait(self.wakeup, self._renewal.due_in)
@@ -334,7 +335,7 @@ class Job(BackgroundContext[W], JsonValue):
                 if not self.is_settled:
                     yield from self.renew()
             except AyderError as error:
-                # The job's transaction may have been applied just before the renewal.
+                # The renewal also fails if a transaction has just acknowledged the job, but then nothing is lost.
                 is_acknowledged = self.is_settled or (self._is_in_transaction and _reason(error) == "finished")
                 if not is_acknowledged:
                     self._warn("renew the lease on", error)
@@ -390,16 +391,17 @@ class Job(BackgroundContext[W], JsonValue):
         elif self._retry is not None:
             verb, fields = "nack", self._retry
         elif self.awaits_transaction or (self._acks is not None and self._acks.add(self, self._lease)):
-            return
+            return  # a transaction or the worker's buffer will send the acknowledgement
         if self._acks is not None:
-            yield from self._acks.flush(self.at_most(self._lease))  # partition ordering accepts receipts only in order
+            yield from self._acks.flush(self.at_most(self._lease))  # an ordered queue needs the earlier jobs' acks first
         try:
             try:
                 yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
             except (NotFound, Invalid) as rejection:
-                if verb == "dead-letter":  # the queue has no dead-letter topic, or the node's release is older
+                # Fall back to a nack if the node cannot do what was asked.
+                if verb == "dead-letter":  # the queue has no dead-letter topic, or the node is too old to have the endpoint
                     self._warn("dead-letter", rejection)
-                elif verb == "release" and isinstance(rejection, NotFound):  # a node of release 0.2.0
+                elif verb == "release" and isinstance(rejection, NotFound):  # ayder 0.2.0 has no /release endpoint
                     fields = {"delay_ms": 0}
                 else:
                     raise
@@ -437,8 +439,8 @@ class Worker(BackgroundContext[W]):
     receive request, or in the background after 50 ms, whichever comes first. Leaving the worker's block sends the rest, even
     after ``break``, an exception or a cancellation. If the process is killed first, the finished jobs are redelivered.
 
-    If an acknowledgement fails, a warning is logged, ``job.lost`` is set, and the next ``flush()`` raises, or else
-    the end of the worker's block does.
+    If an acknowledgement fails, a warning is logged and ``job.lost`` is set. The error is raised by the next ``flush()`` or, if
+    there is none, at the end of the worker's block.
     """
 
     def __init__(self, session: Session, queue: Queue[W]) -> None:
@@ -482,7 +484,7 @@ class Worker(BackgroundContext[W]):
     def begin(self) -> Plan[None]:
         self._acks.is_open = True
         return
-        yield
+        yield  # unreachable, but makes this method a generator
 
     def work(self) -> Plan[bool]:
         acks = self._acks
@@ -559,7 +561,7 @@ class _Jobs(Follower, Generic[W]):
         yield from close_abandoned(self._session)
         messages: Messages = []
         if self._acks is not None:
-            # This request does not wait for records: the outcome of its acknowledgements would be unknown until it returned.
+            # Send the buffered acks with a receive that does not wait, because a long poll would delay their confirmation.
             messages = yield from self._acks.send("receive", "ack", self._parameters, math.inf)
             if not messages:
                 yield from self._acks.flush()  # in an ordered queue, an acknowledgement can make the next record available

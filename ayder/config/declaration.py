@@ -19,7 +19,7 @@ Validator = Callable[[Any], str | None]
 
 
 class InvalidValue(ValueError):
-    """An invalid setting value. ``problem`` is the message without the value, which is shown if the setting may be secret."""
+    """An invalid setting value. ``problem`` is the message without the value, for use if the value may be a secret."""
 
     def __init__(self, problem: str, value: object, suffix: str = "") -> None:
         super().__init__(f"{problem} got {value!r}{suffix}")

@@ -1,6 +1,7 @@
 """The ``[webhooks]`` section of the settings. It holds the paths of secret files, not the secrets.
 
-Error messages do not repeat values, because a failed reload is reported by the public ``/ready`` endpoint.
+The private functions are validators: each returns an error message, or ``None`` if the value is valid. The messages do not
+repeat values, because a failed reload is reported by the public ``/ready`` endpoint.
 """
 
 import re
@@ -105,7 +106,7 @@ class InboundHookConfig:
 
     def keeps(self, name: str) -> bool:
         """Return whether a request header, named in lower case, is stored with the record."""
-        return name in self._kept_names or name.startswith("ce-")
+        return name in self._kept_names or name.startswith("ce-")  # CloudEvents attributes
 
     @cached_property
     def _kept_names(self) -> frozenset[str]:
@@ -171,4 +172,5 @@ class WebhooksConfig:
     out: tuple[OutboundHookConfig, ...] = setting((), "outbound hooks, one table each", check=_outbound)
 
 
-setattr(WebhooksConfig, "in", property(lambda config: config.in_))  # generic code reads a setting by its name in the file
+# The field is ``in_`` because ``in`` is a keyword, but code that handles all settings uses the names in the configuration file.
+setattr(WebhooksConfig, "in", property(lambda config: config.in_))

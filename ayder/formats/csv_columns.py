@@ -2,11 +2,11 @@
 
 A numeric cell becomes a number, an empty cell ``null``, and any other cell a string, with these exceptions:
 
-* In a column that contains codes such as ``007`` or ``A12``, integers remain strings. Otherwise only some of the codes would
-  equal those from a JSON source.
+* In a column that contains codes such as ``007`` or ``A12``, integers remain strings, so that all its codes have the same
+  type.
 * A column that contains only true and false becomes boolean.
-* On request, a marker such as ``NA`` becomes ``null`` among numbers or booleans. Among text it does not, because NA is also
-  Namibia.
+* On request, a *marker* for a missing value, such as ``NA``, becomes ``null`` in a column of numbers or booleans. In a column of
+  text it is kept, because it may be real data: NA is also the country code of Namibia.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ class Column:
         self._is_strict = is_strict
         self._drops_markers = drops_markers
         self._examples: dict[tuple[bool, bool], str] = {}
-        """The first cell for each result of ``number_formats``. Booleans and markers are not included."""
+        """One cell of each kind, keyed by (is a number with a decimal point, with a decimal comma). No booleans or markers."""
         self._boolean = self._marker = self._serial = ""
-        """The first boolean, the first marker and the first possible date serial, or empty strings."""
+        """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
         self._has_codes = False
         self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
 
@@ -84,7 +84,7 @@ class Column:
         return bool(self._marker and (self._examples or self._boolean) and not self._text(number))
 
     def reader(self, number: NumberReader) -> Callable[[str], Any]:
-        """Return the function that converts a cell to its value."""
+        """Return the function that converts this column's cells to JSON values. ``number`` parses a cell as a number."""
 
         def plain(cell: str) -> Any:
             if not cell:

@@ -79,7 +79,7 @@ _RATE_HEADERS: Final = tuple((f"rate_{name}", b"x-ratelimit-" + name.encode()) f
 _encode = msgspec.json.Encoder().encode
 _MAX_TEXT_CHARACTERS: Final = 4096
 _SMALL_ELEMENT_BYTES: Final = 128
-"""A list whose elements average less than this is not searched for long strings: it may have 10,000 of them."""
+"""``_bounded`` skips a list whose elements average less than this size, because visiting up to 10,000 elements is slow."""
 
 
 def abbreviated(text: str) -> str:
@@ -91,7 +91,7 @@ def abbreviated(text: str) -> str:
 
 
 def _bounded(value: Any) -> Any:
-    """Return a JSON value with its long strings abbreviated. Lists stay complete, because programs act on their elements."""
+    """Return a JSON value with its long strings abbreviated. No list element is dropped, as clients act on each one."""
     if isinstance(value, str):
         return abbreviated(value)
     if isinstance(value, dict):

@@ -15,7 +15,7 @@ from ayder.node.traffic_history import INTERVAL_S, MAX_INTERVALS, Totals, Traffi
 from ayder.storage.interface import LogStore
 
 _MIN_REQUESTS_PER_S = 500
-"""An interval with fewer requests was busy with something else, such as replaying the log."""
+"""Below this request rate, CPU time is not attributed to requests. It went to other work, such as replaying the log."""
 
 
 class TrafficRecorder:

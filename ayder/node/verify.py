@@ -1,8 +1,8 @@
 """Verifies a data directory or a backup by reading every byte and checking every checksum. All functions block.
 
 A directory is opened in the same way as at start-up, but read-only, so verification changes nothing and finds the problems
-that the next start would find. The LMDB database is not checked, because it is a cache that can be rebuilt from the verified
-files.
+that the next start would find. The KV store's LMDB database is not checked, because it can be rebuilt from the log and an
+*export*, a file with a copy of the whole store.
 """
 
 from __future__ import annotations
@@ -149,8 +149,9 @@ def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> N
         findings.damages += verification.verify_sealed(segment)
         trailer = segment.trailer
         first = 1 if before is None else before.segment_id + 1
-        if not dropped.covers(first, trailer.segment_id - 1):
+        if not dropped.covers(first, trailer.segment_id - 1):  # a gap is allowed only for segments that were removed on purpose
             findings.damages.append(f"segments {first} to {trailer.segment_id - 1} are missing")
+        # Each segment stores the checksum of the last entry before it (``chain_in``) and of its own last entry (``chain_out``).
         if before is not None and first == trailer.segment_id and before.chain_out != trailer.chain_in:
             findings.damages.append(f"{segment.name} does not continue the segment before it")
         before = trailer

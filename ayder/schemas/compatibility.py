@@ -2,10 +2,11 @@
 
 Both schemas must be valid. The result is a list of incompatibilities, each with its path in the reader's schema.
 
-Avro follows the schema resolution rules, including enum defaults for unknown symbols. Logical types must be identical,
-because resolution does not change the bytes and other clients would, for example, read milliseconds as microseconds. Protobuf
-is compared by wire format, which uses field numbers: a field may be renamed, but its number may not be reused. See the Avro
-specification 1.12, "Schema Resolution", and Protocol Buffers, "Updating A Message Type".
+Avro follows the schema resolution rules, including enum defaults for unknown symbols. In addition, logical types must be
+identical: Avro libraries do not convert between them, so they would, for example, read milliseconds as microseconds.
+
+Protobuf is compared by wire format, which uses field numbers: a field may be renamed, but its number may not be reused for
+another type. See the Avro specification 1.12, "Schema Resolution", and Protocol Buffers, "Updating A Message Type".
 """
 
 from __future__ import annotations

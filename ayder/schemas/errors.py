@@ -27,7 +27,7 @@ ALWAYS_READ_BYTES: Final = 64 << 10
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))
 """All bytes except those that ``check_json_complexity`` counts."""
 _FRAME_BYTES: Final = 5
-"""Size of the Confluent header. Schema ids are almost always below 2^24, so it starts with two zero bytes."""
+"""Size of the header that Confluent serializers add: a zero byte and a 32-bit schema id, whose first byte is nearly always 0."""
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
 
 
@@ -73,6 +73,7 @@ def check_json_complexity(value: bytes) -> None:
     if len(value) <= ALWAYS_READ_BYTES or len(value.translate(None, _OTHER_BYTES)) <= _MAX_JSON_PARTS:
         return
     if value.count(b'"') <= 2 * _MAX_JSON_PARTS:
+        # With the escapes removed, every second piece between quotes lies outside the strings.
         outside = value.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2]
         if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside]) <= _MAX_JSON_PARTS:
             return

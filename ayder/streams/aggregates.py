@@ -8,9 +8,10 @@ method. ``null``, missing fields and unusable values are ignored. With no values
 ``distinct``.
 
 ``add`` reports the accumulator's growth so that the caller can bound memory. ``merge`` is equivalent to adding all values to
-one accumulator, and ``load`` restores exactly what ``dump`` saved. A query can have 100,000 accumulators, and garbage
-collector passes over them would block the event loop, so they are structs with ``gc=False`` and must never be part of a
-cycle.
+one accumulator, and ``load`` restores exactly what ``dump`` saved.
+
+A query can have 100,000 accumulators, and scanning them would make the garbage collector block the event loop. They are therefore
+structs with ``gc=False``, and must never be part of a reference cycle.
 """
 
 from __future__ import annotations
@@ -298,7 +299,7 @@ class Distinct(Struct, gc=False):
     count: int = 0
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        if value is MISSING or value is None or isinstance(value, dict | list) or value != value:  # NaNs are all distinct
+        if value is MISSING or value is None or isinstance(value, dict | list) or value != value:  # the last test skips NaN
             return 0
         return self._take(self.key_of(value))
 
@@ -449,6 +450,7 @@ class Percentile(Struct, gc=False):
 
 def _ranked(chunks: Sequence[Sequence[Any]], rank: int) -> Generator[None, None, Any]:
     """Return the value that would be at index ``rank`` if the sorted sequences in ``chunks`` were merged. Uses quickselect."""
+    # The result is always within ``chunk[low:high]`` of some chunk. Each round narrows these ranges around a pivot.
     low, high = [0] * len(chunks), [len(chunk) for chunk in chunks]
     while True:
         middles = sorted(

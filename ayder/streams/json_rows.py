@@ -1,4 +1,4 @@
-"""JSON encoding of group rows, join rows and their human-readable keys."""
+"""JSON encoding of the output rows of grouping and join queries, and of their human-readable keys."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ def text_of(value: Any) -> str:
 
 
 def stored_text_of(value: Any, rules: Rules = NEWEST) -> str:
-    """Format a value for a stored row key. Equal numbers, such as ``7.0`` and ``7``, give the same text."""
+    """Format a value for the key of a continuous query's output row. Equal numbers, such as ``7.0`` and ``7``, give one text.
+
+    ``rules`` is the query's semantics version. Version 1 (``FIRST``) keeps numbers as written, so that its keys do not change.
+    """
     number = Decimal(repr(value)) if type(value) is float else value
     if rules == FIRST or not isinstance(number, Decimal) or abs(number.adjusted()) > _MAX_PLAIN_DIGITS:
         return text_of(value)
@@ -50,7 +53,10 @@ def group_key_parts(paths: Sequence[str], group: Group) -> list[str]:
 
 
 def group_row(paths: Sequence[str], names: Sequence[str], group: Group, measured: Sequence[Any] | None = None) -> bytes:
-    """Encode a group's row. ``paths`` name its key fields and ``names`` its aggregates, whose results may be in ``measured``."""
+    """Encode a group's output row. ``paths`` are the names of its key fields, and ``names`` those of its aggregates.
+
+    Pass the aggregates' results as ``measured`` if they have already been computed.
+    """
     if measured is None:
         measured = [accumulator.result() for accumulator in group.accumulators]
     values = dict(zip(paths, group.values, strict=True))

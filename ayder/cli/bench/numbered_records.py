@@ -1,7 +1,7 @@
 """Self-describing records, which let a topic's contents be compared with the acknowledged writes.
 
-A record consists of its request's number (11 digits), its position in the request (5 digits) and letters as padding. A batch
-is built by one replacement in a template and compared as a whole, so that checking ten million records takes seconds.
+A record consists of its request's number (11 digits), its position in the request (5 digits) and letters as padding. All
+records of a request are generated and compared as one byte string, so that checking ten million records takes seconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Parses SQL with DuckDB's own parser, and answers the questions about a syntax tree that need its catalogue."""
+"""Parses SQL with DuckDB's own parser, and finds the functions and macros that a syntax tree calls."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ class Parser:
         return self.text(tree)
 
     def evaluate(self, template: str, expression: Node, parameters: Any) -> Any:
-        """Return the value of a constant expression, wrapped in the SQL ``template``, or ``None`` if it is not constant."""
+        """Insert ``expression`` into ``template``, such as ``{}::BIGINT``, and return the value, or ``None`` if not constant.
+
+        ``parameters`` is the list or dict of values for the query's placeholders.
+        """
         tree = self.parse("SELECT 1")
         query_of(tree)["select_list"] = [expression]
         try:
@@ -70,13 +73,16 @@ class Parser:
             names = {node["function_name"].lower() for node in nodes(pending.pop()) if node.get("class") == "FUNCTION"} - seen
             seen |= names
             for name, kind, definition in self._catalogue:
-                is_shadowed = kind == "table_macro" and name in self._functions  # ``histogram`` is also an aggregate
+                is_shadowed = kind == "table_macro" and name in self._functions  # ``histogram`` is both; assume the function
                 if definition and name in names and not is_shadowed:
                     pending.append(self.parse(definition if kind == "table_macro" else f"SELECT {definition}"))
                     yield pending[-1]
 
     def calls(self, expression: Any, outer: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
-        """Yield the kind (window, aggregate or scalar) and name of each function call outside subqueries, also within macros."""
+        """Yield the kind (window, aggregate or scalar) and name of each function that ``expression`` calls outside subqueries.
+
+        Macros are expanded. ``outer`` names those that are being expanded already, which stops endless recursion.
+        """
         for node in nodes(expression, stop_at="SUBQUERY"):
             name = node.get("function_name", "").lower()
             if node.get("class") == "WINDOW":

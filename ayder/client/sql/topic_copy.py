@@ -4,8 +4,10 @@ A copy gives every scan of a query the same records, and the column types are kn
 *pages*, binary consume responses, which cost the node almost nothing. A page whose values are not plain JSON is fetched again
 through the export endpoint, which decodes them. Erased records and *redriven* ones (dead letters appended again) are left out.
 
-A copy with a ``Selection`` skips records that the query cannot use. Its types come from the records that it downloads and the
-newest ones of each partition, which have any fields that were added lately.
+A ``Selection`` (a row limit or a time range) makes the copy skip records that the query cannot use. The newest records of each
+partition are then also sampled for column types, so that recently added fields are not missed.
+
+Methods that return a ``Plan`` are generators that yield their requests, so that blocking and async clients can share them.
 """
 
 from __future__ import annotations
@@ -158,7 +160,7 @@ class TopicCopy:
         return name.lower() in map(str.lower, self._known_fields)
 
     def add_unknown_field(self, name: str) -> bool:
-        """Add a field without a type if the topic has neither records nor a schema, and return whether it was added."""
+        """If the topic has no records and no schema, add an untyped field, so a query can name it. Return whether it is new."""
         if self.rows or self._undecodable or self._has_schema or self.has_field(name):
             return False
         self._known_fields[name] = "null"
@@ -190,7 +192,7 @@ class TopicCopy:
             # The ID changes if the topic is recreated, and the epoch if a topic that is only in memory loses its records.
             if any(now.get(field) != info.get(field) for field in ("topic_id", "epoch")):
                 raise self._recreated()
-            if not self._spools:
+            if not self._spools:  # nothing was copied, so create an empty table
                 self._copy_decoded(_Page(0, 0, 0, b""), b"")
             self.parts = list(self._spools)
             return {name: spool.table() for name, spool in self._spools.items()}
@@ -202,6 +204,7 @@ class TopicCopy:
         wanted_rows = math.inf if self._selection.rows is None else self._selection.rows
         page = yield from self._next_page(unread)
         while page is not None:
+            # If this page may reach the row limit, fetch the next one only after it turns out to be needed.
             may_suffice = self.rows + page.records >= wanted_rows
             copying = self._worker.start(partial(self._copy_plain, page))
             following = None if may_suffice else (yield from self._next_page(unread))
@@ -226,7 +229,7 @@ class TopicCopy:
     def _skip_to_selected(self, partition: int, offset: int | None, end: int) -> Plan[int | None]:
         """Return the offset from which to read the next records in the selected time range, or ``end`` if there are none.
 
-        Producers may set any timestamps, so the node has to look at every record.
+        An offset of ``None`` means the partition's start. Timestamps need not be in order, so the node scans the records.
         """
         times = {"since": self._selection.since_ms, "until": self._selection.until_ms}
         while offset != end:
@@ -238,9 +241,9 @@ class TopicCopy:
             except Refused as error:
                 if error.code != "not_found":
                     raise
-                return offset  # nodes older than 0.3.0 cannot search
+                return offset  # nodes before release 0.3.0 have no export endpoint, so skip nothing
             if lines and lines[0].offset < start + _MIN_PAGE_RECORDS:
-                return offset  # keeps ``None``, because retention may delete the oldest records at any moment
+                return offset  # the match is so close that skipping to it is not worthwhile
             self.is_partial = True
             if lines:
                 return int(lines[0].offset)
@@ -304,7 +307,7 @@ class TopicCopy:
         columns = PageColumns(page.body)
         if not (columns.is_ascii or is_text(pa.array(columns.values, pa.binary()))):
             return False
-        hidden = columns.hidden()
+        hidden = columns.hidden()  # the indexes of erased and redriven records
         # The fast path decodes the whole page in one call.
         if not hidden and columns.lines is not None and columns.count == page.records and self._is_parsing():
             decoded = self.inference.decode_lines(columns.lines, page.records)
@@ -359,6 +362,7 @@ class TopicCopy:
         accepted = iter(without_repeated_fields([value for index, value in enumerate(values) if index not in rejected]))
         objects = pa.array([None if index in rejected else next(accepted) for index in kept], pa.string())
         rows = [lines[index].offset - page.start for index in kept]
+        # The column ``_value``: the bytes of each undecodable record, and null for the others.
         stored = [(values[at] or columns.values[row]) if at in rejected else None for at, row in zip(kept, rows, strict=True)]
         self._write("json", {"json": objects, **self._metadata(columns, page, rows, stored)})
 
@@ -366,7 +370,7 @@ class TopicCopy:
         """Pass the values to type inference, and return the indexes of those that are not JSON objects."""
         rejected = self.inference.add(values)
         if self.inference.has_timestamps and any_matches(values, LOWER_CASE_TIME):
-            self.inference.add(values, thorough=True)
+            self.inference.add(values, thorough=True)  # DuckDB cannot read a timestamp with a lower-case "t" or "z"
         return rejected
 
     def _metadata(

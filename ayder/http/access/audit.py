@@ -1,8 +1,8 @@
-"""Logs destructive and administrative requests, with the name of their token.
+"""Logs destructive and administrative requests, each with the name of the access token that made it.
 
-Every route that is not read-only is logged, unless it says otherwise in ``Route.audit``. The application attaches an entry to
-the request when it calls the handler, drops it if the request is forwarded, and writes it with the response. A request is
-therefore logged once, by the node that executed it.
+Every route that is not read-only is logged, unless it says otherwise in ``Route.audit``. The log entry is kept in
+``request.audit`` from the handler's call until the response is ready. A follower that forwards the request drops the entry, so a
+request is logged once, by the node that executed it.
 
 Requests that were rejected changed nothing and are not logged. One that timed out, or whose client disconnected, may have taken
 effect, and is logged with the outcome ``unknown``.
@@ -51,12 +51,12 @@ def audited(route: Route) -> Route:
 
 
 def audit_request(request: Request, action: str, details: object = None) -> None:
-    """Mark a request to an ``Audit.BY_HANDLER`` route for logging. ``details`` is logged instead of the body's fields."""
+    """Have this request written to the audit log as ``action``. If given, ``details`` is logged instead of the body's fields."""
     request.audit = action, details
 
 
 def log_response(request: Request, response: Response) -> None:
-    """Write the request's entry, unless the response says that nothing was changed."""
+    """Write the request to the audit log, unless the response says that nothing was changed."""
     if response.status < 300:
         _log(request, "done")
     elif response.status in _UNKNOWN_OUTCOMES:
@@ -64,7 +64,7 @@ def log_response(request: Request, response: Response) -> None:
 
 
 async def log_if_cancelled(request: Request, run: Callable[[], Awaitable[Response]]) -> Response:
-    """Await ``run``. If the client disconnects, write the request's entry, because a submitted command is not undone."""
+    """Await ``run``. If it is cancelled, still write the request to the audit log, because it may have taken effect."""
     try:
         return await run()
     except trio.Cancelled:

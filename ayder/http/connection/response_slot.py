@@ -1,4 +1,7 @@
-"""The entry of one pending response in a connection's response queue."""
+"""The entry of one pending response in a connection's response queue.
+
+A handler without an immediate response returns a ``Deferred``, which a callback resolves later, or a ``Work`` to run in a task.
+"""
 
 from __future__ import annotations
 

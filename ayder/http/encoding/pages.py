@@ -2,10 +2,10 @@
 
 A page is a list of *slices*. Each is a range of one *run*, a group of a partition's records that is stored in columns.
 
-JSON needs one object per record, which is encoded in C. If a partition has several readers, its JSON is cached with the runs
-(``broker/run_cache.py``), in *chunks* of 100 records, and shared by pages and event streams. A binary page needs no work per
-record, because its frames are slices of the runs' columns. These encoders run on the event loop; ``large_pages.py`` handles
-pages that would block it.
+For JSON, each record becomes a msgspec struct. If a partition has several readers, its JSON is cached with the runs
+(``broker/run_cache.py``), in *chunks* of 100 records, and shared by pages and event streams. A binary page has one *frame* per
+slice, which copies the run's columns and so needs no work per record. These encoders are called on the event loop;
+``large_pages.py`` handles pages that would block it.
 
 Frame, little-endian::
 
@@ -15,8 +15,9 @@ Frame, little-endian::
     timestamps i64[count] if flags & 4
     keys if flags & 1 | headers if flags & 2 | values
 
-Record ``i``'s value is ``values[value_ends[i-1] + gap - values_start : value_ends[i] - values_start]``, with 0 for the first
-start. ``gap`` is the number of separator bytes between two values. Keys and headers work the same way, without a gap.
+``value_ends`` holds positions within the whole run, so ``values_start`` must be subtracted to get positions in ``values``. The
+first value starts at 0, and each later one ``gap`` separator bytes after the end of the previous one. Keys and headers work the
+same way, without a gap.
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
 def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
     """Return the page as NDJSON without the last LF, using the shared cache. Return ``None`` if caching is not worthwhile.
 
-    JSON is cached only for records in the record cache. Memory-only topics are not, and their memory is reserved for records.
+    Pages of memory-only topics are never cached, because the memory of those topics is reserved for their records.
     """
     if not page.slices:
         return None
@@ -152,9 +153,10 @@ def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
                 lines = _encoder.encode_lines(_messages([Slice(cached, begin, end)], b64=b64))[:-1]
                 if cached.cache is not None:
                     cached.cache.keep(page.uid, cached, form, begin, lines)
-            elif piece.first <= begin and cached.encodings is not None:  # continuing within a chunk does not count as reuse
+            elif piece.first <= begin and cached.encodings is not None:
+                # A page that starts inside the chunk is not counted: its reader probably cached the chunk with its previous page.
                 cached.encodings.was_reused = True
-            if piece.last < end:
+            if piece.last < end:  # cut off the chunk's lines after and before the slice
                 lines = lines.rsplit(b"\n", end - piece.last)[0]
             if begin < piece.first:
                 lines = lines.split(b"\n", piece.first - begin)[-1]

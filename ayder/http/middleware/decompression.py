@@ -45,7 +45,8 @@ class BodyFormats:
         if request.method not in ("POST", "PUT", "PATCH"):
             return match
         headers, route = request.headers, match.route
-        # A webhook accepts forms, because it stores the Content-Type header, whose boundary is needed to read one.
+        # A form cannot be read without the boundary in its Content-Type, so reject it on routes that store only the body.
+        # ``CONTROL`` bodies are not stored, and webhooks (the routes without a scope) store that header too.
         stores_bare_body = route.body is not Body.CONTROL and route.scope is not None
         if stores_bare_body and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:
             raise AyderError(
@@ -74,7 +75,7 @@ class BodyFormats:
     async def _handle_large(
         self, route: Route, coding: str, context: Any, request: Request, parameters: tuple[bytes, ...]
     ) -> Response:
-        # No variable keeps either body alive: it would stay in memory, uncounted, after the request has replaced it.
+        # Keep no body in a local variable: once the request drops it, it would stay in memory outside the memory budget.
         limit, match = self._limits[route.body], Match(route, parameters)
         _replace_body(request, await _decompressed(request, coding, limit), match)
         return await response_of(route.handler(context, request, parameters))
@@ -82,14 +83,14 @@ class BodyFormats:
 
 async def _decompressed(request: Request, coding: str, limit: int) -> bytes:
     if request.reservation is not None:
-        request.reservation.grow(0)  # do not queue for a thread while the budget is exceeded
+        request.reservation.grow(0)  # raises if the memory budget is used up, instead of queueing for a thread
     return await parse_in_thread(partial(decompress, coding, request.body, limit), request.reservation, Threads.DECOMPRESSION)
 
 
 def _replace_body(request: Request, content: bytes, match: Match) -> None:
-    """Replace the body and drop ``Content-Encoding``, because a follower forwards the headers together with the body.
+    """Make ``request`` look as if it had arrived uncompressed, with the body ``content`` and the original route ``match``.
 
-    A request that waited for a leader is handled again, and must not be decompressed a second time.
+    It may still be forwarded to the leader, or handled again after an election, and must not be decompressed a second time.
     """
     request.route = match
     request.body = content

@@ -3,8 +3,8 @@
 A read with ``consistency=local`` never reaches the leader. The follower therefore forwards a read of its own in the background,
 for the same group and with the client's token. That read starts at the end of the topic, so it returns next to nothing.
 
-A group's first read is reported at once, and later ones at the end of each interval. The last report therefore follows the last
-read, so the leader never takes a group to have been idle for longer than it has.
+Such a forwarded read is a *report*. A group's first read is reported at once, and later ones at intervals of up to 30 seconds.
+One more report always follows a group's last read, so the leader never overestimates how long the group has been idle.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _MAX_INTERVAL_MS: Final = 30_000
 _REPORTS_PER_TIMEOUT: Final = 4
 _CHECK_S: Final = 0.5
 _FAILURES_TO_WARN: Final = 20
-"""Enough to outlast an election."""
+"""Number of consecutive failed reports that causes a warning. It is high enough that an election causes none."""
 
 
 @attrs.define(slots=True)
@@ -44,7 +44,7 @@ class _Reader:
     request: Request
     """The read to send to the leader."""
     reported_ns: int | None = None
-    """The boot clock when the last successful report was sent."""
+    """When the last successful report was sent, in nanoseconds since boot."""
 
 
 class FollowerReads:
@@ -65,6 +65,7 @@ class FollowerReads:
 
     def add(self, request: Request, topic: str, group: str) -> None:
         """Note that ``request`` reads ``topic`` as ``group``. Both names must be valid."""
+        # No report is needed if groups never expire, this node leads or is standalone, or the group has no committed offsets.
         if not self._interval_ms or self._driver.ready or self._driver.alone or group not in self._state.groups.committed:
             return
         token = request.header(b"authorization")

@@ -1,6 +1,4 @@
-"""Rate limits for each access token: a token bucket, and a quota per UTC day (RFC 6585 section 4).
-
-"Token" means an access token, except in ``Usage._tokens``, which is the number of requests that the bucket still allows.
+"""Rate limits for each access token: a request rate, enforced by a token bucket, and a quota per UTC day (RFC 6585 section 4).
 
 Invariants: a rejected request counts against neither limit; a clock that jumps backwards does not refill the bucket or renew the
 quota; there is one entry per configured token, so the state is bounded. The state is not persisted, so a restarted node begins
@@ -27,6 +25,7 @@ class Usage:
     def __init__(self, limits: Principal, now_s: float) -> None:
         self.set_limits(limits)
         self._tokens = self._burst
+        """The level of the bucket: how many requests it still allows. These are not access tokens."""
         self._filled_at_s = now_s
         self._day = int(now_s // _DAY_S)
         self._used_today = 0
@@ -56,19 +55,19 @@ class Usage:
         if rate is None:
             self._used_today += 1
             return self._lines % ((daily or 0) - self._used_today)
-        tokens = self._tokens
+        allowance = self._tokens
         if now_s > self._filled_at_s:
-            tokens += (now_s - self._filled_at_s) * rate
+            allowance += (now_s - self._filled_at_s) * rate
             self._filled_at_s = now_s
-        if tokens > self._burst:
-            tokens = self._burst
-        if tokens < 1.0:
-            self._tokens = tokens
+        if allowance > self._burst:
+            allowance = self._burst
+        if allowance < 1.0:
+            self._tokens = allowance
             message = "this token has exceeded its rate limit; try again after retry_after seconds"
             raise _rate_limited(message, retry_after=1, limit=rate, reset=int(now_s) + 1)
-        self._tokens = tokens = tokens - 1.0
+        self._tokens = allowance = allowance - 1.0
         self._used_today += 1
-        return self._lines % int(tokens)
+        return self._lines % int(allowance)
 
     def available(self, now_s: float) -> int:
         """Return how many requests ``count`` would accept at ``now_s``."""
@@ -86,8 +85,8 @@ class Usage:
     def spend(self, requests: int) -> tuple[bytes, int]:
         """Count several requests at once, after ``available`` has allowed them. A negative number is a refund.
 
-        Return the encoded rate limit headers, with a ``%d`` placeholder for the number of remaining requests, and the number that
-        remain after these.
+        Return ``(headers, remaining)``: the encoded rate limit headers, and how many more requests are allowed. The headers
+        have a ``%d`` placeholder for that number.
         """
         self._used_today = max(0, self._used_today + requests)
         if self._rate is None:

@@ -25,7 +25,7 @@ class Revoked(AyderError):
 
 @contextmanager
 def until_revoked(rights: TokenValidity) -> Iterator[None]:
-    """Cancel the ``with`` block and raise ``Revoked`` if the token is removed or loses a scope, even before the block starts."""
+    """Cancel the ``with`` block and raise ``Revoked`` if the token is removed or loses a scope, or already has."""
     if rights.is_revoked:
         raise Revoked
     with trio.CancelScope() as scope:

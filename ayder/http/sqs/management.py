@@ -3,9 +3,12 @@
 ``dispatch.py`` confirms leadership before it calls an operation, and runs those that write one at a time. Each validates the
 whole request before its first write. An operation that needs several writes can be repeated after a failure in between.
 
-With ``sqs.strict_compatibility``, a purge or deletion is followed by a *cooldown* of 60 seconds, as at Amazon, in which the queue
-cannot be purged or created again. Cooldowns only show that a program would fail at Amazon, so the leader keeps them in memory,
-and a restart or failover ends them.
+An SQS queue is a topic of the same name, a work queue of the consumer group ``GROUP`` on that topic, and metadata in the KV
+store. The topic may also have been created through the *native* API, ayder's own.
+
+With ``sqs.strict_compatibility``, a purge or deletion starts a *cooldown* of 60 seconds, in which the queue cannot be purged or
+created again. Amazon SQS has this rule, and it is imitated only so that tests catch programs that break it. The leader therefore
+keeps cooldowns in memory, and a restart or failover ends them.
 """
 
 from __future__ import annotations
@@ -121,7 +124,7 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
     settings = _initial_settings(call, body, topic)
     context.node.levels.require(QUEUES_LEVEL)  # raises if a member does not support queues
     context.kv.check_capacity()
-    start_timed_ids(context)
+    start_timed_ids(context)  # from now on, message ids depend on the time at which the message is appended
     if topic is None:
         topic = await _create_topic(context, name, settings.retention_s)
     elif created_by_sqs(topic):  # an earlier attempt was interrupted
@@ -149,7 +152,7 @@ def _initial_settings(call: Call, body: requests.CreateQueue, topic: Topic | Non
     """Validate and authorize the creation of a queue. ``topic`` is the existing topic of that name, if any."""
     context, name, now_s = call.context, body.queue_name, clocks.wall_clock_ms() // 1000
     defaults = Settings(Metadata(0, now_s, now_s, tags=body.tags), _DEFAULT_RETENTION_S)
-    # These are the scopes with which the native API creates a topic, and a queue on an existing topic.
+    # Require the same permission as the native API does to create a topic or, if the topic exists, a queue on it.
     if topic is None or created_by_sqs(topic):
         action = "produce" if context.config.topics.auto_create else "admin"
     else:
@@ -208,7 +211,7 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
     if created_by_sqs(queue.topic):
         await context.proposer.execute(DeleteTopic(queue.topic.name))
     else:
-        await _purge(context, queue.topic)  # the committed offsets outlive the queue, so a new one starts empty
+        await _purge(context, queue.topic)  # the topic stays, so a recreated queue would otherwise get the old messages
         with _after_first_write():
             await context.proposer.execute(DeleteQueue(queue.queue.queue_id))
     _start_cooldown(context, "delete", queue.topic.name)
@@ -223,7 +226,7 @@ async def purge_queue(call: Call, body: requests.OnQueue) -> Result:
     if _in_cooldown(context, "purge", name):
         raise SqsError("PurgeQueueInProgress", f"Only one PurgeQueue operation on {name} is allowed every 60 seconds.", 403)
     await _purge(context, queue.topic)
-    if queue.is_fifo:
+    if queue.is_fifo:  # the purge count is part of the deduplication keys, so purged messages can be sent again
         with _after_first_write():
             await store_metadata(context, name, replace(queue.metadata, purges=queue.metadata.purges + 1))
     _start_cooldown(context, "purge", name)
@@ -318,7 +321,7 @@ async def tag_queue(call: Call, body: requests.TagQueue) -> Result:
 
 async def untag_queue(call: Call, body: requests.UntagQueue) -> Result:
     queue, removed = call.queue(body.queue_url, "admin"), frozenset(body.tag_keys)
-    for key in removed or [""]:
+    for key in removed or [""]:  # a request without keys fails like one with an empty key
         _check_tag_key(key)
     tags = {key: value for key, value in queue.metadata.tags.items() if key not in removed}
     await store_metadata(call.context, queue.topic.name, replace(queue.metadata, tags=tags))

@@ -1,7 +1,7 @@
-"""Translates the Query protocol (form parameters in, XML out) to and from the shapes of the JSON protocol.
+"""Translates SQS's Query protocol (form parameters in, XML out) to and from the request and response bodies of its JSON protocol.
 
 A parameter's name is a path, such as ``SendMessageBatchRequestEntry.2.MessageAttribute.1.Value.DataType``. Lists and maps are
-flattened: in requests and responses alike, each element repeats the singular form of its field's name.
+flattened, with a singular name for each element: ``"TagKeys": ["a", "b"]`` in JSON is ``TagKey.1=a&TagKey.2=b`` here.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ _LISTS: Final = {
 }
 """The JSON field of each list parameter."""
 _MAP_KEYS: Final = {"Attributes": "Name", "MessageAttributes": "Name", "MessageSystemAttributes": "Name", "Tags": "Key"}
-"""The JSON fields that are maps, and what their elements call the key."""
+"""For each JSON field that is a map, the name under which the Query protocol gives an entry's key."""
 _ELEMENTS: Final = {
     "QueueUrls": "QueueUrl",
     "queueUrls": "QueueUrl",
     "Messages": "Message",
     "Failed": "BatchResultErrorEntry",
 }
-"""The XML element of each list in a response. Those of other lists are named after the action."""
+"""The XML tag for the items of each list in a response. Other lists use the action's name followed by ``ResultEntry``."""
 _WITHOUT_RESULT: Final = frozenset((
     "ChangeMessageVisibility", "DeleteMessage", "DeleteQueue", "PurgeQueue", "SetQueueAttributes", "TagQueue", "UntagQueue",
 ))  # fmt: skip
 _NAMESPACE: Final = 'xmlns="http://queue.amazonaws.com/doc/2012-11-05/"'
 _NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 _ESCAPES: Final = (("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ('"', "&quot;"), ("\r", "&#xD;"))
-"""A parser would turn a literal carriage return into a line feed, and the message's checksum would no longer match."""
+"""Carriage returns are escaped because an XML parser would turn them into line feeds, changing the message's checksum."""
 
 
 # -- requests -----------------------------------------------------------------------------------------------------
@@ -71,7 +71,7 @@ def parse_request(request: Request) -> tuple[str, dict[str, Any]]:
     if not action or not isinstance(action, str):
         raise SqsError("MissingAction", "The request must contain the parameter Action.")
     fields = _structure(tree)
-    if action == "CreateQueue" and "Tags" in fields:
+    if action == "CreateQueue" and "Tags" in fields:  # the JSON protocol spells it in lower case for this action
         fields["tags"] = fields.pop("Tags")
     return action, fields
 
@@ -82,6 +82,7 @@ def _structure(node: Any) -> Any:
         return node
     fields: dict[str, Any] = {}
     for name, child in node.items():
+        # The name that the field has in JSON if it is a list or a map, such as ``Attributes`` for ``Attribute``.
         plural = name if name in _LISTS.values() else _LISTS.get(name, name.removesuffix("s") + "s")
         if plural in _MAP_KEYS:
             fields[plural] = dict(_map_entry(name, entry, _MAP_KEYS[plural]) for entry in _elements(child))
@@ -135,7 +136,7 @@ def _document(status: int, root: str, content: str, identifier: bytes) -> Respon
 
 
 def _members(action: str, fields: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the XML elements of a structure. Element names never come from a user, because map keys are text."""
+    """Yield the XML elements of a structure. Tags need no escaping: map keys, which users choose, become element content."""
     for name, value in fields.items():
         if name in _MAP_KEYS:
             for key, item in value.items():

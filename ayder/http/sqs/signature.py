@@ -1,7 +1,7 @@
 """Verifies AWS Signature Version 4 in the ``Authorization`` header.
 
-Any region is accepted. The signature must cover the body, ``Host``, ``X-Amz-Date`` and any ``X-Amz-Target``; without the last,
-a captured request could be replayed as a different operation. Signatures are compared in constant time.
+Any region is accepted. The signature must cover the body, ``Host``, ``X-Amz-Date`` and any ``X-Amz-Target``. That header names
+the operation, so a captured request could otherwise be replayed as a different one. Signatures are compared in constant time.
 
 Reference: "Create a signed AWS API request" in the AWS IAM User Guide.
 """
@@ -80,7 +80,7 @@ def verify(request: Request, authenticator: Authenticator, now_s: float) -> Sign
 
 
 def _development_key(key_id: str, request: Request, authenticator: Authenticator) -> AccessKey:
-    """Return the key pair ``dev``/``dev`` if this request would be accepted with the token ``dev``. Raises ``SqsError``."""
+    """Return the access key ``dev`` if ``key_id`` names it and the development token would be accepted. Raises ``SqsError``."""
     message = f"The access key {key_id!r} is not in sqs.credentials."
     if key_id == _DEV:
         try:
@@ -128,7 +128,7 @@ def _signer(secret: bytes, scope: bytes) -> hmac.HMAC:
 
 def _canonical_request(request: Request, credential: _Credential, body_hash: bytes) -> bytes:
     headers = request.headers
-    path = request.path if request.path == b"/" else quote_from_bytes(request.path).encode()  # encoded a second time
+    path = request.path if request.path == b"/" else quote_from_bytes(request.path).encode()  # AWS signs the path encoded twice
     lines = [request.method.encode(), path, _canonical_query(request.query) if request.query else b""]
     for name in credential.headers:
         value = client_host(request) if name == b"host" else headers.get(name, b"")

@@ -1,8 +1,8 @@
 """A client connection, and the exchange of one request and response on it.
 
 ``pool.py`` owns the connections. One is *idle* while it has no exchanges, *busy* while it has one (or several, if requests are
-pipelined), and finally *closed*. Closing fails the unfinished exchanges. The poller reads the socket, and each exchange's
-``changed`` callback reports the progress of its response.
+pipelined), and finally *closed*. Closing fails the unfinished exchanges. No task reads the socket: the ``Poller`` calls
+``_read`` when data arrives, and each exchange's ``changed`` callback then reports the progress of its response.
 
 Invariants: responses are matched to requests in order; a connection is reused only after every request and response on it was
 complete; reading pauses while an exchange holds more than ``max_buffered`` bytes of body.
@@ -171,7 +171,7 @@ class Connection:
         except OSError:
             self.close()
             return
-        if not data or not self.exchanges or self._unsent:
+        if not data or not self.exchanges or self._unsent:  # the server closed the connection, or sent data unasked
             self._end_of_input()
             return
         self._head_bytes += len(data)
@@ -183,7 +183,7 @@ class Connection:
         # Close the connection if the server does not keep it alive, or if it responded before the whole request was sent.
         if completed and not (self._is_reusable and completed[-1].was_sent):
             for exchange in self.exchanges:
-                exchange.was_sent = False  # a server that announces the end processes no later request (RFC 9112 section 9.6)
+                exchange.was_sent = False  # a closing server ignores later requests, so a retry is safe (RFC 9112 section 9.6)
             self.close()
         elif not (self.exchanges or self.is_closed):
             self._state_changed(self)
@@ -202,7 +202,7 @@ class Connection:
             self.close("the response headers are too large")
 
     def _end_of_input(self) -> None:
-        """Close the connection. That completes a response that has neither a length nor chunks."""
+        """Close the connection. A response without ``Content-Length`` or ``Transfer-Encoding`` is complete at that point."""
         if self.exchanges and (exchange := self.exchanges[0]).status and exchange.length is None:
             exchange.is_complete = all(name != b"transfer-encoding" for name, _ in exchange.headers)
         self.close()
@@ -218,7 +218,7 @@ class Connection:
             self.exchanges[0].headers.append((name, value))
 
     def on_message_begin(self) -> None:
-        self.exchanges[0].headers.clear()  # those of an interim response
+        self.exchanges[0].headers.clear()  # discard the headers of any preceding 1xx response
 
     def on_headers_complete(self) -> None:
         if (status := self._parser.get_status_code()) >= 200:

@@ -4,8 +4,8 @@
 types fail only when a value needs them.
 
 A converter must know which branch of a union was written, but the value does not always show that: a ``long`` and a timestamp
-are both integers. Such a union is *tagged*. ``Layout`` wraps each of its branches in a record with the single field ``v``, which
-has the same encoding, and fastavro returns that record's name, the *tag*, together with the value.
+are both integers. Such a union is *tagged*: ``Layout`` wraps each of its branches in a record with the single field ``v``. That
+does not change the binary encoding, but it makes fastavro return the wrapper's name, the *tag*, together with the value.
 
 Invariants: both schemas have passed ``checked_schema``, and each pair of named types is composed once. See the Avro
 specification 1.12, "Schema Resolution".
@@ -42,8 +42,8 @@ class Resolution:
     def __init__(self, reader: Any, writer: Any, defaults: Mapping[int, Any], *, lenient: bool = False) -> None:
         """Compose the converter, or raise ``SchemaRefused`` if there are too many type pairs.
 
-        ``defaults`` holds JSON-like values keyed by the ``id`` of the reader's field. ``lenient`` also applies the invalid
-        logical types that release 0.1.0 accepted.
+        ``defaults`` holds the default of each reader's field, keyed by ``id(field)``. An invalid logical type, such as a decimal
+        without a precision, is normally ignored. ``lenient`` applies it as release 0.1.0 did, so old queries keep their results.
         """
         self._converter_for = partial(converter_for, lenient=lenient)
         self._same = reader is writer
@@ -192,7 +192,7 @@ class Resolution:
     def _union(self, reader: Any, branches: list[Any]) -> Converter | None:
         each = [self._of(reader[index] if self._same else reader, branch) for index, branch in enumerate(branches)]
         needs_tags = self._tags_records and any(kind_of(resolved(branch, self._writers)) == "record" for branch in branches)
-        if not needs_tags:
+        if not needs_tags:  # tags are unnecessary if no branch is converted, or if the only choice is between null and one type
             if self._same and not any(each):
                 return None
             if len(branches) <= 2 and "null" in branches:

@@ -3,9 +3,14 @@
 fastavro accepts much that the specification forbids, and some legal schemas make it overflow the stack or decode items
 forever. This module therefore checks names, references, symbols, sizes and depth, and reports the path of the first error.
 
-Some legal schemas are rejected: recursive types; schemas with more than ``MAX_NODES`` types or ``MAX_DEPTH`` levels; and
-arrays and maps whose items are encoded in zero bytes or consist mostly of zero-byte parts, even through references, because a
-few bytes of payload could expand to any number of values. See the Avro specification 1.12, "Schema Declaration" and "Names".
+Some legal schemas are rejected too:
+
+* recursive types;
+* schemas with more than ``MAX_NODES`` types or ``MAX_DEPTH`` levels;
+* arrays and maps whose items take no bytes, or consist mostly of values that take none, such as nulls. A few bytes of payload
+  could otherwise expand to any number of values.
+
+See the Avro specification 1.12, "Schema Declaration" and "Names".
 """
 
 from __future__ import annotations
@@ -102,7 +107,7 @@ class _Validator:
             raise SchemaRefused(
                 "items with more zero-byte parts (such as null fields) than encoded bytes are not supported", path
             )
-        return _Bounds(1, 0, self._higher(each.height, path))
+        return _Bounds(1, 0, self._higher(each.height, path))  # an empty array or map takes one byte
 
     @staticmethod
     def _higher(height: int, path: str) -> int:
@@ -162,7 +167,7 @@ class _Validator:
         return str(branch) if branch in PRIMITIVES else referenced(branch, namespace, self._named)
 
     def _name(self, schema: dict[str, Any], path: str, namespace: str) -> tuple[str, str]:
-        """Validate and register a definition's name. Return its full name and the namespace that it encloses."""
+        """Validate and register a definition's name. Return its full name, and the namespace for the types inside it."""
         if not isinstance(schema.get("name"), str) or not isinstance(schema.get("namespace", namespace), str):
             raise SchemaRefused("a named type requires a 'name', and its name and namespace must be strings", path)
         full = full_name(schema, namespace)
@@ -200,6 +205,7 @@ class _Validator:
         if empty > MAX_NODES:
             raise SchemaRefused(f"the record expands to more than {MAX_NODES} values that take no bytes", path)
         height = self._higher(max((part.height for part in parts), default=0), path)
+        # A record without fields is itself one value that takes no bytes.
         self._named[full] = bounds = _Bounds(min_bytes, empty or int(min_bytes == 0), height)
         return bounds
 

@@ -15,9 +15,9 @@ equal and their times are at most ``size_ms`` apart. An event is in one of these
 
 Unless records are late, the rows are those of ``/broker/join``, in the order in which pairs are found.
 
-A stored event includes its record's key, so that it can be deleted when that key is erased. Release 0.1.0, which can take over a
-query during an upgrade, expects exactly six fields per event. It uses the offset only for ordering, so the key is stored as the
-offset's fractional part.
+A stored event includes its record's key, so that it can be deleted when that key is erased. The key cannot have a field of its
+own: during an upgrade, a node of release 0.1.0 may take over the query, and it accepts only events with exactly six fields. So
+the key is encoded as decimal places of the ``offset`` field. That is harmless, because 0.1.0 uses offsets only to order events.
 
 Invariants: no pair is emitted twice; at most one event is pairing; after each step, every event that is pairing or buffered is
 stored in the state under its number.
@@ -122,7 +122,7 @@ class ContinuousJoin:
         """For each side, whether unmatched events are emitted."""
         self.watermark = input_watermark(rules, 2, window.allowed_lateness_ms, spec.idle_ms)
         self._horizon_ms: int | None = None
-        """The watermark at which the last event that may be emitted as unmatched expires."""
+        """In an outer join, the watermark that must be reached before all unmatched events have been emitted."""
         self._limits = limits or StateLimits()
         self._size_ms = window.size_ms
         self._by_key: tuple[dict[JoinKey, list[_Event]], dict[JoinKey, list[_Event]]] = ({}, {})
@@ -219,7 +219,8 @@ class ContinuousJoin:
         partners = others[first : bisect_right(others, event.time_ms + self._size_ms, first, key=_time_ms)]
         if not self._once:
             return partners
-        position = (event.time_ms, event.offset)  # with ``dedupe_once``, the left event must come first
+        # ``dedupe_once`` keeps only the pairs in which the left event comes first, so a self-join does not emit both orders.
+        position = (event.time_ms, event.offset)
         if event.side == LEFT:
             return [partner for partner in partners if (partner.time_ms, partner.offset) >= position]
         return [partner for partner in partners if (partner.time_ms, partner.offset) <= position]
@@ -295,7 +296,7 @@ class ContinuousJoin:
         return effects
 
     def step_metadata(self) -> Any:
-        paired = (self._paired,) if self._unpaired else ()
+        paired = (self._paired,) if self._unpaired else ()  # saved only while an event is pairing, so ``resume`` can continue
         return (self.counters.dump(self._rules), self.watermark.dump(), self._created, *paired)
 
     def load(self, number: int, state: bytes) -> None:
@@ -319,9 +320,10 @@ class ContinuousJoin:
             yield
 
     def step_metadata_without(self, numbers: Collection[int]) -> Any:
-        """Return what ``step_metadata`` would return if the buffered records with these numbers were deleted.
+        """Return the progress to save after deleting the buffered records with these sequence numbers.
 
-        That changes the count of the newest record's matches that have been emitted. This object must not be used afterwards.
+        The progress counts the newest record's matches that have been emitted, so deleted matches are subtracted from it. This
+        object must not be used afterwards.
         """
         if self._newest is not None and self._newest.number not in numbers:
             self._paired -= sum(partner.number in numbers for partner in self._partners(self._newest)[: self._paired])

@@ -69,7 +69,7 @@ def findings(inputs: Inputs) -> Iterator[Finding]:
 
 def _sync(times: list[float]) -> Results:
     """Check the disk sync time, which every write waits for before it is acknowledged."""
-    # A node that has just started reports only one median and one p99, and the p99 must not count as the median.
+    # Take the lower of two middle values. A node that has just started reports only two times, its median and its p99.
     median, worst = sorted(times)[(len(times) - 1) // 2], max(times)
     text = f"a disk sync takes {_ms(median)} (median), at worst {_ms(worst)}"
     if worst >= _STALLED_SYNC_S:
@@ -228,7 +228,7 @@ def _release(release: str) -> Results:
 
 
 def below_level_3(level: int) -> str:
-    """Explain what a cluster lacks below feature level 3 (the log format of release 0.4.0), and how to raise the level."""
+    """Return advice for a cluster whose feature ``level`` (log format version) is below 3: what it lacks, and how to raise it."""
     return (
         f"the feature level is {level}, so the upgrade can still be rolled back, but old records are not compressed and "
         "idempotent writes are slower. Once every node runs 0.4.0 or later, `ayder api POST /admin/feature-level/raise` raises "

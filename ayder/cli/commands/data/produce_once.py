@@ -1,11 +1,13 @@
 """Makes ``ayder produce --once`` resumable, by keeping the count and digest of the stored records in the KV store.
 
-A rerun checks that its input starts with those records, and skips them. Each request is saved as pending before it is sent.
-A rerun repeats the pending request with the same records and idempotency key, so it is stored once whatever its outcome was.
+A *run* is one execution of the command. A rerun checks that its input starts with the stored records, and skips them.
 
-``Journal.begin`` makes a request *pending*. It then becomes *stored* or *rejected*, which is saved with the next request or at
-the end of the run. If an earlier run's input ended in the middle of a line, that fragment has been stored as a record. A rerun
-recognises it as a prefix of the complete line, and sends that line as a new record.
+Before a request is sent, ``Journal.begin`` saves it as *pending*. Its outcome, *stored* or *rejected*, is saved with the next
+request or at the end of the run. A rerun repeats a pending request with the same records and idempotency key, so those records
+are stored exactly once.
+
+If an earlier run's input ended in the middle of a line, that *fragment* has been stored as a record. A rerun recognises it as a
+prefix of the complete line, and sends that line as a new record.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from ayder.formats.json_documents import is_unfinished
 
 NAMESPACE: Final = "ayder-once"
 _TTL_MS: Final = 7 * 86_400_000
-"""The default of ``topics.idempotency_window_ms``, so that a name is forgotten together with its idempotency keys."""
+"""The default of ``topics.idempotency_window_ms``, so that the saved progress expires with its idempotency keys."""
 _ROW_ENDING: Final = re.compile(rb'(?:null|")?\}\Z')
 
 
@@ -44,7 +46,7 @@ class RequestId(NamedTuple):
 
 
 class _State(NamedTuple):
-    """The journal's entry in the KV store. The field names are stored."""
+    """The journal's entry in the KV store. The field names are part of the stored format."""
 
     records: int = 0
     digest: str = ""
@@ -57,7 +59,7 @@ class _State(NamedTuple):
     fragment: int = 0
     """If the input ended without a line feed, the size in bytes of the last record, excluding ``ending``. Otherwise 0."""
     ending: str = ""
-    """The JSON syntax that was added after the last cell of an unterminated CSV row."""
+    """If that record is a CSV row converted to JSON, the closing characters that the conversion added, such as ``"}``."""
 
 
 class Journal:
@@ -85,10 +87,10 @@ class Journal:
         state = self._state
         if state.records:
             tail, batches = self._read_known(batches)
-            sent = self._as_sent(tail)
+            sent = self._as_sent(tail)  # ``tail`` has the last known records as they are now, and ``sent`` as they were sent
             before_last = self._hash.copy()
             before_last.update(_joined(tail[:-1]))
-            if state.pending:
+            if state.pending:  # repeat the request whose outcome is unknown
                 yield Batch(sent, self._count + 1, bool(state.fragment)), RequestId(state.batch, state.skipped), True
             else:
                 self._advance(sent)
@@ -105,9 +107,9 @@ class Journal:
             yield batch, RequestId(number), False
 
     def _read_known(self, batches: Iterator[Batch]) -> tuple[list[bytes], Iterator[Batch]]:
-        """Read past the records that earlier runs sent, and return the last of them together with the remaining batches.
+        """Read past the records that were sent before, and return ``(tail, remaining batches)``.
 
-        The records returned are those of the request whose outcome is unknown or, if there is none, just the last record.
+        ``tail`` has the records of the request whose outcome is unknown or, if there is no such request, the last record sent.
         """
         state, tail = self._state, list[bytes]()
         tail_at = state.records - max(state.pending, 1)

@@ -49,7 +49,7 @@ def _list(options: Options) -> None:
 def _dead_letters(queue: dict[str, Any]) -> str:
     """Format the number of dead letters that can still be redriven, or ``?`` while the node is counting them.
 
-    Nodes before release 0.4.0 report only how many records were ever dead-lettered.
+    Nodes before release 0.4.0 do not report that number, so their ``dead`` field, the total ever dead-lettered, is shown instead.
     """
     count = queue.get("dead_letters", queue["dead"])
     return "?" if count is None else amount(count)
@@ -237,7 +237,7 @@ def _redrive(options: Options) -> None:
 
 
 def _discard(options: Options) -> None:
-    if options.all == bool(options.jobs or options.reason):
+    if options.all == bool(options.jobs or options.reason):  # exactly one of the two must be given
         raise UsageError("choose the dead letters by JOB or with --reason, or discard all of them with only --all")
     _handle_dead_letters(options, "discard", "discarded", "discarded", {"all": options.all})
 
@@ -259,7 +259,8 @@ def _handle_dead_letters(options: Options, action: str, count_field: str, outcom
         failed += response.get("failed", 0)
         if "next_cursor" in response:
             body["cursor"] = response["next_cursor"]
-        elif not response["more"] or not response[count_field]:  # release 0.2.0 has no cursor and would scan the same records
+        # A node of release 0.2.0 returns no cursor, so after a request that handled nothing, another would not either.
+        elif not response["more"] or not response[count_field]:
             break
     report_result(options, {count_field: handled}, f"{records_text(handled)} {outcome}")
     if failed:

@@ -45,6 +45,7 @@ def _sums(topic: dict[str, Any]) -> tuple[int, str]:
 
 
 def _kept(retention: dict[str, int | None]) -> str:
+    """Describe how long records are kept. A limit of ``None`` means the node's default, and 0 means no limit."""
     limits = [duration_text(retention["ttl_ms"])] if retention["ttl_ms"] else []
     limits += [bytes_text(retention["max_bytes"])] if retention["max_bytes"] else []
     return " or ".join(limits) or ("default" if None in retention.values() else "for ever")
@@ -114,7 +115,7 @@ def _set(options: Options) -> None:
 
 
 def _check_changes(node: Node, options: Options) -> None:
-    """Fail now if a later request would be rejected, because each kind of setting is changed by a request of its own."""
+    """Check all the changes before making any. They take several requests, so a rejection would leave some of them applied."""
     if options.topic == "*":
         raise CommandExit(REFUSED, "only --keep and --max-size can be set for '*', so nothing was changed")
     count = options.partitions or node.get("broker", "topics", options.topic)["partition_count"]

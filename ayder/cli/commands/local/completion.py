@@ -69,7 +69,10 @@ _ARGUMENTS: Final = {
     "context use": ["context"], "context set": ["context"], "context rm": ["context"], "completion": ["shell"], "erase": [],
     "docs": ["page"], "schedule ls": [], "webhook ls": [], "bench compare": [],
 }  # fmt: skip
-"""The kind of name that each positional argument of a command takes. Every command with subcommands needs at least one entry."""
+"""The kind of name that each positional argument of a command takes.
+
+A command is known to have subcommands only if one of them is listed here, which is why some entries are empty.
+"""
 _FLAGS: Final = {
     "-g": "group",
     "--group": "group",
@@ -97,7 +100,7 @@ def run(options: Options) -> None:
 
 
 def complete(words: Sequence[str]) -> int:
-    """Print the possible completions of the last argument."""
+    """Print the completions of the last of ``words``, the arguments typed after ``ayder``. Return the exit code, always 0."""
     *before, last = words or [""]
     try:
         matches = [word for word in _candidates(before, last) if word.startswith(last) and _SAFE.fullmatch(word)]
@@ -130,9 +133,9 @@ def _candidates(before: list[str], last: str) -> Iterable[str]:
 
 
 def _server_candidates(command: str, before: list[str], last: str) -> list[str]:
-    """Complete a server command's flags, or the setting names after ``--set``."""
+    """Return a server command's flags, or the setting names after ``--set``. ``last`` is the word being typed."""
     if before[-1:] == ["--set"]:
-        from ayder.config.settings import settings  # noqa: PLC0415  (other commands load nothing of a node)
+        from ayder.config.settings import settings  # noqa: PLC0415  (slow to import, and needed only here)
 
         return [f"{section}.{setting.name}=" for section, setting in settings()]
     from ayder.cli.commands.local import serve  # noqa: PLC0415  (slow to import, and needed only for server commands)
@@ -141,14 +144,17 @@ def _server_candidates(command: str, before: list[str], last: str) -> list[str]:
 
 
 def _names(kind: str, last: str) -> list[str]:
-    """Return the existing names of the given kind."""
+    """Return the candidates for an argument that names a ``kind`` of thing, such as ``"topic"`` or ``"key"``.
+
+    ``last`` is the part of the argument that has been typed. The caller removes the candidates that do not start with it.
+    """
     if kind == "shell":
         return list(_SCRIPTS)
     if kind == "context":
         return list(Contexts().all)
     if kind == "page":
         pages = list(manual.files())
-        if last and "/" not in last:  # the last part of a page's name is enough
+        if last and "/" not in last:  # a manual page can also be named without its directory
             pages += [page.rpartition("/")[2] for page in pages if "/" in page]
         return pages
     if kind == "key":

@@ -118,7 +118,7 @@ def find_file(name: str) -> Path:
     wanted = {"README": "index", "CHANGELOG": "changelog"}.get(wanted, wanted)
     if wanted in known:
         return known[wanted]
-    # Former names come first, so that a new page cannot make an abbreviation from an earlier release ambiguous.
+    # Try the former names first, so that an abbreviation that worked in an earlier release still finds the same page.
     matches = [new for old, new in _OLD_NAMES.items() if f"/{old}".endswith(f"/{wanted}")]
     matches = matches or [page for page in known if page.endswith(f"/{wanted}")]
     if len(matches) == 1:

@@ -45,7 +45,8 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
 
     Raise ``ConfigError`` for invalid flags. Errors from the restore itself propagate.
     """
-    incarnation = time.time_ns() // 1000  # must exceed the number of each of this node's earlier data directories
+    # Peers notice that a node's data was replaced when its incarnation number grows. The current time exceeds all earlier ones.
+    incarnation = time.time_ns() // 1000
     if "://" in options.source:
         return _restore_archive(options, config, incarnation)
     if options.until is not None:

@@ -2,6 +2,8 @@
 
 They exit with 0 on success or a clean stop, 1 on failure and 2 for invalid settings. The node's modules are imported only
 when needed, so that other commands start quickly and invalid settings are reported at once.
+
+The *C implementation* is the earlier ayder server, written in C. Its flags are still accepted, so that existing scripts work.
 """
 
 import argparse
@@ -33,7 +35,7 @@ EXIT_INTERRUPTED = 130
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run a server command and return its exit code. Flags alone mean ``serve``, as in the C implementation."""
+    """Run a server command and return its exit code. If ``argv`` starts with a flag, the command is ``serve``."""
     arguments = ["serve", *argv] if argv[0].startswith("-") else list(argv)
     options, unknown = _parser().parse_known_args(arguments)
     if unknown:  # Use the subcommand's parser, so that the error shows its usage.
@@ -156,7 +158,7 @@ def _add_setting_flags(command: argparse.ArgumentParser) -> None:
 
 
 def _add_legacy_flags(command: argparse.ArgumentParser, *, hidden: bool) -> None:
-    """Add the C implementation's flags. With ``hidden``, they are accepted but left out of ``--help``."""
+    """Add the flags of the earlier C server. With ``hidden``, they are accepted but left out of ``--help``."""
     group = command.add_argument_group("options compatible with the C implementation")
     for flags, metavar, text in (
         (("--port", "-p"), "N", "port to listen on"),
@@ -190,7 +192,7 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
 
 
 def _workers_setting(workers: str | None) -> dict[str, str]:
-    """Return the setting for ``--workers``. An invalid value is ignored, because the C implementation accepted anything."""
+    """Return the setting for ``--workers``. An invalid value is ignored, because the earlier C server accepted any."""
     if workers == "auto":
         return {"http.workers": workers}
     if workers is not None and workers.isdecimal():

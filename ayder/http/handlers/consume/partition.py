@@ -1,8 +1,8 @@
 """Handlers that read one partition as a page, a long poll or a tail (a live event stream), with or without a consumer group.
 
 This module determines the start offset, selects the format from the ``Accept`` header and adds the page metadata. A small
-page that is in memory is returned immediately. A read that waits or needs the disk becomes a ``Work``, which is cancelled
-when the client disconnects. See guarantees C-1 to C-5.
+page that is in memory is returned immediately. A read that waits or needs the disk returns a ``Work``: an async function that the
+server runs in a task, and cancels when the client disconnects. See guarantees C-1 to C-5.
 
 The *log start* is a partition's lowest retained offset. A *rocket* topic is held only in the leader's memory, and its offsets are
 valid for one *epoch*, which ends when that process stops leading.
@@ -100,7 +100,7 @@ def read_options(raw: bytes) -> ReadOptions:
     )
     if offset is not None and query.text("from"):
         raise invalid("from", "cannot be combined with offset")
-    if not options.key:  # an erased key must not stay in memory
+    if not options.key:  # the cache must not hold a record key, which may later have to be erased from the node
         _cached_options.add(raw, options)
     return options
 
@@ -125,7 +125,7 @@ class _Reader:
     skips: bool
     """Whether an offset before the log start is advanced to it and reported as ``skipped_to``, instead of being rejected."""
     group: str = ""
-    """The reading group, if any. Dead letters that were returned to the topic for a different group are hidden from it."""
+    """The consumer group, if any. It does not see failed records that were appended again for another group's queue."""
 
 
 def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -171,7 +171,8 @@ def _read_here(
     committed = None if group is None else groups.get(group, partition.uid)
     accept = request.header(b"accept") or b""
     reader = _Reader(context, topic, partition, options, committed, accept, skips=group is not None)
-    if group and not options.start.startswith("tail:"):  # clients find the last N records by counting offsets
+    # Setting the group hides some records. ``from=tail:N`` must hide none, because clients expect N consecutive offsets.
+    if group and not options.start.startswith("tail:"):
         reader.group = group
     if accept and wants_stream(accept):
         options.require_no_key()
@@ -220,7 +221,8 @@ async def _search(reader: _Reader) -> Response:
         page = await KeySearch(fetcher, options.key, options.limit, options.max_bytes).in_partition(partition, at)
         if page.start_offset > at:
             first_scanned = page.start_offset
-        page.start_offset, at = first_scanned, page.next_offset  # a later start would be reported as a gap
+        # The page must start where the first round did. Otherwise the records searched so far would be reported as deleted.
+        page.start_offset, at = first_scanned, page.next_offset
         return page
 
     page = await long_poll(
@@ -302,7 +304,7 @@ def _position_in_memory(partition: Partition, start: str) -> int | None:
 
 
 async def position_of(context: Context, partition: Partition, start: str) -> int:
-    """Return the offset that ``from=start`` refers to.
+    """Return the offset for a ``from`` parameter: ``start`` is ``earliest``, ``latest``, ``tail:N`` or ``time:RFC3339``.
 
     Raise ``AyderError``: invalid_request if ``start`` is invalid, or as ``Fetcher.load`` does.
     """

@@ -6,7 +6,8 @@ shared with partition reads is in ``partition.py``.
 A cursor holds the next offset in every partition. It is opaque, so a client cannot advance it. If retention has deleted unread
 records, the read therefore continues after them and the response reports the gap in ``skipped``. See guarantees C-1 to C-5.
 
-A topic that is held only in memory has an *epoch*, which identifies the period in which its offsets are valid.
+A topic that is held only in memory has an *epoch*, which identifies the period in which its offsets are valid. A ``Work`` is an
+async function that the server runs in a task, for a read that must wait or use the disk.
 """
 
 from __future__ import annotations
@@ -100,8 +101,9 @@ def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, g
     if not group:
         return start_of(cursors.partitions)
     committed = consumer_groups(context, topic).committed.get(group, {})
-    # AT_START is -1, so a partition without a commit gets 0 here, which is replaced by its log start.
+    # Start after the committed offset. Without a commit, AT_START (-1) plus 1 is 0, so ``or`` selects the log start.
     offsets = [committed.get(partition.uid, AT_START) + 1 or partition.log_start_offset for partition in cursors.partitions]
+    # The position also says which partition to read first. That rotates, so that no partition starves the others.
     return context.group_turns.position(topic.topic_id, group, tuple(offsets))
 
 
@@ -126,7 +128,7 @@ def _respond(reader: _Reader) -> Response | Work:
 
 def _require_not_beyond_end(start: TopicPosition, ends: tuple[int, ...]) -> None:
     """Raise ``AyderError`` if ``start`` is beyond the end of a partition. Waiting there would silently skip records."""
-    for number in compress(range(len(ends)), map(gt, start.offsets, ends)):
+    for number in compress(range(len(ends)), map(gt, start.offsets, ends)):  # the partitions whose offset exceeds their end
         raise AyderError(
             ErrorCode.OFFSET_BEYOND_END, f"the cursor is beyond the end of partition {number}; records may have been lost",
             partition=number, offset=start.offsets[number], high_watermark=ends[number],
@@ -202,7 +204,7 @@ def _page(reader: _Reader, page: TopicPage) -> Response | Work:
     content_type, fields = page_type(reader.accept), b""
     headers: Headers = ()
     if content_type == JSON:
-        fields = msgspec.json.encode(metadata)[1:]
+        fields = msgspec.json.encode(metadata)[1:]  # without the opening brace, because they follow the records
     else:
         headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in metadata.items()])
     return page_response(reader.context, reader.topic, page.parts, content_type, headers, fields, b64=options.b64)

@@ -72,7 +72,10 @@ def positions_of(jobs: Sequence[JobId]) -> list[Position]:
 
 
 def rejected_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[str, object]]:
-    """Return the ``refused`` field. Raises ``AyderError`` (wrong_job_state) if all ``requested`` jobs were rejected."""
+    """Return a response's ``refused`` list, given the reason for each rejected job.
+
+    ``requested`` is the number of jobs in the request. Raises ``AyderError`` (wrong_job_state) if all of them were rejected.
+    """
     refused: list[dict[str, object]] = [{**position._asdict(), "reason": reasons[position]} for position in sorted(reasons)]
     if len(refused) == requested:
         (partition, offset), reason = min(reasons.items())
@@ -148,7 +151,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
         raise invalid("receipts", "give either receipts or jobs")
     if not can_dead_letter(queue, context.broker.state.catalogue, context.config.topics):
         raise invalid("dead_letter", "this queue has no usable dead-letter topic; set dead_letter in the queue's settings")
-    if body.jobs is not None:  # with receipts, it is a worker's report
+    if body.jobs is not None:  # an operator's request, which is audited; a worker sends receipts instead
         audit_request(request, "Dead-letter leased jobs")
         return Work(partial(_dead_letter_jobs, context, topic, queue, positions_of(body.jobs), body.reason))
     ranges = ranges_of(list(dict.fromkeys(body.receipts or ())), queue)
@@ -184,7 +187,7 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
 
     async def read() -> Response:
         topic, queue = queue_in_path(context, parameters)
-        if state == DEAD:
+        if state == DEAD:  # ``listed`` is the topic that the cursor points into, here the dead-letter topic
             if queue.settings.dead_letter:
                 request.principal.require("read", queue.settings.dead_letter)
             listed = context.queues.dead_letters.topic_of(queue) or topic

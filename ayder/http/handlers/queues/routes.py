@@ -1,10 +1,11 @@
 """Queue endpoints, through which workers receive, acknowledge and nack records and extend leases (guarantees Q-1 to Q-6).
 
-``broker/queues/`` selects the records, and the state machine validates receipts. Acknowledgements, and receives that find
-their records in memory, need no task: a callback sends their response when their log entry is applied.
-
 A receive *leases* records to a worker for a limited time, and returns a *receipt* for each. To *settle* a record is to
-acknowledge it, nack it (report a failed attempt) or extend its lease.
+acknowledge it, nack it (report a failed attempt) or extend its lease. ``broker/queues/`` selects the records, and the state
+machine validates receipts.
+
+A handler that must wait returns a ``Work``, which the server runs in a task. Acknowledgements, and receives that find their
+records in memory, avoid that cost: a callback sends their response when their log entry is applied.
 """
 
 from __future__ import annotations
@@ -175,7 +176,7 @@ def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
 
 def _receive_single(context: Context, queue: Queue, topic: Topic, options: _Options, acked: Ranges) -> HandlerResult | None:
-    """Lease one record in a log operation shared with other workers. Return ``None`` if that is not possible.
+    """Serve a request for one record on a fast path, batched with other workers' requests. Return ``None`` if it cannot be.
 
     ``acked`` has the records that the same request acknowledges.
     """
@@ -232,7 +233,7 @@ async def _wait(
     except AyderError:
         if acked is None:
             raise
-        batch = empty_batch(Incomplete.SCAN)
+        batch = empty_batch(Incomplete.SCAN)  # marked as incomplete, so that the worker asks again
     extra = b"" if acked is None else acked.extra
     if queue.settings.order == BY_PARTITION:
         extra += b',"order":"partition"'
@@ -245,10 +246,13 @@ async def _wait(
 def _settle(
     context: Context, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: bytes, receipts: Sequence[str], ms: int
 ) -> HandlerResult:
-    """Propose an ack, nack or extension. ``ms`` is a nack's delay or an extension's lease time."""
+    """Propose an ack, nack or lease extension for ``receipts``. ``ms`` is a nack's delay or an extension's lease time.
+
+    ``count_field`` names the response field that gives the number of affected records.
+    """
     topic, group = target(context, parameters)
     queue = context.queues.find(topic, group)
-    ranges = ranges_of(receipts, queue)
+    ranges = ranges_of(receipts, queue)  # first, so that an invalid receipt is reported before a missing queue
     queue = queue or existing(context, topic, group)
     if kind is QueueOpKind.ACK and len(receipts) == 1:
         partition, offset, _, lease = ranges[0]

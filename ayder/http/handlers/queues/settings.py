@@ -117,7 +117,7 @@ def _configure(context: Context, request: Request, topic: Topic, group: str, cha
 
     def change(settings: QueueSettings) -> QueueSettings:
         changed = _changed(settings, changes)
-        if changed.dead_letter:  # the other settings decide which records are written to it
+        if changed.dead_letter:  # required even if this topic is unchanged: any setting can affect what is written to it
             request.principal.require("produce", changed.dead_letter)
         return changed
 
@@ -252,9 +252,9 @@ async def _describe(context: Context, principal: Principal, topic: Topic, queue:
     reasons = dict[Position, str]()
     with_error = may_see_webhook_errors(principal, topic.name)
     webhook = context.webhooks.queue_status(topic.name, queue.group, with_error=with_error)
-    # A failure reason may quote the record, or reveal the address of a webhook's receiver.
+    # A failure reason may quote the record or reveal a webhook's URL, so the caller must be allowed to see both.
     if principal.allows("read", topic.name) and (with_error or not webhook):
-        with suppress(AyderError):  # the counts are needed most when records cannot be read
+        with suppress(AyderError):  # if the records cannot be read, still return the counts
             reasons = await failure_reasons(context.fetcher, queue, topic, list(listed), now_ms)
     records = []
     for position, record in listed.items():
@@ -285,7 +285,7 @@ def discard(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     body = decode_struct(DiscardBody, request.body or b"{}")
-    if body.all == bool(body.jobs or body.filter):
+    if body.all == bool(body.jobs or body.filter):  # exactly one of the two must be given
         raise invalid("jobs", 'choose the dead letters with jobs or filter, or discard all of them with only "all":true')
     return _handle_dead_letters(context, request, topic, queue, body)
 
@@ -324,13 +324,14 @@ def _handle_dead_letters(context: Context, request: Request, topic: Topic, queue
 async def _locate(
     context: Context, topic: Topic, queue: Queue, jobs: JobIds, options: RedriveOptions
 ) -> tuple[RedriveCursor, list[dict[str, object]]]:
-    """Return a cursor over the dead letters of these jobs, and the response's ``refused`` field for the jobs that have none."""
+    """Find the dead letters of ``jobs``. Return a cursor that covers them, and a ``refused`` list of the jobs that have none."""
     index, wanted, located = context.queues.dead_letters, set(positions_of(jobs)), dict[Position, Position]()
     if (dead := index.topic_of(queue)) is not None:
         located = await index.locate(queue, topic, dead, wanted, include_acknowledged=options.include_acknowledged)
     refused = rejected_jobs(dict.fromkeys(wanted - set(located.values()), "not_dead"), len(wanted))
     assert dead is not None, "without a dead-letter topic, every job is rejected"
-    ranges = [(0, 0)] * len(dead.partitions)  # in each partition, from the first of these dead letters to after the last
+    # For each partition of the dead-letter topic, the offset range that spans the located letters; (0, 0) if there are none.
+    ranges = [(0, 0)] * len(dead.partitions)
     for partition, offset in sorted(located):
         start, end = ranges[partition]
         ranges[partition] = (start if end else offset, offset + 1)
@@ -345,7 +346,7 @@ def _parse_cursor(text: str) -> RedriveCursor:
 
 
 def _letter_filter(conditions: list[Condition], jobs: JobIds | None) -> Callable[[LeasedRecord], bool]:
-    """Return a predicate for the dead letters that satisfy all ``conditions`` and, if ``jobs`` is given, belong to one."""
+    """Return a predicate for the dead letters that satisfy all ``conditions`` and belong to one of ``jobs``, if given."""
     passes = predicate(conditions) if conditions else None
     wanted = set(positions_of(jobs or ()))
 
