@@ -40,7 +40,7 @@ class Following:
         """When the idle timeout expires; ``None`` while the iterator is not waiting."""
 
     def wait_s(self, maximum: float = LONG_POLL_S) -> float:
-        """Return the duration of the next wait, in seconds. The first call after ``received`` starts the idle timeout."""
+        """Return the seconds to wait for new data next, at most ``maximum``. Starts the idle timeout if it is not running."""
         if not self.is_enabled:
             return 0.0
         now = self._policy.now()
@@ -76,7 +76,7 @@ class Following:
     def wait_for_topic(self, error: NotFound) -> Plan[None]:
         """Pause after a request found no topic, because a consumer may start before the first record is produced.
 
-        Raises ``error`` if it has another cause, or if the iterator does not wait.
+        Re-raises ``error`` if something other than the topic was not found, or if the iterator does not wait for new data.
         """
         if error.code != "topic_not_found" or not self.is_enabled:
             raise error

@@ -150,10 +150,10 @@ def execute_commits(
     commits: Sequence[dict[str, object]],
     execute: Callable[[Call[T]], Plan[T]] | None = None,
 ) -> Plan[T]:
-    """Build a request that contains ``commits``, and send it with ``execute``, which defaults to ``policy.execute``.
+    """Call ``request`` to build a request from ``commits``, and send it with ``execute`` (default: ``policy.execute``).
 
-    During a rolling upgrade, the leader may be older than the node from which the records came, and reject the field
-    ``topic_id``. That field is then removed from ``commits``, and the request is built and sent again.
+    Older servers reject a commit that has the field ``topic_id``. During a rolling upgrade, a newer node may have supplied that
+    field while the leader is still old. It is then removed from ``commits``, and the request is built and sent again.
     """
     execute = execute or policy.execute
     try:

@@ -42,9 +42,10 @@ class _AsyncBackend(Protocol):
 
 
 class JobBatch:
-    """Keeps the leases of prefetched records alive, and returns the records without using an attempt if they are not needed.
+    """Renews the leases of prefetched records, and returns unneeded ones to the queue without counting a delivery attempt.
 
-    The thread that renews a running job's lease shares this object with the iterator, so each change is one dict operation.
+    Both the iterator and the thread that renews leases use this object. There is no lock, so each change to the records is a
+    single, atomic dict operation.
     """
 
     def __init__(self, session: Session, path: str, worker: str, lease: float, acks: AckBuffer | None = None) -> None:
@@ -58,7 +59,7 @@ class JobBatch:
         self._acks = acks
         self._pid = os.getpid()
         self._waiting: dict[str, Mapping[str, Any]] = {}
-        """The records by receipt, last to be handed out first."""
+        """The records by receipt, in reverse order, so that ``popitem`` returns the next one."""
         self._needs_check = False
         """Whether the leases must be renewed, and thereby verified, before the next record is handed out."""
         self._closing_until = -math.inf
@@ -66,7 +67,7 @@ class JobBatch:
         session.buffers[id(self)] = self  # so that closing the client closes this batch
 
     def __bool__(self) -> bool:
-        if self._pid != os.getpid():  # the parent process will hand these records out
+        if self._pid != os.getpid():  # after a fork, the records belong to the parent process
             self._pid, self._waiting, self.owns_partitions = os.getpid(), {}, False
         return bool(self._waiting)
 
@@ -87,7 +88,7 @@ class JobBatch:
             return None
 
     def check_before_next(self) -> None:
-        """Make the next ``take`` verify the leases. In a queue ordered by partition, a nack ends those of later records."""
+        """Make the next ``take`` verify the leases. With ordering by partition, a nack ends the leases of later records."""
         self._needs_check = True
 
     def renew(self) -> Plan[bool]:
@@ -117,7 +118,8 @@ class JobBatch:
             yield from self._post("release", timeout, receipts=list(waiting)[::-1], worker=worker)
             if leave:
                 self.owns_partitions = False
-        except (NotFound, GeneratorExit) as error:  # release 0.2.0 lacks the endpoint, or the request was cancelled
+        except (NotFound, GeneratorExit) as error:
+            # The request was cancelled, or the server is version 0.2.0, which has no such endpoint. Keep the records.
             self._waiting.update(waiting)
             self.check_before_next()
             if isinstance(error, GeneratorExit):
@@ -152,7 +154,8 @@ class JobBatch:
         if not (self or self.owns_partitions):
             return
         backend, now = self.session.backend, self.session.policy.now()
-        if backend.is_async:  # if the event loop ends first, the client's next receive request or ``close`` does it
+        if backend.is_async:
+            # A task closes the batch. In case it never runs, the client's next receive or ``close`` checks ``_abandoned``.
             for batch, expires_at in list(_abandoned.items()):
                 if expires_at < now:
                     _abandoned.pop(batch, None)

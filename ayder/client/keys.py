@@ -1,4 +1,7 @@
-"""The KV store: reading, writing and watching the keys of a namespace, and locks."""
+"""The KV store: reading, writing and watching the keys of a namespace, and locks.
+
+A ``Plan`` is a generator that yields I/O requests. ``@call`` and ``@pages`` run it with the blocking or the async client.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +94,7 @@ class Keys(Resource[W]):
 
         Args:
             prefix: Report only keys that start with this prefix.
-            since: Start after this revision. Default: start now.
+            since: Start after this revision, the number that the store gives each change. Default: start now.
             idle_timeout: End the iteration after this many seconds without a change. Default: never.
 
         Raises:

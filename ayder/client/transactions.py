@@ -83,12 +83,12 @@ class Transaction(Resource[W]):
         self._add("commit", **commit_fields(group, record), expected_offset=expected_offset)
 
     def ack(self, job: Job[W]) -> None:
-        """Acknowledge a job. Run the transaction inside the job's own block, which then sends no acknowledgement of its own."""
+        """Acknowledge a job as part of the transaction. Nest the transaction in ``with job:``, which then skips its own ack."""
         if not isinstance(job, Job):
             raise TypeError(f"ack() takes a Job from a queue, not {type(job).__name__}; for a consumer group, use commit()")
         self._add("ack", topic=job.record.topic, group=job.queue.group, receipts=[job.receipt])
         self._jobs.append(job)
-        job.lacks_block, job.awaits_transaction = False, True
+        job.lacks_block, job.awaits_transaction = False, True  # the job now needs no ``with`` block of its own
 
     def _add(self, operation: str, **fields: object) -> None:
         if self._is_applied:
@@ -118,7 +118,7 @@ class Transaction(Resource[W]):
         self._operations, self._jobs = [], []
 
     def _stop_holding_jobs(self) -> None:
-        """Make each job's ``with`` block responsible for its acknowledgement again, in case this transaction is not applied."""
+        """Let each job's ``with`` block acknowledge or reject the job as usual, unless this transaction goes on to settle it."""
         for job in self._jobs:
             job.awaits_transaction = False
 

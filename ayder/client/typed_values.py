@@ -55,7 +55,7 @@ def _decode(value: bytes, into: Any) -> Any:
     if hasattr(into, "__pydantic_validator__"):
         return into.__pydantic_validator__.validate_json(value)
     if isinstance(into, type) and issubclass(into, Enum) and issubclass(into, str):
-        with suppress(ValueError):  # like any ``str``, it was sent without quotes
+        with suppress(ValueError):  # a string enum is stored as plain text, without JSON quotes
             return into(value.decode())
     try:
         return msgspec.json.decode(value, type=into, dec_hook=_decode_nested_model)

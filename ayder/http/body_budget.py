@@ -1,6 +1,6 @@
 """Accounts for the memory of request bodies against ``http.max_bodies_in_flight_bytes``.
 
-A body counts while a connection receives it, and again while a task works on its request. Data derived from a body (decompressed
+A body counts while a connection receives it, and also while a task works on its request. Data derived from a body (decompressed
 bytes, re-encoded text, parsed records) counts from the moment it is produced until the response is ready.
 
 One request may exceed the limit while all others together use at most an eighth of it. Otherwise a request that expands to more
@@ -58,7 +58,7 @@ class BodyBudget:
 
 
 class _Share(BodyBudget):
-    """The quarter of a budget for public endpoints. A body that is larger than the share is accepted while it is the only one."""
+    """The quarter of a budget that endpoints without authentication may use. A single body may exceed it if there is no other."""
 
     def __init__(self, whole: BodyBudget) -> None:
         super().__init__(whole.limit // 4)

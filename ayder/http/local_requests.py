@@ -19,7 +19,7 @@ _CACHED_HOSTS: Final = 64
 _PROXY_PREFIX: Final = b"x-forwarded-"
 _HOST: Final = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
 _FOLLOWER_VIA: Final = re.compile(rb"1\.1 [A-Za-z0-9._-]+ \(ayder\)")
-"""Matches the ``Via`` header that a follower adds. A forged one does not match after a proxy has appended its own entry."""
+"""Matches a ``Via`` header with only a follower's entry. A remote client cannot forge it, as its proxy appends another entry."""
 
 
 def via_entry(node_id: str) -> bytes:

@@ -38,7 +38,7 @@ _FAILED_CHECKS = (
     "with another value than acknowledged",
     "wrong reads",
 )
-"""The verification counts that make a run fail unless they are 0."""
+"""The labels of the counts that make a run fail unless they are 0. A *torn* request was only partly stored."""
 
 
 def _node(options: Options) -> Node:
@@ -56,6 +56,7 @@ def _produce(options: Options) -> int:
         load = _run(node, job, options)
         tally = _read_back(node, topic, records)
     lost, wrong = tally.lost(job.acknowledged), tally.twice + tally.out_of_order + tally.torn()
+    # The keys are labels in the report, where "there" means found when the topic was read back.
     checked = {"acknowledged and there": load.records - lost, "LOST": lost, "twice or torn": wrong}
     if job.unknown:
         checked["requests with unknown outcome"] = job.unknown
@@ -84,6 +85,7 @@ def _queue(options: Options) -> int:
         queue = node.get("broker", "queue", topic, topic, limit=0)
         node.delete("broker", "groups", topic)
     # Every record must be either acknowledged or still in the queue. A negative `missing` means that some are both.
+    # Acknowledgements with an unknown outcome may have succeeded, so that many missing records do not count as lost.
     left = queue["ready"] + queue["in_flight"] + queue["delayed"]
     missing = tally.records - job.acknowledged - left
     checked = {

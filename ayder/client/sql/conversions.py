@@ -24,7 +24,7 @@ FOR_JSON: Final[Conversions] = {
 }
 """JSON has no NaN or infinity, and DuckDB's own text for a time is not RFC 3339."""
 _FORMULA: Final = r"(^|;)([\s\x22]*[-=+@])"
-"""Text that a spreadsheet evaluates. One that splits lines at semicolons also starts a cell after each of them."""
+"""Matches the start of a formula. It also matches after a semicolon, because some spreadsheets split cells there."""
 
 
 def spreadsheet_header(names: list[str]) -> str:
@@ -78,7 +78,7 @@ def struct_of(fields: Mapping[str, str]) -> str:
 
 
 def with_columns(relation: duckdb.DuckDBPyRelation, expression: Callable[[str, Any], str]) -> duckdb.DuckDBPyRelation:
-    """Replace each column with ``expression(reference, type)``. References are positions, because names may repeat."""
+    """Replace each column with the SQL that ``expression("#N", type)`` returns. N is its position, since names may repeat."""
     references = [f"#{position}" for position in range(1, len(relation.columns) + 1)]
     values = list(map(expression, references, relation.types))
     if values == references:

@@ -3,8 +3,8 @@
 A statement is simply run. If DuckDB reports a missing table, the topic of that name is downloaded (``TopicCopy``), its view is
 created, and the statement is run again. DuckDB blocks, so it is only used in the thread of a ``Worker``.
 
-A view has a column for each field of the records' JSON values, and those *metadata columns*, such as ``_key`` and ``_offset``,
-that the query names. Methods that return a ``Plan`` are generators that yield their requests and waits (``plans.py``).
+A view has a column for each field of the records' JSON values. *Metadata columns*, such as ``_key`` and ``_offset``, are added
+only if the query names them. Methods that return a ``Plan`` are generators that yield their requests and waits (``plans.py``).
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _DOWNLOAD_ATTEMPTS: Final = 5
 
 
 class Database:
-    """Runs statements over topics. Its methods are plans, which raise ``Invalid`` (invalid_sql) for DuckDB's errors."""
+    """Runs SQL statements over topics. DuckDB's errors are raised as ``Invalid`` (invalid_sql)."""
 
     def __init__(self, policy: RetryPolicy, worker: Worker, progress: Progress | None) -> None:
         self._policy = policy
@@ -142,6 +142,7 @@ class Database:
                     topic = yield from self._topic_called(name, query)
                     yield from self._load_for(query, topic, parameters)
                 except NotFound as error:
+                    # The name looked like a file or a CTE and no such topic exists, so DuckDB's own error is the more useful.
                     was_not_meant_as_topic = missing[2] and error.code == "topic_not_found"
                     raise (sql_error if was_not_meant_as_topic else error) from None
                 continue
@@ -201,7 +202,7 @@ class Database:
             yield from self.run(partial(self.connection.sql, f"FROM {quoted(table)}"))
         except Invalid as error:
             missing = _MISSING_TABLE.search(error.message)
-            if not missing or (missing[2] and not (yield from self._exists(table))):  # the latter is a missing file
+            if not missing or (missing[2] and not (yield from self._exists(table))):  # another error, or a missing file
                 raise
             return (yield from self._topic_called(table, query))
         return None
@@ -231,7 +232,9 @@ class Database:
     def load(
         self, name: str, metadata: Collection[str], fields: Collection[str] | None = None, selection: Selection = EVERYTHING
     ) -> Plan[None]:
-        """Copy a topic and create its view. The arguments are those of ``TopicCopy``.
+        """Download the records in ``selection`` from the topic ``name``, and create its view with these ``metadata`` columns.
+
+        ``fields`` are the JSON fields that the query uses, or ``None`` for all.
 
         If retention deletes records before they are downloaded, the download starts again, so that the copy has no gap.
         """
@@ -246,7 +249,8 @@ class Database:
             except OSError as error:
                 text = f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk"
                 raise Refused(text) from error
-        # If the values have a field named ``_timestamp``, the query's time range referred to it, and not to the record's time.
+        # The download was limited by a condition on ``_timestamp``, taken to be the record's time. If the values turn out to have
+        # a field of that name, the condition meant that field, so download everything.
         if copy.is_partial and selection.rows is None and copy.has_field("_timestamp"):
             return (yield from self.load(name, metadata, fields))
         for part, records in tables.items():

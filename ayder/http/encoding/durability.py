@@ -1,4 +1,4 @@
-"""The durability fields of write acknowledgements, pre-encoded as JSON for each ack level (guarantee D-1)."""
+"""The fields of a write's response that say whether it is on disk (guarantee D-1), encoded as JSON in advance."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import msgspec
 class DurabilityClaims:
     """The durability fields of a node's write acknowledgements, as JSON without the enclosing braces.
 
-    They depend only on the log store, never on a request.
+    ``survives_restart`` is whether the node keeps its log on disk, which the API calls ``sealed``, rather than in memory.
     """
 
     __slots__ = ("committed", "written")

@@ -2,11 +2,11 @@
 
 Every change has a sequence number, its *revision*. Watchers of the same keys share a *hub*, which sleeps until one of those keys
 changes, however busy the rest of the store is. It then advances its ``frontier``, the revision up to which its watchers may read.
-The hub knows the revision of the first matching change, so watchers skip the revisions before it. Watchers at the same
-revision share one encoded batch.
+Watchers skip the revisions that passed while the hub slept, which changed only other keys. Watchers at the same revision share
+one encoded batch.
 
-Invariants: changes are immutable, so a cached batch stays valid until a key is erased. A hub exists only while it has
-watchers.
+Invariants: a cached batch stays valid unless a key is erased, which also removes its past changes. A hub exists only while
+it has watchers.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Watchers:
             hub.close()
 
     def batch(self, hub: Hub, since: int) -> EventBatch[int]:
-        """Return the encoded changes after ``since``. The batch is empty if none of the scanned changes matches the watch.
+        """Encode the next changes after revision ``since`` to the keys that ``hub`` watches. The batch may be empty.
 
         Raises ``AyderError``: revision_compacted, invalid_request (``since`` is in the future) or storage_damaged.
         """
@@ -112,7 +112,7 @@ class Hub(Pacer[int]):
         self._kv = kv
         self._watch = self._new_watch()
         self._quiet = (0, 0)
-        """A revision range (exclusive, inclusive) in which none of the watched keys changed."""
+        """A pair (begin, end): no watched key changed after revision ``begin``, up to and including ``end``."""
         super().__init__(lambda: kv.store.revision, self._next_change, lambda: wakeups.shutting_down, poll_s=HEARTBEAT_S)
 
     def _new_watch(self) -> Watch:
@@ -127,7 +127,7 @@ class Hub(Pacer[int]):
         return self._watch.changed.is_set() and super()._has_grown()
 
     def _next_change(self) -> trio.Event:
-        if self._watch.changed.is_set():  # the store was replaced by one that has no newer changes
+        if self._watch.changed.is_set():  # it fired without a newer revision, because a snapshot replaced the store
             self._renew_watch()
         return self._watch.changed
 

@@ -24,7 +24,7 @@ PAUSE_PER_SUBSCRIBER_S: Final = 0.0001
 """Seconds of pause between wake-ups, per subscriber. Waking one costs about 25 µs, so fan-out uses about a quarter of a core."""
 MAX_PAUSE_S: Final = 0.25
 MAX_OFFLOADED_PAUSE_S: Final = 0.1
-"""Maximum pause, in seconds, for subscribers that frontend processes write to. It is shorter because they cost the node less."""
+"""Maximum pause, in seconds, for *offloaded* subscribers, which cost the node less because helper processes write to them."""
 CACHE_BYTES: Final = 8 << 20
 _BATCH_OVERHEAD_BYTES: Final = 300
 
@@ -41,9 +41,8 @@ T = TypeVar("T", bound=End)
 class Pacer(Generic[T]):
     """Wakes all subscribers of one sequence together.
 
-    ``position`` returns the end of the sequence, ``grown`` returns an event that is set by the next item that concerns the
-    subscribers, and ``ended`` returns whether the streams must end. ``ended`` is also polled every ``poll_s`` seconds, in case it
-    changes without setting that event.
+    ``position`` returns the end of the sequence. ``grown`` returns an event that is set when there is a new item. ``ended``
+    returns whether the subscribers' streams must end, and is checked at least every ``poll_s`` seconds.
     """
 
     def __init__(
@@ -58,7 +57,7 @@ class Pacer(Generic[T]):
         """Subscribers read up to this position until the next wake-up."""
         self.subscribers = 0
         self.offloaded = 0
-        """The number of subscribers whose sockets are written by frontend processes, in groups that share one task."""
+        """How many of the subscribers have their sockets written by helper processes (frontends) instead of by the node."""
         self._position, self._grown, self._ended = position, grown, ended
         self._poll_s = poll_s
         self._pacing = False

@@ -1,17 +1,17 @@
 """A client's connection in a frontend, a helper process that handles sockets and produce requests for the node.
 
-To *take* a request is to handle it here, and to *relay* it is to pass its bytes to the node. After any TLS handshake, a
-connection starts as *local* and alternates between the first two states:
+The frontend either *takes* a request (parses it here and submits its records to the node) or *relays* it (passes its raw bytes
+to the node, which has a ``Connection`` object for each client). A connection starts in the first of these states:
 
-* **Local.** The node's ``Connection`` is between requests. The frontend takes the produce requests at the start of the input,
-  and enforces the idle timeout. It takes no more until they all have their responses.
-* **Relaying.** Begins with input that the frontend does not take, or with a request that the node did not accept. All input then
-  goes to the node unparsed, until the node reports that it has consumed everything and is between requests again.
+* **Local.** The frontend takes the produce requests at the start of the input, and waits for their responses before it takes
+  more. It also enforces the idle timeout.
+* **Relaying.** Begins with any other input, or when the node rejects a taken request and may want to redirect or forward it. All
+  input goes to the node unparsed. The state is *local* again once the node has consumed it all and has no request in progress.
 * **Closing.** Begins when the node closes its ``Connection``, or at the idle timeout. Nothing more is read, and the socket is
   closed once the output is written. After a socket error or a write stall it is closed at once.
 
-Invariants: requests take effect, and responses are written, in the order of the input. The requests that are pending here are
-all in one batch for the node (a *block*), so none is stored ahead of an earlier one that has to be relayed.
+Invariant: requests take effect, and responses are written, in the order of the input. To ensure this, the requests that are taken
+together are submitted in one batch, so that the node cannot store a later one while an earlier one is being relayed.
 """
 
 import socket
@@ -40,7 +40,7 @@ from ayder.runtime.tls import TlsSocket
 
 @attrs.define(eq=False)
 class Services:
-    """The objects that all clients of a frontend share. ``now`` is Trio's clock at the last tick."""
+    """The objects that all clients of a frontend share. ``now`` is Trio's clock, updated every ``TICK_SECONDS``."""
 
     config: HttpConfig
     poller: Poller
@@ -163,6 +163,7 @@ class Client:
             return
         if self._input and not (self._pending or self._is_relaying or self.unsent):
             self._awaits_body = self._take() and may_wait and not self._has_eof
+        # Relay the remaining input, unless earlier requests must finish first or too many relayed bytes are still unread.
         is_blocked = self._pending or self._awaits_body or (self.unsent and not self._is_relaying)
         if not is_blocked and self._relayed_bytes - self._consumed_bytes < wire.WINDOW_BYTES:
             if self._input:
@@ -174,7 +175,10 @@ class Client:
         self._watch(not self._has_eof and len(self._input) < MAX_BUFFERED_BYTES)
 
     def _take(self) -> bool:
-        """Handle the produce requests at the start of the input. Return ``True`` if the first is waiting for its short body."""
+        """Submit the produce requests at the start of the input to the node.
+
+        Return ``True`` if the first request's body is incomplete, but small enough to wait for in the input buffer.
+        """
         producer, data, start, pending = self._services.producer, self._input, 0, self._pending
         while start < len(data) and len(pending) < self._services.config.max_pipelined_requests:
             template, limit = self._template, start + producer.max_head_bytes
@@ -225,7 +229,8 @@ class Client:
         while pending and isinstance(response := pending[0].response, Response):
             request: Request = pending[0].request
             if response.error is not None and response.error.code in wire.RESUBMITTED:
-                if request.response_lines:
+                # Nothing was stored. Relay the original request, so that the node can redirect or forward it.
+                if request.response_lines:  # it was counted against a rate limit, and the node will count it again
                     services.channel.send(wire.Refund(request.principal.name))
                 self._relay(request.captures[0] + request.body)
             elif self._is_relaying:
@@ -257,7 +262,7 @@ class Client:
         """End the output once everything before it is written."""
         self._ending = ending
         self._must_write.set()
-        if ending != "shutdown":
+        if ending != "shutdown":  # "shutdown" closes only the sending side, so reading continues
             if not self._is_open:
                 self._close()
             self._is_open = False

@@ -1,4 +1,9 @@
-"""The messages between a node and its frontends (helper processes). Both run the same release, so there are no versions."""
+"""The messages between a node and its frontends, the helper processes that handle its clients' sockets.
+
+A frontend parses produce requests itself and sends their records in a ``Block``. The node replies with a ``Verdict``, and later
+with the ``Result`` messages. All other requests are *relayed* as raw bytes, in ``Input`` and ``Output``. Both sides run the same
+release, so the format has no version.
+"""
 
 from typing import Any, Final, Literal
 
@@ -10,9 +15,9 @@ from ayder.model.errors import ErrorCode
 WINDOW_BYTES: Final = 256 << 10
 """Bytes of one connection that may be in transit in each direction. The receiver reports progress at half of this."""
 RESUBMITTED: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.NO_QUORUM, ErrorCode.REMOVED, ErrorCode.TOPIC_NOT_FOUND})
-"""Errors that stored nothing, and after which a node may redirect, forward or wait. The request is then relayed to the node."""
+"""Errors after which a frontend relays the original request, so that the node can redirect it, forward it or make it wait."""
 Ending = Literal["", "shutdown", "close", "abort"]
-"""How a connection's output ends: not yet, by closing the sending side, or by closing with or without ``close_notify``."""
+"""``shutdown`` closes a socket's sending side, and ``close`` all of it. ``abort`` also omits TLS's ``close_notify``."""
 
 
 class _Message(msgspec.Struct, array_like=True, tag=True, gc=False):
@@ -38,7 +43,7 @@ class Progress(_Message):
 
 
 class Ping(_Message):
-    """Sent at every tick of the node, and returned with the size of the responses that are buffered for slow clients."""
+    """Sent periodically by the node. The frontend replies with the size of the responses that it buffers for slow clients."""
 
     held_bytes: int = 0
 
@@ -49,7 +54,7 @@ class TopicSummary(_Message):
     name: str
     topic_id: int = 0
     served_partitions: int = 0  # 0 if only the node handles the topic
-    has_grown: bool = False  # then only the node can find the partition of a retry
+    has_grown: bool = False  # whether partitions were added, in which case only the node can find a retry's partition
     schema: TopicSchema | None = None
     schema_id: int = 0
 
@@ -88,7 +93,7 @@ class Output(_Message):
 
 
 class Command(_Message):
-    """A call of the ``Broker`` method ``produce_<kind>``. ``uids`` identifies its partitions, each of which gets one result."""
+    """A call of ``Broker.produce_<kind>`` with the encoded arguments ``parts``. Each partition id in ``uids`` gets one result."""
 
     kind: Literal["values", "idempotent_value", "run", "batch"]
     uids: list[int]
@@ -97,7 +102,7 @@ class Command(_Message):
 
 
 class Block(_Message):
-    """A batch of records, with the state that a frontend validated them against. Their results are numbered from ``number``."""
+    """Produce commands, with the state that a frontend validated them against. Results are numbered from ``number`` on."""
 
     number: int
     view_version: int
@@ -112,7 +117,8 @@ class Verdict(_Message):
     """Whether the node has queued a frontend's batch of records. If not, it has neither stored nor counted any of it."""
 
     number: int
-    allowances: dict[str, tuple[bytes, int]] | None  # ``Usage.spend`` for each token with limits; ``None`` is a rejection
+    allowances: dict[str, tuple[bytes, int]] | None
+    """The result of ``Usage.spend`` for each rate-limited token, or ``None`` if the batch was rejected."""
     throttled_tokens: list[str]
 
 
@@ -123,7 +129,7 @@ class Refund(_Message):
 
 
 class Result(_Message):
-    """The arguments of ``AppendWaiter.appended``, or the code's name, the message and the details of an error."""
+    """The outcome of one append: (base offset, count, log index, is duplicate), or an error's (code, message, details)."""
 
     number: int
     appended: tuple[int, int, int, bool] | None

@@ -1,5 +1,7 @@
 """Handlers for the schema registry (ADR 0025): register, list, get, check and delete.
 
+A *subject* is a name in the registry, with its numbered versions.
+
 An invalid schema gets 422 ``invalid_schema`` with the path of the error. A schema that violates its subject's compatibility
 rule gets 409 ``schema_incompatible`` with the reasons. Registering an existing schema returns its version, so it is safe to
 retry after ``commit_timeout``. Reads are linearizable unless ``consistency=local`` is given.

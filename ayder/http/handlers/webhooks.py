@@ -137,7 +137,7 @@ def receive_webhook_with_secret(context: Context, request: Request, parameters: 
 
 @lru_cache(1024)
 def _counting_route(route: Route, inbound: Inbound, retry_after_s: int) -> Route:
-    """Return a copy of ``route`` that counts its error responses as rejections of the hook.
+    """Return a copy of ``route`` that counts each error response in ``inbound.rejected``, the webhook's statistics.
 
     Errors are counted when they are rendered, so that those raised while forwarding or waiting for a leader are included.
     """
@@ -180,12 +180,12 @@ class _EventAck(RecordAck):
 
 @attrs.define(eq=False)
 class _EventSubmission(Submission):
-    """Submits a verified event. Unlike produce, it never responds before the record is durable, whatever the write mode."""
+    """Appends a verified webhook event to its topic. It responds only after the commit, even in the ``async`` write mode."""
 
     _inbound: Inbound
     _value: bytes
 
-    new_topic_storage = "sealed"
+    new_topic_storage = "sealed"  # on disk, even if the default is memory-only (rocket)
 
     def submit(self, topic: Topic) -> Deferred:
         context, head = self._context, self._head
@@ -199,7 +199,8 @@ class _EventSubmission(Submission):
         options = AckOptions("", left_ns, timing=False, receipt=False, plain=True)
         ack = _EventAck.start(context, options, "sync-majority" if write_mode == "async" else write_mode, number)
         ack.inbound = self._inbound
-        # The digest omits the body: a redelivery may differ from the original, and must still count as a duplicate.
+        # ``producer`` is the idempotency key with a digest of the body. Digest an empty body instead, because a redelivery may
+        # differ from the original and must still count as a duplicate.
         producer = producer_section(head.idempotency_key, b"")
         if producer:
             context.broker.produce_idempotent_value(topic.partitions[number].uid, self._value, ack, b"", head.headers, producer)

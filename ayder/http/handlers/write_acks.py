@@ -44,7 +44,7 @@ class AckOptions:
     receipt: bool
     """Whether to add the ack level and replica count to the response."""
     plain: bool
-    """True if none of ``ack``, ``timing`` and ``receipt`` was given, so the response has no optional fields."""
+    """Whether the response has no optional fields: there is no warning, and no ``ack``, ``timing`` or ``receipt`` parameter."""
     warning: str = ""
     """Text for the response's ``warning`` field. Requires ``plain`` to be false."""
 
@@ -90,13 +90,13 @@ class WriteAck(Deferred):
             self.succeed(body)
             return
         broker = self.context.broker
-        if self.level == "all" and broker.driver.consensus.everywhere_index < log_index:
+        if self.level == "all" and broker.driver.consensus.everywhere_index < log_index:  # some voter lacks the entry
             broker.proposals.ack_all.add(log_index, self.deadline_ns, partial(self._copies_known, body, log_index), self.failed)
         else:
             self._copies_known(body, log_index, True)
 
     def _copies_known(self, body: bytes, log_index: int, everywhere: bool) -> None:
-        """Respond to a committed write. If it has ``ack=all`` and is not on every voter (``everywhere``), send an error."""
+        """Respond with ``body`` to a committed write. With ``ack=all``, fail unless ``everywhere``: every voter has it."""
         if self.level == "all" and not everywhere:
             self.resolve(error_response(self._copies_missing(log_index)))
             return
@@ -110,7 +110,7 @@ class WriteAck(Deferred):
         self._respond(body, log_index, {"level": "leader", "durable": durable, "committed": False, "offset_provisional": True})
 
     def _respond(self, body: bytes, log_index: int, reached: dict[str, object] | None) -> None:
-        """Add the requested fields to the JSON object ``body`` and respond. ``reached`` describes the ack level reached."""
+        """Add the optional fields to the JSON object ``body`` and respond. ``reached``, if given, goes into the field ``ack``."""
         fields = b""
         if reached is not None:
             consensus = self.context.broker.driver.consensus

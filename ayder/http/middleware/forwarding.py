@@ -7,9 +7,12 @@ Small writes that arrive together are pipelined on one pooled connection, becaus
 Every other request has a connection to itself, so a slow one delays no other, and closing that connection tells the leader that
 the client has left.
 
-Invariants: requests that wait for records have their own limit, so they cannot shut out writes; every request has a deadline,
-which is brought forward when another node becomes the leader; if a write reached the leader and gets no response, the error says
-that its outcome is unknown. This module sends nothing twice: the application repeats a request after ``repeats.ResponseLost``.
+Invariants:
+
+* Long polls and event streams have their own limit, so they cannot shut out writes.
+* Every request has a deadline, which is shortened when another node becomes the leader.
+* If a write reached the leader and gets no response, the error says that its outcome is unknown.
+* This module sends nothing twice. If a request is safe to repeat, it fails with ``ResponseLost``, and the caller repeats it.
 
 References: RFC 9110 sections 7.6.1 and 7.6.3.
 """
@@ -90,16 +93,19 @@ class Forwarder:
         node_id = config.raft.node_id
         self._own_lines = b"%b\r\n%b: %b" % (via_entry(node_id), _FORWARDED_BY, node_id.encode())
         self._numbers = itertools.count(1)
-        """Makes the headers of every request unique. Release 0.2.0 applies the options of a KV put, such as ``cas`` and
-        ``ttl_ms``, to later puts on the same connection whose headers are the same."""
+        """A counter that is sent in a header, to work around a bug in a leader that still runs release 0.2.0.
+
+        If two KV puts on one connection have identical headers, that release applies the first one's ``cas`` and ``ttl_ms`` to
+        the second. With the counter, headers are never identical.
+        """
         self.is_needed = config.cluster.forward or bool(config.webhooks.in_)
         """Whether the configuration relies on forwarding or a request has used it, so that a failure deserves a warning."""
         self._is_stopping = False
         self._pools: dict[tuple[str, bool], ConnectionPool] = {}
-        """The pools by URL. Requests that wait for records have their own, so that writes never queue behind them."""
+        """The pools, by URL and by whether they carry long polls and event streams, which writes must not queue behind."""
         self._has_pools = trio.Event()
         self._calls: dict[bool, set[_Call]] = {False: set(), True: set()}
-        """The requests in progress, by whether they wait for records."""
+        """The requests in progress: long polls and event streams under ``True``, and all others under ``False``."""
 
     @property
     def calls(self) -> int:
@@ -117,7 +123,7 @@ class Forwarder:
             return b"forward=1" in query
         if b"redirect=1" in query:
             return False
-        # A ticket is for a browser's EventSource, which cannot look for the leader.
+        # A ticket (a credential in the URL) is used by a browser's EventSource, which cannot look for the leader.
         return self._config.cluster.forward or any(parameter.startswith(b"ticket=") for parameter in query)
 
     def url_for(self, leader_url: str) -> str:
@@ -133,7 +139,7 @@ class Forwarder:
         raise UpstreamError("the request timed out", was_sent=True)
 
     def forward(self, request: Request, leader_url: str, *, is_quick: bool = False) -> HandlerResult:
-        """Forward a request. ``is_quick`` says that the leader needs only one commit for it, so that it may be pipelined.
+        """Forward a request to ``leader_url``. Pass ``is_quick`` for a simple write, which may share a connection with others.
 
         A failure is an ``AyderError``, raised or in the response: overloaded or no_quorum if nothing happened, commit_timeout if
         the outcome is unknown.
@@ -250,7 +256,7 @@ class _Call(Deferred):
             self.deadline = min(self.deadline, trio.current_time() + _FORMER_LEADER_S)
         else:
             self.stall_s = _FORMER_LEADER_STALL_S
-            if self.deadline != math.inf:  # otherwise this node is waiting for its client
+            if self.deadline != math.inf:  # it is infinite while the delay is caused by a slow client
                 self.deadline = min(self.deadline, trio.current_time() + self.stall_s)
 
     async def send(self, pool: ConnectionPool, head: bytes) -> Response:
@@ -338,7 +344,7 @@ class _Call(Deferred):
         return Response(exchange.status, body, content_type, tuple(headers))
 
     def _name_leader(self) -> None:
-        """Add the leader's URL to the response, except on routes that outsiders may call (those with ``always_forward``)."""
+        """Add the leader's URL to the response, except on ``always_forward`` routes, such as webhooks, which outsiders call."""
         if not self.forwarded.route.route.always_forward:
             self.forwarded.response_lines += b"ayder-leader: %b\r\n" % self.leader_url.encode()
 
@@ -429,7 +435,7 @@ def is_forwarded(request: Request) -> bool:
 
 
 def client_host(request: Request) -> bytes:
-    """Return the ``Host`` that the client sent to a route with ``always_forward``. A follower replaces that header."""
+    """Return the ``Host`` header that the client sent. Forwarding preserves it only for routes with ``always_forward``."""
     return request.header(_FORWARDED_HOST) or request.header(b"host") or b""
 
 

@@ -1,6 +1,6 @@
 """Ends watches, long polls and event streams on a node that has lost its cluster, so that their clients move on.
 
-Such a node applies nothing, so it would report "no changes" for as long as it is cut off. A node is in one of three states::
+Such a node gets no writes, so it would report "no changes" for as long as it is cut off. A node is in one of three states::
 
     in contact --(no leader is heard)--> leaderless --(``patience_s`` passes)--> isolated
          ^-----------------(a leader is heard)-----------------------------------'
@@ -26,7 +26,7 @@ from ayder.raft.driver import Driver
 
 _MIN_PATIENCE_S: Final = 2.0
 _CHECK_S: Final = 1.0
-"""Seconds between checks. A node that cannot campaign loses its leader without any event."""
+"""Seconds between checks. Polling is needed because a node that starts no elections, such as a learner, gets no notification."""
 
 
 class Isolated(AyderError):
@@ -47,7 +47,8 @@ def waits_for_cluster(request: Request) -> bool:
     except AyderError:
         return False
     if route.long_poll:
-        return bool(route.time_limit_ms) or b"wait_ms" in query  # an SQS receive has a time limit, and its wait is in the body
+        # An SQS receive gives its wait time in the body, so it is recognised by its route's own time limit instead.
+        return bool(route.time_limit_ms) or b"wait_ms" in query
     if query.get(b"consistency") == b"local":
         return False
     return b"wait_ms" in query or b"watch" in query or wants_stream(request.header(b"accept") or b"")

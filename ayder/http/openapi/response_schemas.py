@@ -4,7 +4,8 @@ Request body schemas are not here; they are generated from the classes that deco
 
 ``fields(required, optional)`` builds an object's schema, and the private constants hold properties that several responses share.
 A *rocket* topic keeps its records in memory only, and a *sealed* one in the log on disk. A rocket topic's *epoch* changes
-whenever its records are lost. A *stream* is a continuous query.
+whenever its records are lost. A *stream* is a continuous query. *Log time* is the cluster's clock, which never goes back.
+The ``Receipt`` schemas are responses to produce requests, whereas a ``receipt`` field identifies a delivery from a queue.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Converts queue attributes, which are strings in the protocol, to and from a queue's settings."""
+"""Converts SQS queue attributes, which are strings in the protocol, to and from a queue's settings."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def updated(call: Call, name: str, settings: Settings, attributes: Mapping[str, 
             raise SqsError("InvalidAttributeName", f"You can specify the {attribute} only when FifoQueue is set to true.")
         elif attribute not in _UNSUPPORTED:
             raise unknown_attribute(attribute)
-        elif text and (attribute, text.lower()) != ("SqsManagedSseEnabled", "false"):  # these two turn the feature off
+        elif text and (attribute, text.lower()) != ("SqsManagedSseEnabled", "false"):  # turning a feature off is allowed
             raise SqsError("UnsupportedOperation", f"The attribute {attribute} is not supported: {_UNSUPPORTED[attribute]}.")
     if metadata.throughput_limit == "perMessageGroupId" and metadata.deduplication_scope != "messageGroup":
         raise _invalid_attribute("FifoThroughputLimit", "perMessageGroupId requires the DeduplicationScope messageGroup")
@@ -151,7 +151,7 @@ def _choice(attribute: str, text: str, choices: Mapping[str, object]) -> object:
 
 
 def _redrive_policy(call: Call, name: str, text: str) -> tuple[str, int]:
-    """Return the dead-letter queue's name and the maximum receive count. An empty policy removes both."""
+    """Parse queue ``name``'s ``RedrivePolicy`` into (dead-letter queue, maximum receive count), or ``("", 0)`` if it is empty."""
     if text.strip() in ("", "{}"):
         return "", 0
     try:

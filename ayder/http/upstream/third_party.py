@@ -1,4 +1,4 @@
-"""The HTTP/1.1 client for third-party servers, such as webhook receivers. It uses h11, because they may send anything.
+"""The HTTP/1.1 client for third-party servers, such as webhook receivers. It parses with h11, as they are untrusted.
 
 Only the head of a response matters. The body is discarded, and if it is long, slow or malformed, the connection is closed.
 Error messages never quote a response, which may echo the request's credentials.
@@ -54,7 +54,7 @@ class _Connection:
     async def discard_body(self) -> bool:
         """Read the rest of the response, and return whether the connection can be reused."""
         limit = self.received_bytes + _MAX_DISCARDED_BYTES
-        # The shield keeps a cancellation from losing a response whose status has arrived.
+        # Shielded, because the status has already arrived, and a cancellation here would keep it from the caller.
         with trio.CancelScope(deadline=trio.current_time() + _DISCARD_S, shield=True):
             while self.received_bytes <= limit and isinstance(await self._next_event(), h11.Data):
                 pass
@@ -87,7 +87,7 @@ class _Connection:
 
 
 class ThirdPartyClient:
-    """Posts requests to one URL over keep-alive connections. The caller limits their number, and calls ``close`` when done."""
+    """Posts requests to one URL over keep-alive connections. The caller limits concurrency, and calls ``close`` when done."""
 
     def __init__(self, url: str, tls_context: Callable[[], ssl.SSLContext], timeout_ms: int) -> None:
         self._url = urlsplit(url)
@@ -100,7 +100,7 @@ class ThirdPartyClient:
     async def post(self, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> h11.Response:
         """Send a request and return the head of its response. Raises ``UpstreamError``.
 
-        If the server was closing a reused connection, the request is repeated once on a new one, so it must be idempotent.
+        The request must be idempotent: if a reused connection turns out to be closed, it is sent again on a new connection.
         """
         framing = [(b"host", self._url.netloc.encode()), (b"content-length", b"%d" % len(body))]
         request = h11.Request(method=b"POST", target=self._target, headers=[*framing, *headers])
@@ -154,7 +154,7 @@ class ThirdPartyClient:
 
     async def _connect(self, deadline: float) -> _Connection:
         try:
-            # Connecting times out first, which tells an unreachable server from a slow one.
+            # Connecting gets half of the remaining time, so that an unreachable server gives a different error from a slow one.
             with trio.fail_after(max(deadline - trio.current_time(), 0) / 2):
                 return await self._open()
         except trio.TooSlowError:

@@ -1,9 +1,9 @@
-"""Decides when an outbound webhook may send to its receiver, and whether a failure uses one of the record's attempts.
+"""Decides when an outbound webhook may send to its receiver, and whether a failure counts as a delivery attempt.
 
-A request can fail in four ways:
+Each record has a limited number of attempts. A request can fail in four ways:
 
-* *Unavailable* (no connection, 429, 502 or 503): the hook pauses, and no attempt is used. Once the responses to one record have
-  caused ``max_unavailable_s`` of pauses, they count as other failures, so that the record cannot block the rest forever.
+* *Unavailable* (no connection, 429, 502 or 503): the hook pauses, and no attempt is used. But once one record has caused
+  ``max_unavailable_s`` of pauses with these statuses, they do use its attempts, so that it cannot block the others forever.
 * *Rejected* (a 4xx that concerns the record): an attempt is used. The receiver works, so this ends a series of failures.
 * *Gone* (410): the hook stops, and no attempt is used.
 * *Any other failure* uses an attempt.

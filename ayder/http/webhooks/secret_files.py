@@ -1,6 +1,6 @@
 """Reads and validates the secret files of webhooks.
 
-Errors name the setting, not the path or the content: they appear in ``/ready``, and a path may be a misplaced secret.
+Errors appear in ``/ready``, so they name only the setting. Even the path is omitted, in case a secret was put there by mistake.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The signature schemes of GitHub, Slack, Stripe and Standard Webhooks, a configurable HMAC, static tokens and secret URLs.
+"""Verifies the sender of incoming webhook requests, and signs outgoing ones.
 
-Signatures cover the body's bytes as received, and are compared in constant time. If a request has several, one must match;
-those of unknown versions are ignored.
+A *hook* is a configured endpoint that receives webhooks. It has secrets (``keys``) and uses one of the ``SCHEMES``. Signatures
+cover the body as received, and are compared in constant time. If a request has several signatures, one match is enough.
 
 References: https://www.standardwebhooks.com, https://docs.stripe.com/webhooks#verify-manually,
 https://docs.github.com/en/webhooks/using-webhooks/validating-webhook-deliveries
@@ -39,7 +39,7 @@ class Message(NamedTuple):
     body: bytes
     url_secret: bytes
     now_s: int
-    """Wall-clock time. Log time would be wrong here, because it can lag behind the sender's clock."""
+    """Unix time by the wall clock. The replicated log's clock is not used, because it can lag behind the sender's."""
 
 
 def sign(keys: Sequence[bytes], message_id: bytes, now_s: int, body: bytes) -> list[tuple[bytes, bytes]]:
@@ -164,7 +164,7 @@ class SlackEvent(msgspec.Struct):
 
 
 def slack_event(body: bytes) -> SlackEvent:
-    """Parse a body from Slack. Commands and interactions are forms, for which all fields are empty."""
+    """Parse a JSON body from Slack. For any other body, such as a form-encoded slash command, return an empty event."""
     try:
         return msgspec.json.decode(body, type=SlackEvent)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -187,4 +187,4 @@ SCHEMES: Final[dict[str, Callable[[Sequence[bytes], Message], bytes]]] = {
     "token": _token,
     "slack": _slack,
 }
-"""Each scheme's verifier. It returns the sender's id for the event, or ``b""`` if there is none, and raises ``Unverified``."""
+"""Each scheme's verifier. It returns the sender's id for the event (``b""`` if none), or raises ``Unverified`` on failure."""

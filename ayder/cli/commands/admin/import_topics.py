@@ -139,7 +139,7 @@ class _Import:
             return
         page = self._old.record_at(self._old_name, partition, checkpoint.end - 1)
         if page and (page[0].offset >= checkpoint.end or checkpoint.last in ("", _digest(page[0]))):
-            return  # Retention has deleted the record, or no digest was saved, or the record is unchanged.
+            return  # The source starts after that offset (retention), or no digest was saved, or the digest matches.
         if page == [] and not self._old.record_at(self._old_name, partition, 0):
             return  # Retention has emptied the partition.
         raise CommandExit(
@@ -161,7 +161,7 @@ class _Import:
         except Invalid as rejection:
             if rejection.code != "idempotency_key_reused":
                 raise
-            # The batch was already stored, and the source has since deleted part of it.
+            # The key was used with a different body: the batch is stored, and the source has since deleted part of it.
             response = {"first_offset": rejection.details["offset"]}
         checkpoint.close(int(response["first_offset"]))
         self._progress.add(len(batch), len(body))
@@ -199,14 +199,14 @@ class _Checkpoint:
         self._stored = Checkpoint(node, _NAMESPACE, name, topic)
         state = self._stored.loaded or {"first": 0, "end": 0, "open": False, "shifts": []}
         self.last: str = state.get("last", "")
-        """The digest of the record before ``end``. Releases before 0.3.0 did not save it."""
+        """The digest of the record at ``end - 1``, to detect a changed source. Empty if saved by a release before 0.3.0."""
         self.first, self.end, self.is_open = int(state["first"]), int(state["end"]), bool(state["open"])
         self._shifts: list[tuple[int, int]] = [tuple(pair) for pair in state["shifts"]]
-        """Pairs of a source offset and the amount to subtract from it, and from later offsets, to get the new offset."""
+        """(source offset, shift) pairs. From that offset until the next pair, destination offset = source offset - shift."""
         self.is_changed = False
 
     def open(self, first: int, last: Message) -> None:
-        """Record that the source records from offset ``first`` to ``last`` are about to be sent, and earlier ones are stored."""
+        """Save the range of the batch that is about to be sent: from source offset ``first`` through the record ``last``."""
         self.first, self.end, self.last, self.is_open = first, last.offset + 1, _digest(last), True
         self.save()
 
@@ -224,7 +224,7 @@ class _Checkpoint:
 
         If that record was not imported, use the last imported record before it, or return ``None`` if there is none.
         """
-        end = self.end - self._shifts[-1][1] if self._shifts else 0
+        end = self.end - self._shifts[-1][1] if self._shifts else 0  # destination offset at which the range being examined ends
         for first, shift in reversed(self._shifts):
             if first <= old_offset:
                 return min(old_offset - shift, end - 1)

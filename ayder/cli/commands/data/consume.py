@@ -136,7 +136,8 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     """Yield records page by page, so that the caller knows when to flush its output. A page may be empty."""
     client = node.client
     if options.follow and options.idle_timeout is None:
-        with suppress(Refused):  # The reader would retry a wrong address indefinitely, instead of for --timeout.
+        # The reader retries forever, so first check that a node responds at all. Any response will do, even an error.
+        with suppress(Refused):
             client.topic(options.topic).info()
     arguments = {
         "start": None if options.start is None else _start(options.start),

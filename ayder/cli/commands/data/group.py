@@ -34,7 +34,7 @@ def _list(options: Options) -> None:
 
 
 def _topics(group: dict[str, Any]) -> str:
-    """Return the names of a group's topics. Nodes before release 0.4.0 report only its partitions."""
+    """Return the names of a group's topics. Servers before 0.4.0 send no ``topics``, so ``partitions`` is the fallback."""
     return ",".join(sorted({part["topic"] for part in group.get("topics", group["partitions"])}))
 
 
@@ -76,7 +76,7 @@ def _seek(options: Options) -> None:
 def _remove(options: Options) -> int:
     response = Node(options).delete("broker", "groups", options.group)
     sentence = f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
-    if queues := response.get("queues"):  # release 0.2.0 does not report them
+    if queues := response.get("queues"):  # the number of deleted queues; a 0.2.0 server omits the field
         sentence += f", with {amount(queues)} {'queue' if queues == 1 else 'queues'}"
         if options.group == "sqs":
             sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"

@@ -41,7 +41,7 @@ def search(pages: Mapping[str, str], query: str) -> list[Match]:
     words = [" ".join(parts) for word in query.split() if (parts := re.findall(r"[^\W_]+", word))]
     if not words:
         raise UsageError("--search needs a word that contains a letter or digit")
-    # The whole query as a phrase matches nothing new, but raises the rank of sections that have the words next to each other.
+    # The OR clause, the whole query as a phrase, adds no matches. It ranks sections higher if they have the words in a row.
     expression = " AND ".join(f'"{word}"' for word in words) + f' OR "{" ".join(words)}"'
     unavailable = CommandExit(
         REFUSED, "searching needs Python's sqlite3 module with FTS5; use grep in `ayder docs --directory` instead"
@@ -79,7 +79,7 @@ def _plain(markdown: str) -> str:
 
 
 def _context(body: str) -> str:
-    """Return the first line with the most search terms, shortened around one. ``_MARK`` precedes each term in ``body``."""
+    """Return an excerpt of the line in ``body`` that has the most search terms. ``_MARK`` precedes each term in ``body``."""
     marked = max(body.split("\n"), key=lambda line: len(set(re.findall(f"{_MARK}\\w+", line.lower()))))
     line = marked.replace(_MARK, "")
     start = max(0, min(marked.find(_MARK) - _CONTEXT_CHARS // 3, len(line) - _CONTEXT_CHARS))

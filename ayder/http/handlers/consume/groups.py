@@ -1,11 +1,11 @@
 """Handlers that list, describe, reset and delete consumer groups. Commits are handled in ``commit.py``.
 
-A group exists as long as it has a committed offset or has been reset to the start. In a topic where a group has committed,
-its lag also includes the partitions without a commit. The leader also reports the groups that have read without committing
+A group exists as long as it has a committed offset or has been reset to the start. Once it has committed in one partition of a
+topic, its lag covers all partitions of that topic. The leader also reports the groups that have read without committing
 (``broker/group_activity.py``). See guarantees G-1 to G-4.
 
-Committed offsets are stored by partition *uid*, which combines the topic id and the partition number. Those of a *rocket* topic
-are only in the leader's memory, like its records.
+Committed offsets are stored by partition *uid*, which combines the topic id and the partition number. A *rocket* topic keeps its
+records and committed offsets only in the leader's memory. A ``TimeSlice`` lets a long loop yield to other tasks.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def _lag_fields(lag: Lag) -> dict[str, object]:
 
 
 async def _use_queue_figures(context: Context, lags: Iterable[tuple[Topic, str, Lag]]) -> None:
-    """For each group that is a queue, replace the lag's age and count of removed records with the queue's own."""
+    """For each (topic, group, lag) whose group is a work queue, overwrite ``lag.ms`` and ``lag.removed`` with the queue's."""
     by_name = context.broker.state.queues.by_name
     of_queue = {queue: lag for topic, group, lag in lags if (queue := by_name.get((topic.topic_id, group))) is not None}
     for queue, ages in (await context.queue_lag.measure(list(of_queue))).items():
@@ -130,7 +130,7 @@ async def _group(context: Context, principal: Principal, name: str) -> Response:
         if (topic := context.broker.state.catalogue.by_id.get(topic_id)) is not None:
             status = _topic_status(context, name, topic)
             lags.append((topic, name, context.group_lag.measure(name, topic, topic_cursors(context, topic).partitions)))
-            if status:  # encoded now, because all topics together could block the event loop
+            if status:  # encode each topic now, without brackets; encoding all at the end could block the event loop
                 encoded.append(msgspec.json.encode(status)[1:-1])
         if time_slice.is_over:
             await time_slice.next()
@@ -197,7 +197,7 @@ def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...
 
     async def run() -> Response:
         positions = [await position_of(context, partition, body.to) for partition in partitions]
-        commits = tuple(
+        commits = tuple(  # a commit names the last processed record, and ``True`` allows it to move backwards
             CommitOffset(topic.topic_id, number, group, position - 1, True)
             for number, position in zip(numbers, positions, strict=True)
         )

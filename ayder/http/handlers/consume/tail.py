@@ -28,9 +28,9 @@ _EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18}|-1)")
 
 
 def resume_offset(request: Request) -> tuple[int, str] | None:
-    """Return the offset that follows the event in ``Last-Event-ID`` and that event's epoch, or ``None`` without the header.
+    """Return the (offset, epoch) at which to resume according to ``Last-Event-ID``, or ``None`` without that header.
 
-    The epoch identifies the period in which a memory-only (rocket) topic's offsets are valid, and is empty for other topics.
+    A memory-only topic gets a new epoch whenever it loses its records. For other topics the epoch is empty.
     Raise ``AyderError`` if the header is malformed.
     """
     raw = request.headers.get(b"last-event-id", b"")
@@ -45,10 +45,11 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
 def tail_response(
     context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool, start_from: str = "", start_event: bool = False
 ) -> Response:
-    """Return an event stream of the records from ``start`` on. ``hub`` reads them, at most ``limit_bytes`` at a time.
+    """Return an event stream of ``hub``'s partition or topic from ``start`` on, reading at most ``limit_bytes`` at a time.
 
-    ``start_from`` is the ``from`` parameter, if it determined ``start``. With ``start_event``, a start position that depends on
-    the time of the request is announced in an event. Raise ``AyderError`` (overloaded) if too many streams are open.
+    ``start_from`` is the request's ``from`` parameter. If it is relative to the end (``latest`` or ``tail:N``), the stream begins
+    with an event id, so that a reconnecting client resumes at the same place. ``start_event`` sends that id in a ``start`` event.
+    ``b64`` encodes values as base64. Raise ``AyderError`` (overloaded) if too many streams are open.
     """
     feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
     start_id = hub.id_before(start) if start_from.startswith(("latest", "tail:")) else b""
@@ -68,7 +69,7 @@ class _Records(Feed[S], Generic[S]):
 
     def join(self) -> None:
         self._hub = self.pacer = self._fan_out.join(self._hub)
-        self.kind = (self._hub, self._limit_bytes, self._b64)
+        self.kind = (self._hub, self._limit_bytes, self._b64)  # feeds of one kind produce the same bytes at the same position
 
     def leave(self) -> None:
         self._fan_out.leave(self._hub)

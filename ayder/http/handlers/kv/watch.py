@@ -4,8 +4,8 @@
 
 Every change has a sequence number, its *revision*. Any node can serve a watch from its applied state, and all nodes assign the
 same revision to a change. A client can therefore resume on any node after the last revision that it saw; a lagging node waits
-until it has that revision. A stream survives a leader change. The leader responds with 400 to a revision newer than its latest,
-which must come from a different store.
+until it has that revision. A stream survives a leader change. The leader never lags, so it rejects a revision that it does
+not have yet with status 400.
 
 Invariants: revisions in a stream only increase; no matching change between the first and the last is omitted; a watcher
 buffers one chunk at a time. Reference: HTML Living Standard 9.2 (server-sent events).
@@ -100,7 +100,7 @@ async def _poll(context: Context, selection: _Watch, limit: int, wait_s: float) 
             with trio.move_on_at(deadline):
                 await watch.changed.wait()
         finally:
-            position = max(position, watch.quiet_until(kv.store.revision))
+            position = max(position, watch.quiet_until(kv.store.revision))  # skip the revisions that changed only other keys
             kv.unwatch(watch)
 
 
@@ -113,10 +113,10 @@ def _page(context: Context, page: KvChanges) -> Response:
 
 # -- stream -------------------------------------------------------------------------------------------------------
 async def _stream(context: Context, selection: _Watch, *, starts_now: bool, start_event: bool) -> Response:
-    place = context.stream_limiter.acquire()
+    slot = context.stream_limiter.acquire()
     await _check_start_revision(context, selection)
     start_id = b"%d" % selection.since if starts_now else b""
-    return event_stream(_Changes(context, selection), place, start_id, start_event=start_event)
+    return event_stream(_Changes(context, selection), slot, start_id, start_event=start_event)
 
 
 class _Changes(Feed[int]):
@@ -157,7 +157,7 @@ class _Changes(Feed[int]):
         self.position = self.pacer.skip_unchanged(self.position)
 
     def heartbeat(self, position: int) -> bytes:
-        """Return a heartbeat with an event id, so that a resumed stream starts here instead of at the last change."""
+        """Return a heartbeat whose event id is ``position``, so that a client that reconnects does not scan older revisions."""
         return b": heartbeat\nid: %d\n\n" % position
 
     def count(self, chunk: FeedChunk[int], streams: int) -> None:

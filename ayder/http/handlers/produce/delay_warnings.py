@@ -56,7 +56,7 @@ def first_delay_warning(broker: Broker, topic: Topic, partition: int, records: I
 
 
 def with_warning(ack: AckOptions, warning: str) -> AckOptions:
-    """Return options that add ``warning``, if there is one, to the response."""
+    """Return ``ack``, a write's response options, with ``warning`` added to the response unless it is empty."""
     if not warning:
         return ack
     return attrs.evolve(ack, plain=False, warning=f"{ack.warning}; {warning}" if ack.warning else warning)

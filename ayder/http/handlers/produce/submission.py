@@ -1,7 +1,8 @@
 """Chooses partitions, and submits records that first need their topic created or their values validated.
 
 Each partition remembers its own idempotency keys, so a retry is recognised only if it goes to the same partition as the first
-attempt. A request with an idempotency key is therefore always placed by a hash, modulo the partition count at its first attempt.
+attempt. A request with an idempotency key is therefore never placed by round-robin. Its partition is a hash modulo the number
+of partitions that the topic had at the first attempt.
 
 ``topic.growths`` lists recent additions of partitions to a topic, and ``broker.growing`` has the topics with one in progress.
 A *rocket* topic is held only in memory, and its offsets are valid for one *epoch*. A durable (*sealed*) topic has no epoch.
@@ -103,11 +104,11 @@ class Submission(ABC):
         return self._head.options.partition, self._head.options.key
 
     def partition_to_check(self) -> int | None:
-        """Return the requested partition that a new topic is least likely to have, or ``None`` if none was requested."""
+        """Return the requested partition to validate before the topic is created, or ``None`` if none was requested."""
         return self._head.options.partition
 
     def first_partition(self, topic: Topic) -> int:
-        """Return the first record's partition. The idempotency keys that it remembers determine whether this is a retry."""
+        """Return the first record's partition, which is where the request's idempotency key is stored and looked up."""
         return choose_partition(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
     def is_retry(self, topic: Topic) -> bool:
@@ -125,7 +126,7 @@ class Submission(ABC):
 
     @property
     def must_wait(self) -> bool:
-        """Whether the request may be a retry while partitions are being added, so that its partition is not yet known."""
+        """Whether the request has an idempotency key while some topic is gaining partitions, which could change its partition."""
         return bool(self._context.broker.growing and self._head.idempotency_key)
 
     def respond(self) -> HandlerResult:
