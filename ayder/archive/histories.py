@@ -6,9 +6,9 @@ A history *supersedes* another if the same cluster's log continued in it, for ex
 if it was restored from it or supersedes it. Histories that are not connected by descent are *unrelated*: one of them was
 typically written by a node that started on an empty disk.
 
-Cluster ids cannot distinguish these cases, because they derive from the cluster name and change with ``--new-cluster``. The
-oldest entry of each log, its *origin*, can: a descendant inherits old entries, whereas an unrelated log has newer entries at the
-same indices. Without such evidence histories count as unrelated, which at worst makes the operator choose one.
+Cluster ids do not show descent: unrelated clusters with the same name share an id, and a restore can change it. Instead, each
+history's oldest entry, its *origin*, is compared with the other log. A descendant has inherited that entry, whereas an unrelated
+log has a different entry at that index. If in doubt, histories count as unrelated, so that the operator must choose one.
 
 A *log object* is an uploaded batch of entries. A *head* is a marker that says up to which entry and time a history is complete.
 
@@ -93,7 +93,7 @@ class History:
         The writer's own clock is preferred, because the modification times of objects change when an archive is moved.
         """
         if self.head is not None and self.head.index >= self.end.index:
-            return self.head.written_ms  # an earlier object has a later time only if the clock was ahead
+            return self.head.written_ms  # the head was written last, even if a wrong clock gave other objects later times
         times = [stored.written_ms for stored in (self.head, self.last, self.newest) if stored is not None]
         if self.log and self.last is None and self.head is None:
             times.append(self.log[-1].modified_ms)
@@ -135,7 +135,7 @@ class History:
 
     def supersedes(self, other: History) -> bool:
         """Return whether the log of ``other`` continued in this history, which therefore has the newer state."""
-        # A history that was last written before ``other`` began may have been abandoned by a restore to an earlier time.
+        # A longer log is not enough: ``other`` may be a restore to an earlier time, made after this history was abandoned.
         is_newer = self.written_ms >= other.name.began_ms
         return self.may_continue(other) and (is_newer or self._has_end_of(other))
 
@@ -159,7 +159,7 @@ class History:
         """Return whether this history started from the data of ``other``."""
         if self.origin is not None and self.origin.index <= other.end.index and other.origin is not None:
             return self._inherits_from(other)
-        # The oldest entries cannot be compared. A readable history without an origin holds no data to start from.
+        # The oldest entries cannot be compared, so check whether the logs join up, unless ``other`` is known to be empty.
         return (other.origin is not None or other.newest is None) and self.may_continue(other)
 
     def _inherits_from(self, other: History) -> bool:
@@ -220,7 +220,7 @@ class Histories:
         return chosen
 
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
-        """Return the history in ``covering`` that was in use at the given time, or ``None`` if that is ambiguous."""
+        """Of the histories that cover ``timestamp_ms`` (``covering``), return the one in use then, or ``None`` if ambiguous."""
         remaining = _not_superseded(covering)
         chosen = min(remaining, key=_write_order)  # the earliest, because a later history also covers the times it inherited
         earlier = [other for other in _not_superseded(self.all) if other.snapshots and other.name.began_ms <= timestamp_ms]
@@ -230,7 +230,8 @@ class Histories:
     def _is_ambiguous(self, chosen: History, must_be_related: Sequence[History], must_not_overlap: Sequence[History]) -> bool:
         """Return whether another archived log could be meant instead of ``chosen``.
 
-        That is so if one in ``must_not_overlap`` was written at the same time, or one in ``must_be_related`` shares no ancestry.
+        That is the case if a log in ``must_not_overlap`` was being written at the same time as ``chosen``, or if a log in
+        ``must_be_related`` does not share an ancestor with it.
         """
         for other in must_not_overlap:
             if other.written_ms > chosen.name.began_ms and chosen.written_ms > other.name.began_ms:

@@ -4,14 +4,15 @@
 <history>/log/<first index>[-<revision>]   committed entries, starting at that index
 <history>/copies/<snapshot>                a snapshot's manifest, written last
 <history>/pieces/<snapshot>/<number>       the chunks of the snapshot's files
-<history>/heads/<index>-<log time>         that entry was still the last one at that log time
+<history>/heads/<index>-<log time>         says that the log still ended at that index at that time
 erasures/<timestamp>-<history>-<index>     pending erasures; deleted once they have been applied
 ```
 
 A *history* is a gapless sequence of log entries, and its id starts with the wall-clock time at which it began. A *snapshot*
 is named after the index and timestamp of its last entry. Rewriting a log object without erased data creates a new *revision*,
-and only the newest revision is used. Numbers are fixed-width hexadecimal, so names sort numerically. Objects with other names
-are ignored.
+and only the newest revision is used. *Log time* is the cluster's clock and never goes back; a *timestamp* is wall-clock time.
+
+Numbers are fixed-width hexadecimal, so names sort numerically. Objects with other names are ignored.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A *history* is a gapless archived log with its snapshots. A point-in-time restor
 *log time*. Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall
 clock, which may have been set forward or back. A timestamp can therefore occur twice, or not at all:
 
-* If it occurs twice, the clock was wrong at least once. The occurrence that agrees with the bucket's clock is preferred, and
-  otherwise the one closest to the latest clock setting.
+* If it occurs twice, the clock was wrong at least once. The occurrence at which it agreed with the clock of the storage bucket
+  is preferred, and otherwise the one at which it differed least from its final setting.
 * If the clock jumped over it, the state at that time is unknown, unless no node was running.
 
 Each snapshot records the *correction*, the difference between timestamps and log time, at its last entry. The log between two
@@ -76,7 +76,7 @@ class Timeline:
     def _start_ms(self) -> int:
         """The log time at which the history begins.
 
-        This is not simply the time of the first snapshot's last entry, which may be much older, or absent on a new node.
+        That is when archiving began, but no earlier than the first snapshot's last entry and no later than the entry after it.
         """
         first, (_, first_end) = self._known[0], self.snapshots[0]
         following = self.history.entry_id_at(first_end.index + 1)
@@ -104,6 +104,7 @@ class Timeline:
             return []
         first, end = self._known[0], self._known[-1]
         has_begun = timestamp_ms >= self.history.name.began_ms
+        # Each correction applies until the next one begins. It gives a candidate if the resulting log time lies in that period.
         guesses = [timestamp_ms - correction.by_ms for correction in self._known]
         corrections = list(self._corrections(min(guesses), max(guesses)))
         candidates: dict[int, int] = {}  # log time -> correction
@@ -123,15 +124,18 @@ class Timeline:
         return sorted(covered, key=implausibility)
 
     def _storage_agrees(self, correction_ms: int) -> bool:
-        """Return whether the last entry's log time plus ``correction_ms`` agrees with the time at which the bucket stored it.
+        """Return whether adding ``correction_ms`` to the last entry's log time gives about the time at which it was uploaded.
 
-        The result is false for an archive that was moved or written late, even if the correction is right.
+        The upload time is the object's modification time, so this is false for an archive that was copied or uploaded late.
         """
         last = self.history.last
         return last is not None and abs(self.history.log[-1].modified_ms - last.end.log_time_ms - correction_ms) < _AGREEMENT_MS
 
     def _corrections(self, first_ms: int, last_ms: int) -> Iterator[_Correction]:
-        """Yield the clock corrections in order, reading the log to find every one from log time ``first_ms`` to ``last_ms``."""
+        """Yield the differences between timestamps and log time, oldest first, each with the log time from which it applies.
+
+        Between the log times ``first_ms`` and ``last_ms``, every change is included. Elsewhere, only the snapshots' values are.
+        """
         for number, (current, following) in enumerate(pairwise(self._known)):
             yield current
             if current.by_ms != following.by_ms and current.since_ms <= last_ms and first_ms <= following.since_ms:

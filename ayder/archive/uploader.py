@@ -4,8 +4,8 @@ A snapshot's files stay *pinned* (hard-linked) until its upload completes, so de
 The upload is abandoned and the files are released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses
 the segments that were already uploaded.
 
-Files are uploaded in objects called *chunks*. The *cursor* is the writer's position in the *history* (the gapless archived log)
-that the snapshot belongs to.
+Files are split into *chunks*, each of which is one object in the bucket. A snapshot belongs to a *history*, which is a gapless
+archived log. A *cursor* tracks how far that log has been archived. *Pruning* deletes the objects that are no longer needed.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 logger = logging.getLogger("ayder.archive")
 
 _LIMIT_S: Final = GRACE_PERIOD_MS / 2000
-"""Maximum duration of an upload, in seconds: half the time after which pruning deletes data that no manifest refers to."""
+"""Maximum seconds for an upload: half of the grace period, after which pruning deletes the chunks of an unfinished one."""
 _GIVE_UP_S: Final = 600.0
 _RETRY_S: Final = 5.0
 _PAUSE_S: Final = 60.0
 """Pause after an abandoned upload, in seconds. Each attempt closes a log segment, so attempts must not be frequent."""
 _PRUNE_INTERVAL_S: Final = 24 * 3600
 _PAUSE_DIVISOR: Final = 4
-"""After each chunk, the upload pauses for the time that the chunk took divided by this, to leave CPU time for clients."""
+"""After each chunk, the upload pauses for a quarter of the time that the chunk took, to leave CPU time for clients."""
 
 
 class SnapshotUploader:
@@ -63,7 +63,7 @@ class SnapshotUploader:
         self._pruner = Pruner(catalog, keep_ms, clock_ms)
         self._threads = trio.CapacityLimiter(1)
         self._completed: tuple[ArchiveCursor, SnapshotId, int] | None = None
-        """A completed snapshot that awaits ``report_snapshot``: the cursor, its id, and ``cursor.log_bytes`` when it began."""
+        """The upload that awaits ``report_snapshot``: its cursor, the snapshot's id, and ``cursor.log_bytes`` at its start."""
         self._last_attempt_at = 0.0
         self._last_attempt_segments: KnownSegments = {}
         """The segments that the last attempt uploaded, whether or not it completed."""
@@ -78,14 +78,14 @@ class SnapshotUploader:
         return self._pruner.unrelated
 
     def report_snapshot(self) -> None:
-        """Record a newly completed snapshot in its history's cursor. No worker thread may be using that cursor."""
+        """If an upload has completed, record it in the ``cursor`` that ``upload`` was given. No thread may be using that."""
         if self._completed is not None:
             cursor, name, log_bytes = self._completed
             self._completed = None
             cursor.snapshot_stored(name, log_bytes)
 
     async def upload(self, cursor: ArchiveCursor) -> None:
-        """Upload a snapshot to the cursor's history, then prune. Errors are logged, and the snapshot remains due."""
+        """Add a snapshot to the archived log that ``cursor`` tracks, then delete expired objects. Failures are only logged."""
         try:
             with trio.fail_after(_LIMIT_S):
                 await self._upload(cursor)
@@ -105,7 +105,7 @@ class SnapshotUploader:
         began, log_bytes = trio.current_time(), cursor.log_bytes
         find_known = partial(known_segments, self._catalog, self._node.node_id, self._clock_ms(), self._keep_ms)
         known: KnownSegments = await self._in_thread(find_known)
-        if began - self._last_attempt_at < _LIMIT_S:
+        if began - self._last_attempt_at < _LIMIT_S:  # the last attempt's segments cannot have been pruned yet, so reuse them
             known |= await self._in_thread(partial(intact_segments, self._catalog, self._last_attempt_segments))
         async with self._node.pinned() as (backup, pinned):
             timestamp_ms = backup.log_time_ms + self._node.position().correction_ms

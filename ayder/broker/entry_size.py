@@ -2,7 +2,7 @@
 
 An entry is replicated in one message, so in a cluster it must fit in ``cluster.max_frame_bytes``. ``Proposals`` enforces the
 limit for every proposer, on the encoded commands. A proposer whose work need not be atomic catches ``EntryTooLarge`` and
-splits it.
+splits it. A *block* is the list of commands in one entry.
 """
 
 from __future__ import annotations

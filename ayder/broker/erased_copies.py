@@ -1,10 +1,10 @@
-"""Keeps a dead letter or a redrive from restoring a record that was erased after it was read.
+"""Keeps a queue from bringing back an erased record when it copies records to or from its dead-letter topic.
 
-An erasure covers only the records that precede it in the log, and a copy that was in progress would follow it. So the leader
-checks each copy's original just before proposing it, when every earlier erasure is applied (``Proposals.fence``). The copy of an
-erased record is written as an erased record, just as if the erasure had come after it.
+An erasure removes only the records that precede it in the log. A record could be read, then erased, and then appended again as
+a copy. To prevent that, the leader checks just before it appends a copy whether the original has been erased. If so, it appends
+an emptied record instead, as if the erasure had come after the copy.
 
-An erasure names record keys by their salted digests, and covers the offsets below ``ends[uid]`` in each partition ``uid``.
+An erasure names record keys by their salted digests. It covers the offsets below ``ends[uid]`` in the partition with id ``uid``.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def _later_erasures(copies: Sequence[Copy], erasures: Sequence[Erasure]) -> Iter
     for erasure in reversed(erasures):
         for uid in erasure.ends.keys() & first_offsets.keys():
             if erasure.ends[uid] <= first_offsets[uid]:
-                del first_offsets[uid]  # older erasures end no later than this one
+                del first_offsets[uid]  # this erasure predates the partition's originals, and so do all older ones
         if not first_offsets:
             return
         if not erasure.ends.keys().isdisjoint(first_offsets.keys()):

@@ -10,7 +10,8 @@ On each node, an erasure passes through these states:
 An erasure is identified by the log index of its command. Installing a snapshot replaces the files, which returns every erasure to
 the first state.
 
-Members report their progress so that the leader can tell which of them are not finished.
+An interrupted snapshot transfer leaves a *partial snapshot* on the receiver, so that it can resume. That may contain erased data
+too, so it is deleted after a while. Members report their progress so that the leader can tell which of them are not finished.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class Eraser:
         self._rewrite_until: LogIndex = 0
         """The cached result of ``_gone_from_state``."""
         self._rewrite_until_for = (0, 0)
-        """The erasure index and the value of ``ErasedRecords.replacements`` for which that result is valid."""
+        """The key of that cache: the erasure's index, and how often this node's files had been replaced by a snapshot."""
         self._parts_since: float | None = None
         """When a partial snapshot was first seen on this node."""
         self._sent_after: LogIndex = 0
@@ -99,7 +100,7 @@ class Eraser:
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S))
             known, erased = self._state.erasures.known, self._erased
-            for free_some in erased.leftovers:
+            for free_some in erased.leftovers:  # free the memory of records that were evicted from caches, a little at a time
                 has_more = free_some()
                 while has_more:
                     await trio.lowlevel.checkpoint()
@@ -128,18 +129,19 @@ class Eraser:
             except KvDamaged:
                 return 0
             if erased.mask.deleted:
-                erased.hide_history()  # the queries have deleted rows from their tables
+                # The queries may have deleted KV rows after the erasure's entry, so cover everything that is applied by now.
+                erased.hide_history()
             self._rewrite_until = self._state.applied_index if erased.mask.deleted else index
             self._rewrite_until_for = index, erased.replacements
         return self._rewrite_until
 
     def _followers_need_entries(self) -> bool:
-        """Return whether this node leads followers that are still erasing, and so need new entries to write checkpoints."""
+        """Return whether this is the leader and a follower is still erasing. It needs new log entries to write checkpoints."""
         driver, known = self._driver, self._state.erasures.known
         return bool(known) and driver.ready and not driver.alone and min(self.reached().values()) < known[-1].index
 
     async def _check_partial_snapshot(self, index: LogIndex) -> None:
-        """Check for an interrupted snapshot transfer, which may contain data that its sender had not yet erased."""
+        """Note whether a partly received snapshot may predate the erasure at ``index``, and if so, delete it after a while."""
         now, snapshots = trio.current_time(), self._driver.snapshots
         if snapshots is None:
             self._erased.has_stale_partial_snapshot = False
@@ -164,7 +166,10 @@ class Eraser:
             older &= await trio.to_thread.run_sync(pinned_files, self._directory)
 
     async def _complete(self, index: LogIndex, replacements: int) -> bool:
-        """Record that erasures up to ``index`` are complete. Return False if the files were replaced in the meantime."""
+        """Record that erasures up to ``index`` are complete, and return whether that succeeded.
+
+        It fails if a snapshot has replaced the files since the counter ``replacements`` was read.
+        """
         erased = self._erased
         if self._directory:
             await self._older_copies_released()
@@ -203,14 +208,15 @@ class Eraser:
     ) -> Erasure:
         """Erase the records with these keys from these topics. They are invisible on return. Raises ``AyderError``.
 
-        ``deleted`` maps KV keys to the log index of the entry that deleted them. ``with_downstream`` adds the topics that
-        hold copies. It is called at the last moment, because a dead-letter topic can be created and written at any time.
+        ``deleted`` lists KV keys to erase too, each with the log index of its deletion. ``with_downstream`` extends ``topic_ids``
+        with the topics that hold copies, such as dead-letter topics. It is a callback because these can appear at any time.
         """
         known = self._state.erasures.known
         salt = known[-1].salt if known else self._new_salt()  # sharing one salt lets a reader hash each key only once
         digests = [digest_of(salt, key) for key in keys] + [digest_of_stored(salt, key, at) for key, at in deleted.items()]
         async with self.suspend_queries():
             topic_ids = with_downstream(topic_ids)
+            # The KV files must be rewritten too if KV keys are erased, or if a continuous query keeps state from these topics.
             has_deleted = bool(deleted) or have_read(self._state, topic_ids)
             command = Erase(tuple(topic_ids), salt, tuple(digests), has_deleted, min(self.reached().values()))
             result, _ = await self._proposer.execute(command)

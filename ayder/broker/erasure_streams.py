@@ -1,7 +1,7 @@
 """Determines which continuous queries may still hold erased data in their state.
 
-Query operators keep groups and records in the KV store. A query that has read an affected topic scans that state
-(``streams/continuous/erasure.py``) and then stores a marker next to it.
+A query keeps its working state, such as aggregates, in the KV store. After an erasure in a topic that it has read, it removes
+the erased keys from that state (``streams/continuous/erasure.py``), and stores the erasure's log index as a *marker*.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ def have_read(state: StateMachine, topic_ids: Collection[int]) -> bool:
 def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[Erasure]:
     """Return the erasures that a query has yet to apply to its state. Those up to ``done_index`` are known to be complete.
 
-    For a query that has not read any topic yet, every erasure is pending: its marker then proves that all it reads later is
-    free of the erased data. Raises ``KvDamaged``.
+    Only erasures in the query's topics count. Before its first commit those topics are not recorded yet, so all erasures count.
+    Raises ``KvDamaged``.
     """
     known = state.erasures.known
     after = max(stream.created_index, done_index)

@@ -1,7 +1,7 @@
 """Read a topic for a consumer group, leaving out the copies that were redriven for other groups.
 
-A *redrive* appends a copy of a failed record to its topic again, and only the group in which it failed may see that copy. A page
-is empty only at the end of the topic, because released clients stop reading at an empty page.
+A *redrive* appends a copy of a failed record to its topic again, and only the group in which it failed may see that copy. Clients
+take an empty page for the end of the topic, so if a page holds only such copies, the reader continues with the next.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ _MAX_TURNS = 10_000
 class GroupTurns:
     """Remembers each group's *turn* in a topic: the partition with which its next page begins.
 
-    Committed offsets do not hold this, and without it the first partitions would starve the others. The turn advances once the
-    group has committed, so a repeated read returns the same page. It is only a hint: if it is lost, partition 0 goes first.
+    If every page began with partition 0, a busy first partition would starve the others. The turn advances only once the group
+    has committed, so a repeated read returns the same page. It is kept only in memory: if it is lost, partition 0 goes first.
     """
 
     def __init__(self) -> None:
         self._turns: dict[tuple[int, str], tuple[int, int, int]] = {}
-        """By topic id and group: the sum of the last page's start offsets, its turn, and the turn after it."""
+        """By topic id and group: the sum of the last page's start offsets, its turn, and the next turn.
+
+        If the group's offsets have a different sum, it has committed since.
+        """
 
     def position(self, topic_id: int, group: str, offsets: tuple[int, ...]) -> TopicPosition:
         """Return the position at which a group with these next offsets continues."""
@@ -60,7 +63,7 @@ def hides_records(pages: Sequence[Page], group: str) -> bool:
 
 
 def _visible(fetcher: Fetcher, page: Page, group: str) -> Page:
-    """Return the page without the records that are hidden from ``group``, which then no longer count towards its lag."""
+    """Return ``page`` without the dead letters retried for other groups, and exclude those from the lag of ``group``."""
     if not hides_records([page], group):
         return page
     slices = []
@@ -81,7 +84,7 @@ async def _first_visible(fetcher: Fetcher, partition: Partition, offset: int, gr
         await trio.lowlevel.checkpoint()
         page = _visible(fetcher, await fetcher.fetch(partition, offset, _SCAN_RECORDS, _SCAN_BYTES), group)
         if page.start_offset > offset:
-            break  # retention has overtaken the scan; the next read reports the gap
+            break  # retention deleted the next records; the next read reports the gap
         if page.slices:
             return page.slices[0].cached.base_offset + page.slices[0].first
         offset = page.next_offset

@@ -1,10 +1,11 @@
 """Makes sure that every idempotency key is remembered for at least two minutes (ADR 0011). Runs on the leader.
 
-A partition's *ordinary window* holds a fixed number of its most recent keys. Keys beyond that number, which are kept only for
-their minimum lifetime, are the *excess*. The *policy* is a command that sets this lifetime and a memory limit for the excess. The
-leader proposes it ahead of an idempotent write, raising the feature level if necessary. While any member may be too old to
-support this, only the ordinary window applies. After a burst of keys, a background task frees their memory and KV storage even if
-nothing else is written.
+Each partition and KV namespace has an *ordinary window*: a fixed number of its most recent keys. In a burst, further keys must be
+kept to reach the minimum lifetime. These are the *excess*, which a background task frees once they are old enough.
+
+The *policy* is a log command that sets the minimum lifetime and a memory limit for the excess. The leader proposes it ahead of an
+idempotent write. It needs *feature level* 2, a version of the log format that release 0.2.0 cannot read. Until every member
+supports that level, only the ordinary window applies.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ logger = logging.getLogger("ayder.idempotency")
 MINIMUM_S: Final = 120
 """Default minimum lifetime of an idempotency key: four times the Python client's retry period."""
 WRITES_BEFORE_LEVEL_2 = 1_000
-"""Number of idempotent writes before a leader raises the feature level, so that a trial upgrade can still be rolled back.
+"""Number of idempotent writes that a leader accepts before it raises the feature level, which rules out a downgrade to 0.2.0.
 
-The ordinary window is 16 times as large, so the minimum lifetime applies long before any of these keys could be evicted.
+The delay allows a short trial of the upgrade. It loses no key, because by default 16 times as many keys are remembered anyway.
 """
 _PROPOSE_INTERVAL_NS: Final = 50_000_000
 _CHECK_INTERVAL_S: Final = 1.0
@@ -58,8 +59,8 @@ _KV_SHARE: Final = 4
 def configured_policy(config: Config) -> SetIdempotencyPolicy:
     """Return the idempotency policy for this node's settings.
 
-    A topic records its window size but not whether it was set explicitly. The minimum lifetime therefore applies to every
-    topic with the default size, unless the operator has configured exactly that size.
+    Keys get a minimum lifetime only in topics that remember the default number of keys, because a number that the operator chose
+    is a strict limit. If the operator explicitly chose the default number, the minimum lifetime is therefore 0.
     """
     topics = config.topics
     is_set = config.origins.get("topics.idempotency_window_entries", "default") != "default"
@@ -101,7 +102,7 @@ class IdempotencyKeeper:
         if self._writes <= WRITES_BEFORE_LEVEL_2 and self._state.level < IDEMPOTENCY_LEVEL:
             return
         now_ns = self._proposer.clock_ns()
-        if now_ns >= self._next_proposal_ns and not self._driver.refuse_until_ns:
+        if now_ns >= self._next_proposal_ns and not self._driver.refuse_until_ns:  # the latter is set while the disk is full
             self._next_proposal_ns = now_ns + _PROPOSE_INTERVAL_NS
             with suppress(AyderError):
                 self._levels.put_first(IDEMPOTENCY_LEVEL, self.policy)
@@ -109,7 +110,8 @@ class IdempotencyKeeper:
     async def raise_level(self) -> None:
         """Raise the feature level to 2, unless it is that high already. Raises ``AyderError``.
 
-        This is done by writing the policy. Release 0.2.0 rejects a log that contains it, but would accept ``RaiseLevel``.
+        Release 0.2.0 must refuse to start on a log at level 2. It accepts a ``RaiseLevel`` command with any level, so the level
+        is raised by writing ``SetIdempotencyPolicy`` instead, which 0.2.0 does not know.
         """
         if self._levels.require(IDEMPOTENCY_LEVEL):
             await self._proposer.execute(self.policy)
@@ -136,7 +138,7 @@ class IdempotencyKeeper:
     def supply_gauges(
         self, supply: Callable[[str, Callable[[], float]], None], rocket_partitions: Callable[[], Iterable[Partition]]
     ) -> None:
-        """Register the gauges, which are read at each scrape."""
+        """Register the gauges by calling ``supply(name, read)``. ``rocket_partitions`` returns the memory-only partitions."""
         state = self._state
 
         def memory_bytes() -> int:
@@ -146,7 +148,7 @@ class IdempotencyKeeper:
         def excess_bytes() -> int:
             windows = (partition.window for partition in rocket_partitions())
             rocket = sum(window.excess_bytes for window in windows if isinstance(window, CompactWindow))
-            return max(state.catalogue.key_limits.excess_bytes, rocket)  # sealed and rocket topics each have their own limit
+            return max(state.catalogue.key_limits.excess_bytes, rocket)  # disk and memory-only topics have separate limits
 
         supply("ayder_idempotency_memory_bytes", memory_bytes)
         supply("ayder_idempotency_excess_bytes", excess_bytes)
@@ -164,7 +166,7 @@ class IdempotencyKeeper:
     async def _repeat(self, step: Callable[[], Awaitable[bool]]) -> None:
         """Run ``step`` every second, and again at once while it reports progress."""
         has_more = False
-        self._scanned_term = 0  # a step that raised may have lost track of some namespaces
+        self._scanned_term = 0  # after a restart of this task, ``_watched`` may be incomplete, so scan again
         while True:
             now = trio.current_time()
             await trio.sleep_until(now if has_more else next_wake(now, _CHECK_INTERVAL_S))
@@ -180,7 +182,7 @@ class IdempotencyKeeper:
                 logger.info("cannot free idempotency keys now; retrying", extra={"reason": error.message})
 
     async def _release_partition_keys(self) -> bool:
-        """Append an entry if the log is idle: partitions free keys as log time advances, which it does only with entries."""
+        """Return whether there are expired keys. Partitions free them only when an entry is applied, so append one if idle."""
         now_ms = self._clock_ms()
         if not self._state.catalogue.has_forgotten_keys(now_ms):
             return False

@@ -29,7 +29,7 @@ _MAX_HELD_BYTES: Final = 16 << 20
 
 @attrs.frozen(slots=True)
 class RecordFilter:
-    """Conditions that a record must meet. Erased records and redriven copies never do."""
+    """Conditions that a record must meet. Erased records never match, nor do the copies that retry a queue's dead letters."""
 
     key: bytes = b""
     """The required key; empty for any key."""
@@ -57,13 +57,15 @@ class RecordFilter:
                 return ()
             indexes = [index for index, key in enumerate(run.keys(first, last), first) if key == self.key]
         elif run.flags & HEADERS and ERASED_HEADERS in bytes(run.blob_columns(HEADERS, first, last)[1]):
+            # An erased record has these headers and no value. It has no key either, so the branch above never selects it.
             headers = enumerate(run.headers(first, last), first)
             indexes = [index for index, encoded in headers if encoded != ERASED_HEADERS or run.value(index)]
         if copies := set(redriven_indexes(run, first, last)):
             indexes = [index for index in indexes if index not in copies]
         if self.since_ms is None and self.until_ms is None:
             return indexes
-        default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)  # negative for a record without its own
+        # ``own`` has the producers' timestamps. Where it is ``None`` or negative, the record has the run's timestamp.
+        default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)
         if own is None:
             return indexes if self._covers(default_ms) else ()
         return [index for index in indexes if self._covers(default_ms if own[index - first] < 0 else own[index - first])]
@@ -109,7 +111,7 @@ class KeySearch:
         while result.next_offset < end and not self._is_finished:
             page = await self._fetcher.fetch(partition, result.next_offset, _STEP_RECORDS, _STEP_BYTES)
             if page.start_offset > result.next_offset or page.is_empty:
-                break  # retention has overtaken the search; the next read reports the gap
+                break  # retention deleted the next records; the next read reports the gap
             result.next_offset, result.high_watermark = self._add_matches(page, result.slices), page.high_watermark
             if self._time_slice.is_over:
                 await self._time_slice.next()
@@ -118,7 +120,7 @@ class KeySearch:
     async def in_topic(self, partitions: Sequence[Partition], position: TopicPosition) -> TopicPage:
         """Search all partitions: a key can be in several, if producers chose the partition or partitions were added."""
         count = len(partitions)
-        offsets, parts, skipped, turn = position.within(count), [], [], 0
+        offsets, parts, skipped, turn = position.within(count), [], [], 0  # ``turn`` is the partition that a page starts with
         for number in [(position.turn + place) % count for place in range(count)]:
             if self._is_finished:
                 turn = number

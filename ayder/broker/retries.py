@@ -1,16 +1,18 @@
 """Keeps a retry from writing its payload to the log again, because the original may have been erased since (ADR 0040).
 
-Before the leader proposes a block (the commands of one log entry), it looks up the idempotency keys in the applied state. A
-command with a known key is replaced by a clock tick, which has no effect, and its waiter gets the original result when the block
-is applied. The response therefore waits for a commit, like any other.
+Normally a retry is appended to the log, and is recognised by its idempotency key when it is applied. If the original was erased
+in between, that would put the erased data back on disk. So the leader looks up idempotency keys before it proposes an entry. It
+replaces a command whose key is known with a no-op, and responds with the original result once that entry is applied.
 
-This matters only if an erasure lies between the original and the retry. Nothing is proposed while an erasure is unapplied
-(``Proposals.fence``), so such an original is in the applied state. Any other retry may enter the log, where the state machine
-detects it and a later erasure removes it along with the original.
+Looking in the applied state is enough. Nothing is proposed while an erasure is waiting to be applied, so an erased original has
+always been applied by the time that its retry is proposed.
 
-The lookup is skipped for a partition or KV namespace that remembers only keys from after the *horizon*: the latest erasure, or
-the start of this leadership if that is later. The latter covers a log restored from an archive, which need not contain the
-erasures that were applied to it.
+Each partition and KV namespace remembers its recent keys in a *window*. The lookup is skipped if all of them are newer than the
+*horizon*, the last log index at which something may have been erased. The horizon moves at each erasure, and also when this
+node becomes leader, because a log that was restored from an archive may not record its erasures.
+
+A ``RUN`` command appends records to the partition with the id ``uid``. Its ``producer`` is the request's digest followed by the
+idempotency key. A ``BATCH_HEAD`` holds the key for the ``RUN`` commands that follow it.
 """
 
 from __future__ import annotations
@@ -50,13 +52,13 @@ class Retries:
         self._lookups.clear()
 
     def results(self, commands: Sequence[OpenRun | Encoded], now_ms: int) -> dict[int, Result]:
-        """Return the results of the retries that must not enter the log, by position. ``now_ms`` is the log time."""
+        """Find the retried writes among ``commands`` that must not enter the log, and return their original results by index."""
         if self._horizon is None:
             self._horizon = self._state.applied_index
         results: dict[int, Result] = {}
         lookups = self._lookups
         for at, command in enumerate(commands):
-            if isinstance(command, OpenRun):
+            if isinstance(command, OpenRun):  # it has no idempotency keys, or ``share_runs`` has found them to be new
                 continue
             tag, body = command
             if tag == RUN:
@@ -102,6 +104,7 @@ class Retries:
             return False
         if len(self._lookups) >= _MAX_WINDOWS:
             self._lookups.clear()
+        # Finding the oldest key has a cost too, so between those checks, assume that lookups are still needed.
         needed = count % _LOOKUPS_PER_CHECK > 0 or self._has_older_key(window)
         self._lookups[window] = count + 1 if needed else _ALL_RECENT
         return needed

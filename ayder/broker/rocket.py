@@ -1,17 +1,17 @@
 """Storage for rocket topics, which exist only in the leader's memory: offsets, records, idempotency keys and retention.
 
-An *epoch* is the lifetime of one topic in one process while that process is the leader. Nothing is written to disk or
-replicated, so all records are lost when the epoch ends (guarantee RK-1, ADR 0021). The caller supplies log time and epoch
-names.
+Nothing is written to disk or replicated, so a topic loses its records when the process stops being the leader (guarantee RK-1,
+ADR 0021). The period until then is an *epoch*, and offsets are valid only within their epoch.
 
-A partition stores its records in *chunks* of consecutive records. Records that consist only of a value accumulate in an open
-chunk. A full chunk is encoded as a *run*, the log's columnar format for a batch of records, which reduces the overhead to about
-ten bytes per record. A run that arrives already encoded is a chunk of its own. Readers get the same ``CachedRun`` type as from
-the log's run cache. An object's *charge* is the memory accounted for it, in bytes.
+* A *run* is a batch of records in the log's compact encoding, which has about ten bytes of overhead per record.
+* A *chunk* is a run in memory, with its offsets and times. A partition is a list of chunks.
+* The *open chunk* collects records that were appended singly and have only a value. It is encoded as a run when it is full.
+* An object's *charge* is the number of bytes that it counts against the memory limit.
+* *Log time* is the cluster's clock, which never goes back. Adding the *correction* to it gives a record's wall-clock timestamp.
+* A partition's *window* holds its recent idempotency keys.
 
-Invariants: within an epoch, offsets increase by one and are never reused, even after deletion. Chunks are contiguous from the
-one containing ``log_start_offset`` to ``next_offset``. ``RocketMemory.used_bytes`` is the sum of the charges of all chunks
-and keys, and a request that would exceed the limit changes nothing. Times never decrease within a partition.
+Invariants: within an epoch, offsets increase by one and are never reused. There are no gaps between chunks.
+``RocketMemory.used_bytes`` is the sum of all charges, and a request that would exceed the limit changes nothing.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ class _Chunk(CachedRun, kw_only=True):
     """An in-memory batch of records and its accounted memory. It stays encoded, which is smaller than lists of values."""
 
     bytes_before: int
+    """Total size of all records that the partition received before this chunk, including deleted ones."""
     last_ms: int
     """Log time at which the last record arrived."""
     stamped: bool
@@ -62,7 +63,10 @@ class _Chunk(CachedRun, kw_only=True):
         return 0 if times is None else bisect_left(times, time_ms + self.correction_ms)
 
     def first_beyond(self, bytes_before: int) -> tuple[int, int]:
-        """Find the first record with at least ``bytes_before`` bytes before it. Return its index and that byte count."""
+        """Return the index and byte position of the first record that starts at or after the position ``bytes_before``.
+
+        A byte position is the total size of all earlier records of the partition.
+        """
         until = self.run.bytes_until
         first = bisect_left(range(self.count), bytes_before - self.bytes_before, key=until)
         return first, self.bytes_before + until(first)
@@ -99,7 +103,7 @@ class RocketPartition(Partition):
         self._last_ms = 0
         self._correction_ms = 0
         self._key_charge = 0
-        """Memory charged to the rocket limit for idempotency keys. Keys beyond the window count against ``KeyLimits`` instead."""
+        """The charge of the idempotency keys. Keys in excess of the configured number count against ``KeyLimits`` instead."""
 
     # -- append ---------------------------------------------------------------------------------------------------
     def append_value(self, value: bytes, now_ms: int) -> int:
@@ -149,7 +153,7 @@ class RocketPartition(Partition):
         """Return the bytes of memory that size-based retention would free if ``incoming_bytes`` of records were appended."""
         if not self.max_bytes or self.retained_bytes + incoming_bytes <= self.max_bytes:
             return 0
-        target = self.bytes_taken + incoming_bytes - self.max_bytes
+        target = self.bytes_taken + incoming_bytes - self.max_bytes  # records that start before this byte would be dropped
         at = bisect_left(self._chunks, target, lo=self._first_chunk, key=_bytes_before_of) - 1
         if at >= self._first_chunk:
             dropped, _ = self._chunks[at].first_beyond(target)
@@ -184,7 +188,7 @@ class RocketPartition(Partition):
         return self._chunk(self._open_base, len(values), data, before, (times[0], times[-1]), stamped=stamped)
 
     def _chunk(self, base: int, count: int, data: bytes, before: int, times: tuple[int, int], *, stamped: bool) -> _Chunk:
-        """Create a chunk whose first and last records arrived at ``times``."""
+        """Wrap the encoded records ``data``, which start at offset ``base``. ``times`` are the first and last arrival times."""
         first_ms, last_ms = times
         by_ms, size = self._correction_ms, len(data)
         return _Chunk(
@@ -193,14 +197,14 @@ class RocketPartition(Partition):
         )  # fmt: skip
 
     def correct_timestamps(self, correction_ms: int) -> None:
-        """Set the offset between log time and the timestamps of records appended from now on."""
+        """Set the milliseconds that are added to the cluster's clock (log time) to give the timestamps of new records."""
         if correction_ms != self._correction_ms:
             self._close()
             self._correction_ms = correction_ms
 
     # -- idempotency ----------------------------------------------------------------------------------------------
     def remember(self, key: bytes, first: Seen, charge: int) -> None:
-        """Record the first use of an idempotency key. The caller has reserved ``charge`` bytes, an upper bound on its memory."""
+        """Store an idempotency key with the result of its ``first`` use. The caller has reserved ``charge`` bytes for it."""
         self.window.add(key, first)
         self._key_charge += charge
         self._settle_key_charge()
@@ -230,7 +234,7 @@ class RocketPartition(Partition):
         return self._drop(offset, self._bytes_until(offset))
 
     def _bytes_until(self, offset: int) -> int:
-        """Return the total record bytes before ``offset``, which must be retained or equal to the high watermark."""
+        """Return the total size of all records before ``offset``, which must be retained or equal to ``next_offset``."""
         if self._open and offset >= self._open_base:
             return self.bytes_taken - sum(map(len, self._open[offset - self._open_base :]))
         chunk = self.find(offset)
@@ -286,7 +290,7 @@ class RocketPartition(Partition):
         return chunk.last_ms if times is None else times[0] - chunk.correction_ms
 
     def offset_at_time(self, time_ms: int) -> int:
-        """Return the first offset that arrived at or after log time ``time_ms``, or the high watermark if there is none."""
+        """Return the first offset that arrived at or after log time ``time_ms``, or ``next_offset`` if there is none."""
         chunks = self._chunks
         at = bisect_left(chunks, time_ms, lo=self._first_chunk, key=_last_ms_of)
         if at < len(chunks):
@@ -419,9 +423,9 @@ class RocketTopic:
         first_partition = self.partitions[runs[0][0]]
         digest, key = producer[:DIGEST_BYTES], producer[DIGEST_BYTES:]
         if key:
-            first = first_partition.window.find(key, now_ms)
-            if first is not None:
-                return _duplicate_result(first, digest, runs)
+            original = first_partition.window.find(key, now_ms)
+            if original is not None:
+                return _duplicate_result(original, digest, runs)
             if first_partition.window.is_full:
                 raise self.key_limits.refusal()
         key_charge = KEY_BYTES + RUN_BYTES * len(runs) if key else 0

@@ -1,8 +1,8 @@
 """Translates the C implementation's environment variables (``PORT``, ``RF_*``, ``BP_*``, ``RL_*``) into settings.
 
-The C implementation is ayder's predecessor, whose deployments set these variables. The grammar keeps the quirks that they rely
-on: numbers may have any size, text after a number is ignored, and ``dev@scope:token2`` is the one token ``dev`` with default
-limits. Every variable that is set is applied, rejected or named in a warning. An empty variable counts as unset.
+The C implementation is ayder's predecessor, whose deployments set these variables. Rate limits are parsed as leniently as it
+did: text after a number is ignored, and a limit that is not a number takes its default. Every variable that is set is applied,
+rejected or named in a warning. An empty variable counts as unset.
 """
 
 import hashlib
@@ -120,7 +120,7 @@ def _leading_number(text: str) -> int:
 
 
 def _translate_rocket(present: Mapping[str, str], result: LegacySettings) -> None:
-    """If ``RF_ROCKET``, which used to disable the log, is on, make new topics memory-only by default and add a warning."""
+    """Translate ``RF_ROCKET``, which turned off the C implementation's disk log, into memory-only storage for new topics."""
     if not present.get("RF_ROCKET", "0").startswith("0"):
         result.settings["topics.default_storage"] = ("rocket", "RF_ROCKET")
         result.warnings.append(
@@ -130,7 +130,7 @@ def _translate_rocket(present: Mapping[str, str], result: LegacySettings) -> Non
 
 
 def _translate_listener(present: Mapping[str, str], result: LegacySettings) -> None:
-    """Translate ``RF_HTTP_PORT``, ``PORT`` or ``RF_HTTP_ADDR``, whichever is set first, into the address to listen on.
+    """Set the address to listen on from ``RF_HTTP_PORT``, ``PORT`` or ``RF_HTTP_ADDR``, in that order of precedence.
 
     Only ``RF_HTTP_ADDR`` can include a host.
     """

@@ -63,7 +63,7 @@ def _is_utf16(body: bytes) -> bool:
     character = body[zero - 1 : zero] if is_little else body[zero + 1 : zero + 2]
     if zero % 2 != is_little:  # an ASCII character has its zero at an odd offset in little-endian, and an even one otherwise
         return False
-    if zero <= 3 and character == b"\n":  # this could also be the end of a two-byte binary line
+    if zero <= 3 and character == b"\n":  # the "mark" may be a two-byte binary record, so require a second UTF-16 character
         return body[zero + 2 : zero + 3] == b"\0"
     return character.isspace() or (character.isascii() and character > b" ")
 
@@ -79,7 +79,7 @@ def lines_start_with_objects(text: bytes, line_feeds: int) -> bool:
 def json_values(
     text: bytes, max_records: int, meter: WorkMeter = UNMETERED, *, are_objects: bool = False, splits_lines: bool = True
 ) -> list[bytes] | None:
-    """Split a JSON text that does not have one value per line into records, stopping after ``max_records + 1``.
+    """Split a JSON array, or a series of pretty-printed or concatenated objects, into records.
 
     Return ``None`` if the text should be split into lines instead, and raise ``InvalidFile`` for invalid JSON.
 
@@ -94,7 +94,7 @@ def json_values(
     try:
         if begin == b"[":
             return _elements(text, max_records, meter, splits_lines=splits_lines)
-        # ``}{``, or ``}\r{`` in a text without line feeds, may be two objects on one line.
+        # A line may hold two objects if the text contains ``}{``, or ``}\r{`` and no line feed. It must then be parsed.
         is_ndjson = are_objects and b"}{" not in text and (b"\n" in text or b"}\r{" not in text)
         if begin != b"{" or is_ndjson:
             return None
@@ -108,7 +108,7 @@ def json_values(
 
 
 def _elements(text: bytes, max_records: int, meter: WorkMeter, *, splits_lines: bool) -> list[bytes] | None:
-    """Split a JSON array. An array on a single line is a valid record itself, so it is split only if it holds only objects."""
+    """Split a JSON array. An array on a single line is a valid record itself, and is split only if all items are objects."""
     if b"\n" in text.strip(_BLANK):
         return array_elements(text, max_records, meter)
     values = array_elements(text, max_records, meter) if splits_lines else None

@@ -2,8 +2,8 @@
 
 A retry has a new tracing span, and would otherwise be rejected as a different request under the same key.
 
-The text is edited rather than parsed and written again. The result is then exactly what the same client would have sent without
-tracing, and so has the digest that every release computes for that.
+The text is edited in place, because parsing and re-encoding it could change other bytes. The result is exactly the body that
+the client would have sent without tracing, so a request has the same digest with and without tracing.
 """
 
 from __future__ import annotations
@@ -27,9 +27,8 @@ _HEADERS: Final = re.compile(
 def without_trace_headers(body: bytes, values: Iterable[bytes]) -> bytes:
     """Return ``body`` without its records' ``traceparent``, ``tracestate`` and ``baggage`` headers.
 
-    ``values`` are the values of those records. A value that is given as ``json`` may itself contain a ``headers`` object, which
-    is stripped too although it is user data. Each such value is appended to the result, so that requests that differ only there
-    still get different digests.
+    The result is only for hashing. A record's ``json`` value may contain trace headers of its own, which are user data but get
+    removed too. To keep such data in the hash, each affected item of ``values`` (the records' values) is appended to the result.
     """
     stripped = _strip(body)
     if len(stripped) == len(body):

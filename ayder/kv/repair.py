@@ -73,7 +73,7 @@ class KvRepair:
     def _build_from_newest_export(self, stats: KvStats) -> _Built:
         damaged: list[str] = []
         usable = [index for index in self._exports.indexes() if index <= stats.applied_index]
-        for index in (*usable, 0):
+        for index in (*usable, 0):  # newest first; 0 stands for an empty store
             if index and not self._exports.verifies(index):
                 damaged.append(self._exports.path(index))
             elif damaged and self._log.first_index > index + 1:

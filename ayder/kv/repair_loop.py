@@ -1,5 +1,7 @@
 """The task that repairs a damaged KV store while the node keeps serving the intact keys.
 
+The store is rebuilt from its last export (a full copy in a file) and the log entries after it.
+
 Nothing is written to the store's files until the repair is done. Changes accumulate in memory, and writes are rejected if there
 are too many. If the repair takes long, a cluster's leader transfers leadership, since the other nodes have intact copies.
 """
@@ -29,7 +31,7 @@ _TRANSFER_LEADERSHIP_AFTER_S: Final = 1.0
 
 
 class Writing(Protocol):
-    """The flusher operations that a repair needs."""
+    """The operations that a repair needs from the task that flushes KV changes to disk."""
 
     def paused(self) -> AbstractAsyncContextManager[None]:
         """Wait for any flush or export in progress, and block new ones for the duration of the context."""
@@ -65,7 +67,7 @@ class RepairLoop:
     async def run(self) -> None:
         """Repair the store whenever it is reported as damaged, until cancelled.
 
-        Raises ``LostBytes`` if only other nodes still have the data. They repair this node after it restarts.
+        Raises ``LostBytes`` if this node's files are not enough for a repair. The other nodes then repair it after a restart.
         """
         while True:
             await self._damaged.wait()
@@ -97,7 +99,7 @@ class RepairLoop:
                 return ""  # an installed snapshot has replaced it
             try:
                 await trio.to_thread.run_sync(self._repair.build)
-            except (StorageFull, LookupError) as later:  # LookupError: unneeded entries were removed during the read
+            except (StorageFull, LookupError) as later:  # LookupError: log cleaning removed entries during the read
                 return str(later)
             except CorruptLog as lost:
                 failure = kv_lost_error(self._log, f"{lost}. ")

@@ -2,6 +2,7 @@
 
 A *stored key* is a namespace and a key joined together, and an *item* is its encoded version, expiry time and value. *Log time*
 is the timestamp of the last applied entry. The *history* lists recent changes for watchers; the newest are also in ``_ring``.
+*Internal items* hold the store's own bookkeeping, such as idempotency keys, and clients cannot see them.
 
 Commands modify an in-memory *overlay*, so applying them never waits for a disk write. The overlay has up to two generations:
 the active one receives changes, and the frozen one is being written to the backend in one transaction. A read checks the
@@ -78,7 +79,7 @@ _FENCE: Final = struct.Struct("<QQ?")
 _INDEX: Final = struct.Struct("<Q")
 _REMEMBERED_EXPIRIES: Final = 10_000
 _SCAN_SLACK: Final = 1_000
-"""Maximum number of expired keys, or changes to other keys, that one read skips."""
+"""Maximum number of non-matching keys or changes that one read skips before it returns, which bounds its duration."""
 _CHANGE_OVERHEAD_BYTES: Final = 150
 _MAX_LAST_WRITTEN_BYTES: Final = 8 << 20
 _PUT: Final = ChangeKind.PUT.value
@@ -207,7 +208,7 @@ class KvStateMachine:
             self._on_overflow()
 
     def mark_at(self, index: LogIndex) -> int:
-        """Return a fingerprint of the KV state, which a checkpoint stores so that lost KV data can be detected.
+        """Return a fingerprint of the KV state at log index ``index``. Checkpoints store it to detect lost KV data.
 
         Returns 0 if the state is not at ``index`` or has never had any keys.
         """
@@ -229,10 +230,10 @@ class KvStateMachine:
         self.applied(entry)
 
     def apply_to_fence(self, command: StreamCommand, entry: LogEntry) -> bool | None:
-        """Apply a continuous query's command to its *fence*, an internal key with the query's state and last step number.
+        """Check a continuous query's command against the query's *fence*, and update the fence if the command is valid.
 
-        Returns whether the fence (``model/fence.py``) accepts the command, or ``None`` if the store has already applied this
-        entry.
+        The fence is a KV key that records whether the query is running and the number of its last commit, so that a repeated
+        commit is rejected. Returns whether the command is accepted, or ``None`` if ``entry`` has already been applied.
         """
         if entry.index <= self.applied_index:
             return None
@@ -251,12 +252,12 @@ class KvStateMachine:
         return is_accepted
 
     def recall(self, key: bytes) -> bytes | None:
-        """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
+        """Return the value of a key that was stored with ``keep``, or ``None``. Raises ``KvDamaged``."""
         item = self._current(key)
         return None if item is None else item_value(item)
 
     def keep(self, key: bytes, value: bytes | None) -> None:
-        """Set or remove an internal item. The change affects the state hash, but not the history, since clients cannot see it."""
+        """Set a key that clients cannot see, or remove it if ``value`` is ``None``. Watchers are not told of the change."""
         item = None if value is None else encode_item(key, self.revision, 0, value)
         self._replace(key, self._current(key), item)
         if item is None:
@@ -273,7 +274,7 @@ class KvStateMachine:
     def _put(self, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
         expected, ttl_ms, key, value = decode_put(payload, position, length)
         old = self._current(key)
-        if expected >= 0:
+        if expected >= 0:  # a negative version means that the write is unconditional
             current = self._visible_version(old, entry.log_time_ms)
             if expected != current:
                 return mismatch(expected, current)
@@ -343,15 +344,15 @@ class KvStateMachine:
     def _current(self, key: bytes) -> bytes | None:
         """Return a key's item, even if it has expired. Raises ``KvDamaged``.
 
-        While an entry is being applied, the result must be right. If the item is corrupt, or is absent from a backend that is
-        known to be damaged, the backend is therefore repaired first.
+        If the item is corrupt, or is absent from a damaged backend, and a log entry is being applied, the backend is repaired
+        first. Otherwise this node's state could diverge from the others'.
         """
         active = self._active.items
         if key in active:
             return active[key]
         if self._frozen is not None and key in self._frozen.items:
             return self._frozen.items[key]
-        if key in self._last_written:  # 0.1 µs; a transaction of the backend and a checksum take 0.8 µs
+        if key in self._last_written:  # several times faster than reading the backend
             return self._last_written[key]
         try:
             item = self._stored_item(key)
@@ -460,7 +461,7 @@ class KvStateMachine:
         """The oldest revision that ``changes_since`` can return, or ``revision + 1`` if there is none."""
         in_memory = self._ring.oldest_revision or self.revision + 1
         written = self.backend.stats.revision
-        follows_backend = in_memory <= written + 1  # so that there is no gap between the two histories
+        follows_backend = in_memory <= written + 1  # whether the history in memory continues that on disk without a gap
         oldest = min(in_memory, self.backend.history_first) if follows_backend else in_memory
         return max(oldest, self._history_from)
 

@@ -18,10 +18,10 @@ _SMALL_RUN_BYTES: Final = 2048
 
 
 def redriven_indexes(run: Run, first: int, last: int, group: str = "") -> list[int]:
-    """Return the indexes, among records ``first..last-1`` of a batch, of the retried dead letters that ``group`` must skip.
+    """Return the indexes of the records that ``group`` must skip, among records ``first..last-1`` of the batch ``run``.
 
-    Those are the copies that were appended for another group's queue. Omit ``group`` for a reader that belongs to none, such as
-    a query. A batch without copies costs one substring search.
+    These are copies of dead letters that another group's queue appended in order to retry them. Without ``group``, all such
+    copies are skipped.
     """
     if not run.flags & HEADERS:
         return []

@@ -1,15 +1,16 @@
 """Takes snapshots on demand and streams them as backups.
 
-A snapshot contains everything that this node had applied when it was requested, and writes continue meanwhile. The KV store
-is exported first, so that the export's index is at or before the checkpoint's. Then the log rolls to a new segment
-(``LogStore.end_segment``). Once all entries of the old segment are applied, it is sealed and the state at its end is
-checkpointed.
+A snapshot contains every log entry that this node had applied when it was requested. Writes continue while it is taken:
 
-A member without a leader cannot commit the end of its log. The segment can then not be sealed, and a snapshot of the applied
-entries alone could lack acknowledged writes, so the request fails and names the offline command that keeps those entries.
+1. The KV store is exported to a file. This comes first, so that the export is never newer than the checkpoint of step 3.
+2. The log starts a new segment file.
+3. Once all entries of the old segment are applied, it is sealed (made immutable), and a checkpoint of the state is saved.
 
-Only one snapshot is taken, and only one backup is streamed, at a time. A backup's files stay pinned from before its first
-byte until the stream ends or fails, and only one chunk of it is held in memory.
+Without a leader, the last entries of the log cannot be committed, so step 3 cannot finish. Leaving them out could lose
+acknowledged writes, so the request fails instead. The error recommends ``ayder restore``, which keeps them.
+
+Only one snapshot is taken, and only one backup is streamed, at a time. A backup's files are *pinned* (protected from deletion)
+until the stream ends or fails.
 """
 
 from __future__ import annotations
@@ -168,11 +169,11 @@ class Backups:
 
     @asynccontextmanager
     async def pinned(self) -> AsyncIterator[tuple[BackupManifest, PinnedSet]]:
-        """Take a snapshot and keep its files available until the ``async with`` block exits. Raises the errors of ``send``."""
+        """Take a snapshot, and yield its manifest and its files, which are not deleted until the ``async with`` block exits."""
         snapshots = self._require_snapshots()
         async with self._pinning:
             with self._cleaner.keeping_records():
-                await self.snapshot()  # Records may have been garbage-collected since the caller took its own snapshot.
+                await self.snapshot()  # an earlier snapshot may refer to records that have been deleted since
                 pinned = await trio.to_thread.run_sync(snapshots.pin)
         try:
             manifest = make_backup_manifest(

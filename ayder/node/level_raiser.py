@@ -1,4 +1,4 @@
-"""Raises the feature level to this release's newest when no request has asked for it (ADR 0032).
+"""Raises the feature level automatically to the newest that this release supports (ADR 0032).
 
 The *feature level* determines which commands the log may contain, so raising it ends the period in which an upgrade can be rolled
 back. With ``cluster.raise_feature_level = "auto"``, a node below the newest level is in one of these states:
@@ -6,8 +6,8 @@ back. With ``cluster.raise_feature_level = "auto"``, a node below the newest lev
 * *New*: it started with an empty log and became leader before anything was stored. There is nothing to roll back, so it
   raises the level as soon as it knows every member's release. A member with an older release makes it *mixed*.
 * *Mixed*: a member runs an older release, or has never connected. The node is *upgraded* once all run this release.
-* *Upgraded*: the delay ``cluster.feature_level_delay_ms`` is running, on the log's clock. The leader raises the level when its
-  own delay has passed. A member that is rolled back makes the node *mixed* again, and the delay starts over.
+* *Upgraded*: the node waits for ``cluster.feature_level_delay_ms``, and then raises the level if it is the leader. If a member
+  is rolled back meanwhile, the node is *mixed* again, and the delay starts over.
 
 Invariant: the start of the delay is saved in the file ``peers`` and not in the log, which older releases must be able to read.
 """
@@ -53,10 +53,11 @@ class LevelRaiser:
         """Whether this node has proposed the newest level since it started."""
 
     def resume(self, saved: Upgrade | None) -> None:
-        """Continue the delay that was running when the node stopped, unless an older release has run since.
+        """Continue the delay before the feature level is raised, after a restart, unless an older release has run meanwhile.
 
-        ``saved`` is the start of the delay, from the ``peers`` file. On a cluster member, release 0.3.0 removes it from the
-        file. On a standalone node it leaves the file alone but starts a new term, so a changed term reveals the rollback.
+        ``saved`` holds the start of the delay, from the ``peers`` file. If release 0.3.0 has run on a cluster member, it has
+        dropped that field, so ``saved`` is ``None``. On a standalone node, 0.3.0 does not rewrite the file. It does start a new
+        Raft term, so there ``saved`` is used only if its term is still the current one.
         """
         if saved is not None and (not self._driver.alone or saved.term == self._driver.consensus.current_term):
             self._releases.upgrade = saved
@@ -91,7 +92,7 @@ class LevelRaiser:
             return
         if self._may_be_new and self._driver.ready and self._state.is_unused:
             self._is_new = True
-        if None in known_levels:
+        if None in known_levels:  # a member has never connected, so its release is unknown
             return
         if not self._is_new and not self._state.is_unused:
             self._run_delay()

@@ -16,8 +16,8 @@ _NEW_CLUSTER = (
 def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[str]:
     """Return the reason why this voter cannot reach a voting majority, or an empty list if it can.
 
-    ``connected`` lists the peers that are connected in both directions. An unreachable peer is assumed to be intact, because
-    it may have been repaired since its last report.
+    ``connected`` lists the peers that are connected in both directions. A peer that reports lost data cannot vote, but such a
+    report is ignored if the peer is unreachable, because it may have been repaired since.
     """
     membership, own = consensus.membership, consensus.node_id
     if not membership.is_voter(own):
@@ -27,7 +27,7 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     known = {**consensus.memory.reports, own: consensus.report_to(own)}
     reports = [known[name] for name in voters if name in known and name not in unreachable]
     is_first_election = consensus.is_blank and not any(report.term or report.last_index for report in reports)
-    if is_first_election:
+    if is_first_election:  # a new cluster waits for all of its initial members (founders), not only for a majority
         awaited = [name for name in unreachable if consensus.damaged or name in consensus.awaited_founders]
         if awaited:
             return [f"the first election needs every node in cluster.nodes; start or reconnect {', '.join(awaited)}"]
@@ -42,7 +42,7 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     if damaged:
         problems.append(f"{', '.join(damaged)} lost data and cannot vote until repaired")
     cause = f"no majority of the {len(voters)} voters is available: {'; '.join(problems)}"
-    # Nodes started on old copies of their data need no repair once every voter is present (``raft/restore_agreement.py``).
+    # A node started on an old copy of its data counts as damaged, but recovers by itself once every voter is connected.
     only_stale_copies = all(report.copied for report in reports if report.damaged)
     if not only_stale_copies and not membership.has_quorum([name for name in voters if name not in damaged]):
         return [f"{cause}. Too few intact nodes are left for a repair, so waiting will not help: {_NEW_CLUSTER}"]

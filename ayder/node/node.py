@@ -3,6 +3,9 @@
 Shutdown proceeds from the inside out: HTTP stops first, then the background tasks, then Raft, and then the files are closed.
 Each task has a policy for unexpected exceptions (``ayder.supervision``). A fatal one propagates through ``open_node`` and
 terminates the process, because a node that cannot keep its guarantees must not keep serving requests (ADR 0006).
+
+The ``driver`` runs Raft. ``rocket`` holds the memory-only topics, and ``streams`` the continuous queries. The feature level
+(``levels``) determines which commands the log may contain, so that older releases can read it during an upgrade.
 """
 
 from __future__ import annotations
@@ -145,7 +148,7 @@ class Node:
         if self.driver.refuse_until_ns:
             warnings.append("the disk is full: writes are rejected until space is freed; reads and deletions still work")
         for source in self.warning_sources:
-            with self.supervisor.contain("warnings", ""):  # a failing /ready would take every node out of the load balancer
+            with self.supervisor.contain("warnings", ""):  # a bug here must not make /ready fail on every node
                 warnings += source()
         return [*warnings, *self.supervisor.warnings()]
 
@@ -455,7 +458,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     broker.level_listener = node.releases.level_raised
     broker.before_idempotent_write = node.idempotency.propose_policy
     broker.erased.holders.append(node.queues.forget_records)  # called to evict cached records after an erasure
-    node.levels.markers[IDEMPOTENCY_LEVEL] = node.idempotency.policy
+    node.levels.markers[IDEMPOTENCY_LEVEL] = node.idempotency.policy  # the command whose entry raises the log to this level
     node.kv.idempotency_window = node.idempotency.kv_window
     node.kv.was_erased = broker.erased.includes_kv_key
     node.releases.assume(peer_versions)

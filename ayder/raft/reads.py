@@ -1,7 +1,7 @@
 """Linearizable reads (ReadIndex): each waits until a quorum confirms the leader, then until its index is applied.
 
 The *read index* is the commit index at the time when the read arrived. ``leader.py`` performs the confirmation.
-References: thesis 6.4; guarantee R-13.
+References: Ongaro's Raft thesis, section 6.4; guarantee R-13.
 """
 
 from __future__ import annotations

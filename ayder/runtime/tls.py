@@ -1,15 +1,15 @@
 """TLS on a non-blocking socket, for HTTP clients and for peers.
 
-``TlsSocket`` behaves like a plain non-blocking socket, so the same poller callbacks serve both kinds of connection and a request
-costs no task switch. ``trio.SSLStream`` can only be used by awaiting it. ``ssl.SSLSocket`` makes two system calls for each record
-it reads, and requires a blocked write to be repeated with the same buffer. Here OpenSSL works on memory buffers instead.
+``TlsSocket`` behaves like a plain non-blocking socket, so it can be used from the *poller*, which runs a callback whenever a
+socket is readable. ``trio.SSLStream`` would need a task instead. ``ssl.SSLSocket`` makes two system calls for each TLS record,
+and requires a blocked write to be repeated with the same buffer. Here OpenSSL works on memory buffers instead.
 
 Two invariants let callers ignore TLS:
 
-* No input is hidden from the poller. The handshake leaves application data in the kernel, ``recv`` returns every complete record
-  that it has read, and a ``close_notify`` makes the socket readable, as a FIN does.
-* No output is hidden from the caller. While ciphertext is waiting for the socket, ``send`` reports the last byte that it
-  encrypted as unsent, so the caller applies backpressure and calls again.
+* Whenever there is input to process, the socket is readable. The handshake never reads past its own end, ``recv`` returns every
+  complete record that it has read, and a ``close_notify`` leaves the socket readable, as a FIN does.
+* Whenever ciphertext is still buffered, the caller knows that it must send again. In that case ``send`` reports one byte less
+  than it has encrypted. The caller passes that byte again, and ``send`` skips it and flushes the buffer.
 
 ``TlsStream`` adapts a ``TlsSocket`` to Trio's stream interface.
 """
@@ -105,9 +105,10 @@ class TlsSocket:
     def recv(self, size: int) -> bytes:
         """Read up to ``size`` bytes of ciphertext and return the plaintext of all records that are now complete.
 
-        The result can exceed ``size`` by one record. Raises ``BlockingIOError`` if no record is complete. Returns ``b""`` after
-        ``close_notify`` and also after a bare FIN: many clients send only that, and both HTTP requests and peer frames state
-        their own length, so truncation is detected there. Sending remains possible in both cases.
+        The result can exceed ``size`` by one record. Raises ``BlockingIOError`` if no record is complete.
+
+        Returns ``b""`` at the end of the input, even if the other side sent no ``close_notify``, as many clients do not. That is
+        safe, because HTTP requests and peer frames state their own length. Sending remains possible.
         """
         if self._received_close:
             return b""

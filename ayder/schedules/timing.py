@@ -1,8 +1,10 @@
 """The times at which a schedule occurs, in milliseconds since the Unix epoch.
 
-Daylight saving time is treated as in Debian's cron. An expression with a *fixed time*, in which neither the minute nor the
-hour starts with ``*``, follows the local calendar: a skipped time occurs at the end of the gap, and a repeated time occurs
-only the first time. Any other expression matches whatever the local clock shows, so its interval is unaffected by either change.
+Daylight saving time is treated as in Debian's cron:
+
+* An expression has a *fixed time* if neither its minute nor its hour starts with ``*``. If the clocks skip that time, it occurs
+  right after the jump. If they repeat it, it occurs only the first time.
+* Any other expression occurs whenever the local clock matches it, so an hourly schedule stays hourly.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ class Cron:
 
     def after(self, time_ms: int) -> Iterator[int]:
         start = datetime.fromtimestamp(time_ms // 1000, self._zone)
-        if self._has_fixed_time:  # cronsim has the same rule, but not for expressions with seconds
+        if self._has_fixed_time:  # apply daylight saving here, because cronsim's own rule ignores expressions with seconds
             start = start.replace(tzinfo=None)
         try:
             matches = CronSim(self._expression, start)
@@ -79,7 +81,7 @@ class Cron:
         for match in matches:
             moment = self._first_moment_at(match) if self._has_fixed_time else match
             match_ms = int(moment.timestamp()) * 1000
-            if match_ms > time_ms:  # the times in a gap share one moment, and a repeated time may lie in the past
+            if match_ms > time_ms:  # around a clock change, a match may not be later than the previous one
                 time_ms = match_ms
                 yield match_ms
         raise ValueError(f"{self._expression!r} matches no date in the next 50 years")
@@ -98,7 +100,7 @@ class Cron:
 
 
 def latest_occurrence(timing: Timing, known_ms: int, now_ms: int) -> int:
-    """Return the last occurrence up to ``now_ms``, by bisection. ``known_ms`` is an occurrence that is not later than that."""
+    """Return the last occurrence up to ``now_ms``, by bisection. ``known_ms`` is any occurrence up to ``now_ms``."""
     latest_ms, limit_ms = known_ms, now_ms
     while next(timing.after(latest_ms)) <= now_ms:
         middle_ms = (latest_ms + limit_ms) // 2

@@ -1,6 +1,6 @@
 """File system access for the storage package, through a ``Files`` protocol that tests replace to inject faults.
 
-Callers must follow these rules (ALICE, OSDI'14):
+Callers must follow these rules (Pillai et al., "All File Systems Are Not Created Equal", OSDI'14):
 
 * Positions are always explicit. There is no shared file cursor, so threads can read one descriptor concurrently.
 * A write may be short; it returns the number of bytes written.
@@ -277,8 +277,8 @@ def link_or_copy(files: Files, old: str, new: str) -> None:
 def replace_file(files: Files, directory: str, name: str, data: bytes | Iterator[bytes]) -> None:
     """Atomically replace a file: write a temporary file, fsync it, rename it, and fsync the directory.
 
-    Data that is given in parts is synced part by part, so that a sync of the log never waits behind all of it. On ``OSError``,
-    the file keeps its old contents.
+    If ``data`` is an iterator, each part is synced separately, because one large sync would delay other writes to the disk. On
+    ``OSError``, the file keeps its old contents.
     """
     path = f"{directory}/{name}"
     aside = path + TEMPORARY_SUFFIX

@@ -7,7 +7,8 @@ would compare that code with itself.
 unsynced data. A store reopened on the same disk sees the data that survived. Nothing outlives the process.
 
 A *frame* is a stored log entry or hard state (Raft's term and vote). A *run* is a batch of one partition's records inside an
-entry, and a *uid* identifies a partition.
+entry, and a *uid* identifies a partition. A full segment is *sealed*, after which its entries cannot be replaced. A *poisoned*
+store rejects all calls.
 """
 
 from __future__ import annotations
@@ -117,13 +118,13 @@ class MemoryLogStore:
         cluster_id: str = "0" * 32,
         incarnation: int = 0,
     ) -> None:
-        """Load the log from ``disk``. ``incarnation`` is 0 on a standalone node."""
+        """Load the log from ``disk``. ``incarnation`` rises whenever a cluster member loses its log, and is 0 if standalone."""
         self._disk = disk
         self._options = options
         self.node_id = node_id
         self.cluster_id = cluster_id
         self.incarnation = max(1, incarnation)
-        self.damaged = incarnation > 0  # an in-memory log is lost at every restart
+        self.damaged = incarnation > 0  # a member loses an in-memory log at every restart, so it must be repaired
         self.founders = ""
         self.had_log = False
         self.opening_warnings: tuple[str, ...] = ()
@@ -193,7 +194,7 @@ class MemoryLogStore:
 
     @property
     def first_index(self) -> LogIndex:
-        first = self.last_index + 1
+        first = self.last_index + 1  # go back from the newest segment until one is missing or compacted
         expected = self._disk.segments[-1].segment_id
         for segment in reversed(self._disk.segments):
             if segment.compacted or segment.segment_id != expected:

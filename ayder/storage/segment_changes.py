@@ -1,13 +1,15 @@
 """Operations on whole segments while the log is open: sealing, removal, compaction and merging.
 
-Worker threads call these methods. Each operation changes the directory and then publishes a new ``View``, the list of segments
-that readers use. A lock serialises these changes, because concurrent operations would each publish a view that lacks the
-other's result. A rewrite can take long, so it writes its new file under a second lock, which keeps its source segments in place
-but lets sealing and snapshots continue. An operation that runs out of disk space is undone.
+A *segment* is one file of the log. *Sealing* a full segment adds an index and makes it immutable. *Compacting* rewrites it
+without its deleted records, and *merging* rewrites several segments as one.
 
-A merged segment atomically replaces the oldest of its sources, and the others are then removed, oldest first. Until then the
-log contains their records twice, which lookups tolerate (``segments/lookup.py``). Sources left behind by a crash or a full disk
-are later removed like any segment without retained records.
+Worker threads call these methods. Each operation changes the directory and then publishes a new ``View``, the list of segments
+that readers use. ``_lock`` serialises these changes. A rewrite can take long, so it holds only ``_sources_lock`` while it copies,
+which lets sealing and snapshots continue. An operation that runs out of disk space is undone. Any other I/O error *poisons* the
+store, so that all later operations fail.
+
+A merged segment atomically replaces the oldest of its sources, and the others are then removed. Until then they are listed in
+``View.copied``, and the log contains their records twice. After a crash they are removed later, like any obsolete segment.
 
 The *reserve* is disk space set aside so that data can be deleted on a full disk (``reserve.py``). ``log_starts`` maps each
 partition to its oldest retained offset, and a ``Mask`` selects records to erase.
@@ -41,7 +43,7 @@ _NO_MASK = Mask()
 _CHEAP_COPY_RATIO = 8
 """A compacted copy at least this many times smaller than its segment may always use the reserved disk space.
 
-It frees enough space to refill the reserve even if another program takes most of that space.
+Deleting the original then frees enough to refill the reserve, even if another program takes most of the freed space.
 """
 _OPTIONAL_SPACE_RATIO = 2
 """A rewrite that is optional needs this many times its size in free space, so that it makes no client's write fail."""
@@ -129,6 +131,7 @@ class SegmentChanges:
     ) -> int:
         """Rewrite adjacent sealed segments as one, keeping only retained, unerased records. Returns the bytes freed.
 
+        ``log_starts`` has each partition's oldest retained offset, and ``mask`` selects the records to erase.
         Raises ``ValueError`` if the segments are not adjacent, ``StorageFull``, ``CorruptLog`` (the old files are kept) or
         ``StoragePoisoned``.
         """
@@ -143,8 +146,9 @@ class SegmentChanges:
                 raise ValueError(f"cannot merge segments {list(segment_ids)}: they are not adjacent, or are awaiting removal")
             sources = [first, *(segment for segment in others if segment.segment_id not in view.copied)]
             path = f"{self._directory}/{first.name}"
-            files = self._reserve.without if others or is_optional else self._reserve.for_copies  # merging is not urgent
-            # A copy that fails halfway would hand the space that it drew from the reserve to other programs.
+            # Merges and optional rewrites are not urgent, so they write without access to the reserve.
+            files = self._reserve.without if others or is_optional else self._reserve.for_copies
+            # Check for space first. If the copy failed halfway, other programs could take what it had drawn from the reserve.
             needed = sum(
                 compaction.compacted_bytes(source, count_retained(source, log_starts), len(log_starts)) for source in sources
             )
@@ -219,7 +223,7 @@ class SegmentChanges:
             yield
 
     def adopt(self, dropped: DroppedSegments, terms: TermStarts) -> None:
-        """Adopt the list of removed segments and the terms of a new log that has replaced the previous one."""
+        """After the whole log has been replaced, switch to the new log's list of removed segments and its Raft terms."""
         self._dropped, self._terms = dropped, terms
 
     def verify(self) -> list[str]:

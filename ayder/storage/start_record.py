@@ -4,12 +4,13 @@ A data directory is *stale* if it was rolled back, for example from a disk snaps
 that its peers remember. ``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). A member's *incarnation* is a number
 that rises whenever it loses its log, and a *run id* is a random number that identifies one process.
 
-The file has two slots (``slot_file.py``), each with this little-endian layout::
+The file holds two copies of the record, which are overwritten in turn (``slot_file.py``). Each has this little-endian layout::
 
     "AYST" | u32 crc32c of all that follows | u16 version | u16 peers | u32 length of all that follows
     u64 sequence | u64 incarnation | u64 starts | u64 run id | u64 committed index | u64 committed term
-    u64 incarnation that began with a stale data directory
-    per peer: u16 length, name | u64 run id | twice: u64 incarnation, u64 starts, u64 term, u64 confirmed index
+    u64 incarnation at which the data directory was found to be stale, or 0
+    per peer: u16 name length | name | u64 run id | high water now | high water before that run id
+    high water: u64 incarnation | u64 starts | u64 term | u64 confirmed index
 
 A record is synced only when it contains a new start; index updates alone are not worth a sync. The file is outside the
 ``log`` directory so that it works with every log store. Older releases ignore it.
@@ -148,7 +149,7 @@ def begin_start(
 ) -> tuple[StartRecord, StartFile | None]:
     """Durably count a start of the member in ``directory``. Call this before contacting any peer.
 
-    A missing file means that this is the first start, or that only older releases have run here. Returns the record and the
+    Without a ``starts`` file, which older releases did not write, the count begins at 1. Returns the record and the
     open file; the file is ``None`` if the disk is full and nothing was recorded. Raises ``CorruptLog`` for a newer format, or
     ``OSError``.
     """

@@ -17,8 +17,8 @@ from ayder.streams.spec import MAX_ROWS, MAX_SCAN_MS, JoinRequest, QueryRequest
 def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | None, deleted: Mapping[str, int]) -> dict[str, Any]:
     """Return the response fields that describe completeness.
 
-    ``stopped_by`` names the limit that stopped the request, and ``shortfall`` is a message about it, or ``None`` if the client
-    can fetch the rest as further pages. ``deleted`` counts, by source, the records that retention deleted before they were read.
+    ``has_more`` is whether a limit stopped the query, and ``stopped_by`` names that limit. ``shortfall`` is a message about it,
+    or ``None`` if the client can fetch the rest as pages. ``deleted`` counts, by source, the unread records lost to retention.
     """
     fields: dict[str, Any] = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
     reasons = []

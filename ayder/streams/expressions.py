@@ -1,10 +1,10 @@
 """Compiles field paths, filter conditions and projections into functions that run for every record.
 
-Numbers are exact: integers and decimals of any size compare by value. A string in JSON number syntax counts as that number when
-it is compared with a number (``"10"`` equals ``10.0``, but ``"007"`` does not equal ``7``), and when it is ordered against
-another such string (``"9"`` is less than ``"10"``). Otherwise two strings compare by code point, so ``"3.10"`` does not equal
-``"3.1"``. ``true`` and ``false`` compare as the strings of their names. ``null``, arrays, objects, NaN and missing fields match
-no comparison, not even ``ne``.
+* Numbers are exact: integers and decimals of any size compare by value.
+* A *numeric string* is one in JSON number syntax, such as ``"10"`` but not ``"007"``. Against a number, it compares as a number.
+* Two numeric strings are ordered as numbers (``"9" < "10"``), but tested for equality as text (``"3.10" != "3.1"``).
+* Other strings compare by code point. ``true`` and ``false`` compare as ``"true"`` and ``"false"``.
+* ``null``, arrays, objects, NaN and missing fields match no comparison, not even ``ne``.
 
 A ``rules`` argument is the version of these semantics, from ``FIRST`` to ``FOURTH``. ``rules.py`` lists how older ones differ.
 """
@@ -230,9 +230,9 @@ def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
 
 
 def _is_numeric_text(value: Any, rules: Rules) -> bool:
-    """Return whether a filter's value is a string like ``"3.10"`` that is text to other strings, but a number to numbers.
+    """Return whether ``value`` is a string in number syntax, such as ``"3.10"``, that equals other strings only as text.
 
-    That is never the case before version 3 of the query semantics (``rules``), where such a string is always a number.
+    Versions 1 and 2 of the query semantics (``rules``) always convert such a string to a number, so for them this is false.
     """
     return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
 
@@ -274,7 +274,7 @@ def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Pred
 
 
 def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzinfo, *, wanted: bool) -> Predicate:
-    """Return a test of whether a field's time is at or after ``value``, or before it if not ``wanted``. Non-times fail both."""
+    """Return the predicate ``field >= value`` on times if ``wanted``, else ``field < value``. An invalid time never matches."""
     border_ms = parse_timestamp(value, unit, zone=zone)
     assert border_ms is not None, value
 
@@ -287,6 +287,7 @@ def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzin
 
 def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
     constants = {comparable(value) for value in values} - {None}
+    # For string fields, a numeric string in ``values`` stays text, so that "3.10" does not match "3.1".
     for_strings = {value if _is_numeric_text(value, rules) else comparable(value) for value in values}
 
     def test(record: Any) -> bool:
@@ -300,7 +301,8 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
 
 def _contains(get: Getter, value: Any, context: _FilterContext) -> Predicate:
     constant = comparable(value)
-    string_form = value if isinstance(value, str) else (constant,)  # matches strings in number syntax; see ``items_of``
+    # ``items_of`` lists the item "10" as both "10" and (10,). A string ``value`` finds the former, and a number the latter.
+    string_form = value if isinstance(value, str) else (constant,)
     context.conditions += 1
 
     def test(record: Any) -> bool:

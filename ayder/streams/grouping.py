@@ -126,7 +126,7 @@ class Grouping:
         """Number of records added."""
         self.memory_bytes = 0
         self.shown_bytes = 0
-        """Estimated size of the long strings and numbers in the response, over both open and closed groups."""
+        """Estimated bytes that long strings and numbers will take in the result rows of all groups, open or closed."""
         self._showing = {index for index, measure in enumerate(self._measures) if measure.op in _SHOW_VALUES}
         self.groups = 0
         """Number of open groups."""
@@ -202,7 +202,7 @@ class Grouping:
         self.memory_bytes += GROUP_BYTES + len(self._measures) * ACCUMULATOR_BYTES
         long_bytes = sum(map(held_bytes, values))
         self.memory_bytes += long_bytes
-        self.shown_bytes += 2 * long_bytes  # shown in both ``key`` and ``group``
+        self.shown_bytes += 2 * long_bytes  # a result row has each value twice, in its fields ``key`` and ``group``
         shown = tuple(None if group_key(value) is None else value for value in values)
         self._created += 1
         return Group(shown, tuple([make() for make in self._makers]), start_ms, end_ms, 0, 0, self._created)
@@ -325,10 +325,14 @@ class _Aligned:
 class _Sessions:
     """Group storage for session windows. A record within the gap of a session extends it, and may merge two sessions.
 
-    A closed session accepts no more records, even before ``close`` removes and returns it. To avoid scanning all keys, ``close``
-    uses the heap ``_due``, which has for each key a time no later than the end of its first session.
+    A closed session accepts no more records, even before ``close`` removes and returns it. A record is *old* if a session that
+    held only that record would already be closed. An old record is dropped as late, unless it joins an open session.
 
-    A record is late, and is dropped, if it joins no open session and a session of its own would already be closed. With
+    ``prevents_overlap`` ensures that no session overlaps a closed one with the same key, by also dropping:
+
+    * an old record that would extend an open session backwards;
+    * any record from before the end of its key's last closed session. That end is forgotten one gap later, because by then all
+      such records are old. With
     ``prevents_overlap``, two more kinds of record are late, so that no session overlaps a closed one with the same key:
 
     * A record from before the end of its key's last closed session. That end is remembered until the watermark has passed it
@@ -345,7 +349,7 @@ class _Sessions:
         A single session is stored without a list, so that the garbage collector has fewer objects to track.
         """
         self._due: list[tuple[int, int, Key]] = []
-        """Heap of keys by the earliest time at which a session may close.
+        """Heap of (earliest time at which a session may close, tie-breaker, key), so that ``close`` need not scan all keys.
 
         An entry is stale unless its time matches ``_due_at``.
         """

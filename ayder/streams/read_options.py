@@ -24,14 +24,14 @@ _PATHS: Final = frozenset({
 _MAY_BE_MISSING: Final = frozenset({
     "left_key", "left_keys", "left_time_field", "partition_by", "right_key", "right_keys", "right_time_field", "time_field",
 })  # fmt: skip
-"""Request fields whose paths select a key or a time, where 0 or an empty string usually means that there is none."""
+"""Request fields that select a key or a time. Defaults are not restored for them, because 0 or "" usually means "not set"."""
 _OPS_FOR_MISSING: Final = frozenset({"before", "exists", "missing", "since"})
-"""Filter operators for which 0 or an empty string usually means that the field is not set."""
+"""Filter operators that test presence or a time, for which defaults are not restored either."""
 
 
 def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> ReadOptions:
     """Return the decoding options for all sources of a query or join."""
-    if rules == FIRST:
+    if rules == FIRST:  # an old continuous query keeps version 1 of the query semantics, which ignores the paths
         return ReadOptions(unknown_fields=False, like_first_release=True)
     names, restored, left_missing = set[str](), set[str](), set[str]()
     for path, needs_default in _paths_in(msgspec.to_builtins(request)):

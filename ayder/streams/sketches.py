@@ -1,7 +1,9 @@
 """Approximate distinct counts and percentiles, whose memory use does not grow with the number of records.
 
 Both are mergeable: the result depends only on the values, not on their order or on how they were split between sketches.
-Continuous queries store these sketches, so the hash function, the bucket boundaries and the dumped state are stored formats.
+``add`` returns the bytes by which a sketch grew. It ignores ``time_ms`` and ``arrival``, which only other aggregates need.
+
+Continuous queries save these sketches to disk, so the hash function, the bucket boundaries and ``dump`` must not change.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _GAMMA: Final = 1.009 / 0.991
 _LOG10_GAMMA: Final = math.log10(_GAMMA)
 _LOG10_MIDDLE: Final = math.log10(2 / (_GAMMA + 1))
 _BUCKET_OF_ONE: Final = 1 << 28
-"""Offset that makes the bucket numbers of positive values positive. Negative values use the negated number, and zero uses 0."""
+"""The bucket number of 1, so large that every positive value gets a positive number. ``-x`` gets the negated number of ``x``."""
 _INFINITE_BUCKET: Final = 2 * _BUCKET_OF_ONE
 _MAX_EXPONENT: Final = 999_999
 _BUCKET_BYTES: Final = 100
@@ -97,6 +99,7 @@ class DistinctSketch(msgspec.Struct, gc=False):
     def result(self) -> int:
         if self.registers is None:
             return len(self.exact or ())
+        # Ertl's estimator: sum 2**-rank over the registers, with a separate term for the empty ones.
         empty = self.registers.count(0)
         total, left, rank = _REGISTERS * _sigma(empty / _REGISTERS), _REGISTERS - empty, 0
         while left:
@@ -113,7 +116,7 @@ def _canonical(key: Any) -> bytes:
         return b"s" + key.encode("utf-8", "surrogatepass")
     if type(key) is bytes:
         return b"b" + key
-    if type(key) is tuple:
+    if type(key) is tuple:  # ``group_key`` wraps a boolean in a tuple, so that ``True`` differs from ``1``
         return b"t" if key[0] else b"f"
     number = Decimal(key)
     if not number or not number.is_finite():
@@ -123,7 +126,10 @@ def _canonical(key: Any) -> bytes:
 
 
 def _register(registers: bytearray, encoded: bytes) -> None:
-    """Add a value to HyperLogLog. Its hash's low bits select a register, which keeps the most leading zeros seen, plus one."""
+    """Add the value ``encoded`` to HyperLogLog ``registers``.
+
+    The low bits of its hash select a register, which keeps the highest *rank*: the position of the first 1 in the other bits.
+    """
     hashed = int.from_bytes(blake2b(encoded, digest_size=8).digest(), "big")
     index, rank = hashed % _REGISTERS, _RANK_BITS + 1 - (hashed >> _INDEX_BITS).bit_length()
     registers[index] = max(registers[index], rank)

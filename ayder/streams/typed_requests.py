@@ -21,7 +21,7 @@ MAX_VIOLATIONS: Final = 100
 MAX_ITEMS: Final = 256
 """Maximum number of items in an array of objects."""
 _MAX_OBJECTS: Final = 20
-"""Maximum nesting depth of objects, counting conditions and the objects that enclose them."""
+"""Maximum nesting depth of JSON objects in a request."""
 _MAX_EXAMINED: Final = 400
 """Maximum total number of array items to examine. A valid request has fewer, but a 64 KiB body can hold 20,000."""
 _MAX_GUESSES: Final = 10
@@ -57,13 +57,13 @@ class _Checker:
         self._guesses = self._examined = 0
 
     def violations(self, value: Any, kind: Any, path: str, objects: int = 0) -> Iterator[Violation]:
-        """Yield the places where a value does not match its type. ``objects`` is the current nesting depth."""
+        """Yield each mismatch between ``value``, found at ``path``, and the type ``kind``. ``objects`` is the nesting depth."""
         struct, items, choices = _shape(kind)
         if objects > _MAX_OBJECTS:
             yield Violation(path, "is nested too deeply")
         elif struct is not None and isinstance(value, dict):
             yield from self._in_struct(value, struct, path, objects + 1)
-        elif items is not None and isinstance(value, list) and any(_shape(items)):  # items other than plain scalars
+        elif items is not None and isinstance(value, list) and any(_shape(items)):  # of objects, arrays or literals
             if len(value) > MAX_ITEMS:
                 yield Violation(path, f"has {len(value)} items, but at most {MAX_ITEMS} are allowed")
             for at, item in enumerate(value[:MAX_ITEMS]):
@@ -110,7 +110,7 @@ class _Checker:
 
 @cache
 def _field_paths(request: type[Struct]) -> dict[str, str]:
-    """Map each field name in a request type to its outermost path. Each nested type is visited once."""
+    """Map each field name in a request type, at any depth, to its dotted path. If a name recurs, the least nested one wins."""
     paths: dict[str, str] = {}
     waiting, seen = [(request, "")], {request}
     for struct, prefix in waiting:

@@ -1,9 +1,11 @@
 """Rewrites the segments and KV files that contain erased data. ``broker/erasure.py`` decides when, and records the result.
 
-One attempt takes these steps, and gives up at the first that cannot be completed yet. Every step may be repeated.
+A *mask* selects the erased records. One attempt takes the steps below, and gives up at the first that cannot be completed yet.
+Every step may be repeated.
 
 1. If KV keys were erased, the KV store rewrites its files, and its older export files are deleted.
-2. Both checkpoints are moved past the erasure, so that no restart needs the original entries.
+2. A restart replays the log from one of the two newest checkpoints (saved states). New checkpoints are written until both are
+   past the erasure, so that no restart needs the original entries.
 3. Lagging followers get a moment to fetch those entries.
 4. The segments are searched for erased records, and those that have any are rewritten. Searching a long log
    can take a long time, so the results are kept for the next attempt.
@@ -58,7 +60,7 @@ class SegmentEraser:
         self._holds_erased: dict[SegmentInfo, bool] = {}
         """Whether each searched segment contains erased records. A merged segment has a new key, so it is searched again."""
         self._searched_for: tuple[Mask, int] | None = None
-        """The mask and the value of ``ErasedRecords.replacements`` for which ``_holds_erased`` is valid."""
+        """What ``_holds_erased`` is valid for: the mask, and how often a snapshot had replaced this node's files."""
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Try to remove the data that matches ``mask`` from the log up to index ``until``. Return whether all of it is gone."""
@@ -90,7 +92,7 @@ class SegmentEraser:
         return True
 
     async def _cover(self, index: LogIndex) -> bool:
-        """Move both checkpoints past ``index``, and return whether nothing needs the log up to there any more."""
+        """Write checkpoints until the two newest include ``index``. Return whether the log up to there may now be rewritten."""
         if self._sealer.covered_index < index:
             self._sealer.want_covered(index)
             await self._sealer.cover_wanted()
@@ -110,6 +112,7 @@ class SegmentEraser:
         if self._searched_for != (mask, replacements):
             self._searched_for, self._holds_erased = (mask, replacements), {}
         affected = await self._search(store, mask, until)
+        # A segment is released once nothing needs its original entries. The KV store needs them until it has exported its state.
         released = await self._eligibility.released(affected)
         if len(released) < len(affected) and self._kv is not None:
             if not await self._cover(await self._kv.export_changes(self._sealer.collectable_index)):
@@ -152,8 +155,8 @@ class SegmentEraser:
         except CorruptLog as damage:
             _log_retry(damage)
         except Exception as error:
-            was_collected = isinstance(error, LookupError) and info not in self._store.segments()
-            if not was_collected:
+            was_deleted = isinstance(error, LookupError) and info not in self._store.segments()
+            if not was_deleted:
                 self._supervisor.report("erasure", f"segment {info.segment_id}", error)
 
 

@@ -9,15 +9,16 @@ proposes the operations that move a record on:
 * *Waiting*: parked, nacked or released. Once it is due, ``acquire`` leases it, ahead of unread records.
 * *Leased*: a worker has it. An acknowledgement finishes it. After a nack or a release it is waiting again, and after its
   lease has expired it is treated as waiting.
-* *Exhausted*: due, but erased or without attempts left. ``acquire`` lists it in ``exhausted``, and the coordinator
-  acknowledges or dead-letters it before the next selection.
+* *Exhausted*: due, but erased or without attempts left. ``acquire`` lists it in ``exhausted``, and its caller (the
+  *coordinator*) acknowledges or dead-letters it before the next selection.
 
 A partition is *shared* by all workers, unless the queue is ordered by partition. It is then *exclusive* to one worker, its
-*owner*. In the code, ``number`` is a partition's number, and a *run* is a stored batch of records.
+*owner*. In the code, ``number`` is a partition's number, a *run* is a stored batch of records, and a *page* is a range of records
+that has been read. ``queue.growths`` is not empty if partitions were added, so that one key's records may be in several.
 
 The dispatcher itself is in one of four states:
 
-* *Current*: its view equals the replicated state plus the operations that it has proposed. It selects records.
+* *Current*: its *view*, a local index of the records, equals the replicated state plus its own proposals. It selects records.
 * *Stale*: an operation failed or was rejected, for example because the group was reset or the record was cancelled first. It
   selects nothing until its other proposals are resolved. It then rebuilds its view and is current again.
 * *Paused*: the queue is paused, or a pause has been proposed. It selects nothing, but its view follows the replicated state,
@@ -81,7 +82,7 @@ from ayder.raft.driver import Driver
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
 _MAX_MISSES = 4
-"""Number of uncached partitions at which one call stops searching a wide topic, which has more than ``SHARES`` partitions."""
+"""In a topic with more than ``SHARES`` partitions, one call stops searching after this many that are not in memory."""
 
 
 class Exhausted(NamedTuple):
@@ -117,7 +118,7 @@ class Dispatcher:
         """Held by the worker that is reading records from disk."""
         self.pages = PageSource(fetcher, prefetcher)
         self.cache_miss: CacheMiss | None = None
-        """The page to read from disk next. After an ``acquire`` that leased nothing, it is the page that call needed, if any."""
+        """The page that ``acquire`` did not find in memory and that should be read from disk next, if any."""
         self.exhausted: list[Exhausted] = []
         self.workers = RecentWorkers()
         self.pending_pauses = 0
@@ -216,7 +217,8 @@ class Dispatcher:
         ``settlement`` holds the worker's acknowledgements. They are submitted only if records were found, ahead of the leases
         in the same log entry. Raises ``AyderError`` (queue_full, topic_not_found).
         """
-        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # delivered alone; see ``prefetchable``
+        # A prefetching worker gets a record's last attempt alone, so that a crash on another record cannot use that attempt up.
+        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1
         batch = LeasedBatch(self._batch_resolved, 1 if is_only_attempt else options.limit)
         earlier_miss, self.cache_miss = self.cache_miss, None
         if not self._prepare(batch):
@@ -246,6 +248,7 @@ class Dispatcher:
         partition_count = len(self.topic.partitions)
         if is_new_command and not (partition_count > SHARES and self._keeps_turn(batch, misses)):
             self._next = (self._next + 1) % partition_count
+        # Report a full queue only if nothing was found, and no pending commit may make records available.
         if self._capacity.error is not None and not batch.count and batch.incomplete < Incomplete.COMMIT:
             raise self._capacity.error
         return batch
@@ -258,7 +261,7 @@ class Dispatcher:
         count = len(self.topic.partitions)
         for number in chain(range(self._next, count), range(self._next)):
             if len(misses) >= _MAX_MISSES and count > SHARES:
-                if self.pages.loaded is not None and not batch.count:  # it may have been read for this worker
+                if self.pages.loaded is not None and not batch.count:  # still try the page that was last read from disk
                     yield partition_of(self.pages.loaded.uid)
                 return
             yield number
@@ -380,8 +383,8 @@ class Dispatcher:
     ) -> tuple[int, int]:
         """Lease the leading records of a range that is due, or list them in ``exhausted``. Raises ``CacheMiss``.
 
-        Return how many records were taken and the remaining byte budget. None are taken if the batch is not empty and the first
-        record must be delivered alone (see ``prefetchable``).
+        The range is ``count`` records from offset ``first`` of partition ``number``. Return how many were taken, and the
+        bytes left. None are taken if the first must be delivered alone (see ``prefetchable``) and ``batch`` is not empty.
         """
         partition, settings = self.topic.partitions[number], self.queue.settings
         records = self.queue.in_flight[partition.uid]
@@ -405,9 +408,9 @@ class Dispatcher:
         return count, bytes_left - page_bytes(page)
 
     def exhausted_prefix(self, number: int, first: int, count: int) -> tuple[int, bool]:
-        """Split a range where its records change between having attempts left and having none.
+        """Check whether the record at offset ``first`` of partition ``number`` has used up its delivery attempts.
 
-        Return the length of the first part, and whether its records have none left and so must be dead-lettered.
+        Return how many consecutive records from there, at most ``count``, give the same answer, and that answer.
         """
         if not can_dead_letter(self.queue, self._state.catalogue, self._settings):
             return count, False

@@ -1,4 +1,8 @@
-"""Queue statistics for the status endpoint and for metrics."""
+"""Queue statistics for the status endpoint and for metrics.
+
+``queue.in_flight`` maps each partition's id (``uid``) to the records that the queue has read but that are not acknowledged yet.
+They are stored in *chunks*, each of which has parallel arrays of offsets, expiry times, leases, attempts and key hashes.
+"""
 
 from __future__ import annotations
 
@@ -66,9 +70,9 @@ async def queue_stats(state: StateMachine, lag: QueueLag, queues: Sequence[Queue
 
 
 async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[tuple[int, int]]]:
-    """Count the ``delayed`` records that only wait for a worker, and return the first ``limit`` as (partition, offset).
+    """Return how many records the queue has read and could deliver now, and the first ``limit`` as (partition, offset).
 
-    This may visit every unfinished record, so metrics and lists omit it. Other tasks run meanwhile, so it is approximate.
+    This may visit every unacknowledged record. Other tasks run meanwhile, so the result is approximate.
     """
     count, first, time_slice = 0, set[tuple[int, int]](), TimeSlice()
     for uid, records in list(queue.in_flight.items()):
@@ -81,11 +85,14 @@ async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[t
 
 
 def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Iterator[list[int]]:
-    """Yield, in batches, the offsets of the unfinished records that are not leased, delayed or blocked by an earlier one."""
+    """Yield, in batches, the offsets of the records in ``chunks`` that are not leased, delayed or blocked at ``now_ms``.
+
+    A record is blocked by an earlier one with the same key or, with ``in_order``, by an earlier one that is delayed.
+    """
     keys, passed_over = set[int](), list[Chunk]()
     for chunk in chunks:
         if not in_order and not chunk.has_expired(now_ms):
-            passed_over.append(chunk)  # its keys matter only if a later chunk has due records
+            passed_over.append(chunk)  # nothing in it is due; collect its keys only if a later chunk needs them
             continue
         while passed_over:
             keys.update(passed_over.pop().keys or ())

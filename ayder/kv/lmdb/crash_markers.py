@@ -1,7 +1,7 @@
 """Decides whether an LMDB store is safe to open, using the ``condemned``, ``starts`` and ``crash`` marker files.
 
-A corrupt page can kill the process that reads it without raising an exception. So can a lack of memory or a supervisor's
-timeout, and neither implies a disk problem. A crash is therefore only a reason to verify the store. The store counts as
+Reading a corrupt page through LMDB can kill the process instead of raising an exception. But a process may also be killed for
+other reasons, such as a lack of memory, so a crash is only a reason to verify the store. The store counts as
 damaged only if reading its pages directly, without LMDB, finds corruption.
 """
 
@@ -30,7 +30,7 @@ _MAX_STARTS: Final = 5
 _CRASH: Final = "crash"
 """The file to which ``faulthandler`` writes a traceback when a signal kills the process."""
 _IN_LMDB: Final = ("lmdb/backend.py", "lmdb_backend.py")
-"""The backend's file name in a traceback, in this release and in earlier ones."""
+"""File names that show that a crash happened inside LMDB. The second is the same module's name in earlier releases."""
 
 
 @contextmanager
@@ -55,8 +55,8 @@ def condemn(directory: str, reason: str) -> None:
 def require_intact(directory: str, reason: str = "") -> None:
     """Raise ``KvDamaged`` if the store is marked as damaged, or if it fails verification.
 
-    The store is verified only after signs of trouble, such as repeated crashes, or if ``reason`` is not empty. Raises
-    ``OSError`` if the store cannot be read for some other reason.
+    The store is verified only after signs of trouble, such as repeated crashes, or if the caller gives a ``reason``. Raises
+    ``OSError`` if an I/O error prevents the check.
     """
     with suppress(FileNotFoundError), open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:
         raise KvDamaged(f"{directory} was marked as damaged: {file.read().strip()}")
@@ -110,7 +110,7 @@ def _text_of(path: str) -> str:
 
 # -- crash detection ----------------------------------------------------------------------------------------------
 def count_start(directory: str) -> None:
-    """Count this process as having crashed soon after opening the store, until ``forget_starts`` clears the count.
+    """Add one to the crash count of the store in ``directory``, in advance. ``forget_starts`` resets it if no crash follows.
 
     Nothing is counted on a full disk, because a node must still be able to start (guarantee S-9).
     """

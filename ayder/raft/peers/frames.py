@@ -2,7 +2,9 @@
 
 A frame, little-endian::
 
-    u32 length of all that follows the crc | u32 crc32c of the length and of all that follows it | u8 type | u8 version | body
+    u32 length | u32 crc32c | u8 type | u8 version | body
+
+The length counts the type, the version and the body. The checksum covers every field but itself.
 
 Invariants: the length is validated before the body is buffered; at most one incomplete frame is buffered, and memory is
 allocated only for bytes that have arrived. See guarantee H-8.

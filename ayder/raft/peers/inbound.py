@@ -3,10 +3,10 @@
 A connection passes through these states, and an error or a timeout ends it in any of them:
 
 * *Handshake*: the peer's hello is checked and either accepted or rejected. A second process with the same node id is rejected.
-* *Waiting*: the connection has replaced the peer's previous one, whose undelivered messages are dropped. It waits until a
-  delivery in progress on that one has finished.
-* *Reading*: the poller reads the socket, with or without TLS, while the connection's task sleeps. Each decoded message is
-  passed to the ``receive`` callback.
+* *Waiting*: if the peer had an older connection, that one is closed and its undelivered messages are dropped. The new
+  connection waits until the old one has finished delivering its current message.
+* *Reading*: the poller (which runs a callback when a socket is readable) reads the data, while the connection's task sleeps.
+  Each decoded message is passed to the ``receive`` callback.
 * *Paused*: ``receive`` has returned an async function, to apply backpressure. Reading resumes once that has been awaited.
 
 Invariants: for each peer, at most one connection is being read and at most one is waiting; a message is always attributed to
@@ -63,7 +63,10 @@ class _FrameGrowth:
         self._bytes = 0
 
     def check(self, received: int, *, same_frame: bool) -> None:
-        """Count received bytes. Raises ``ProtocolError`` if the same frame has barely grown during the whole window."""
+        """Count received bytes. Raises ``ProtocolError`` if an incomplete frame has barely grown for ``window_s`` seconds.
+
+        ``same_frame`` is whether the bytes only extended a frame that was incomplete before, and still is.
+        """
         now = trio.current_time()
         self._bytes += received
         if not same_frame or self._bytes >= _MIN_GROWTH_BYTES:
@@ -226,6 +229,7 @@ class InboundPeers:
         first = connection.unhandled[0]
         if not isinstance(first, PeerReport) or first.run_id == older.run_id:
             return
+        # The older process is alive if its connection stays open and still sends data in the second half of the wait.
         halfway = trio.current_time() + self._limits.duplicate_timeout_s / 2
         with trio.move_on_after(self._limits.duplicate_timeout_s):
             await older.ended.wait()

@@ -1,8 +1,10 @@
 """Converts Avro's JSON encoding to *base values*: the Python values that fastavro returns for the same data in binary.
 
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
-value, in which case the branches are tried in order. If later conversion needs to know the branch, the value is returned as
-``(tag, {"v": value})``, where the *tag* names the branch (``resolution.py``). See the Avro specification 1.12, "JSON Encoding".
+value, in which case the branches are tried in order. See the Avro specification 1.12, "JSON Encoding".
+
+Sometimes the caller must know which branch matched. Its ``tag`` function then gives the branch a name, and the value is returned
+as ``(name, {"v": value})``. That is what fastavro returns for a branch that is wrapped in a record (``resolution.py``).
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _LONG: Final = range(-(1 << 63), 1 << 63)
 _MAX_WORK: Final = 20_000
 """Maximum number of items and failed union branches per value, so that decoding does not block the event loop."""
 _SPARE_FIELDS: Final = 50_000
-"""Number of field reads allowed beyond one per payload byte. A union rereads the fields for each branch that it tries."""
+"""A value may read this many fields, plus one per payload byte. This limits unions, which reread fields for each branch."""
 _MAX_SHOWN_CHARACTERS: Final = 256
 _NO_BRANCH: Final = object()
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
@@ -161,8 +163,8 @@ class JsonReader:
                 )
             if cost is None:
                 return read(field["default"], (path, f"{name} (its default)"))
-            # Costs exist only while defaults are being validated, when the result is discarded. Reading this default again for
-            # each default that contains it would take quadratic time.
+            # A known cost means that the schema's defaults are being validated, and that this one has already passed. Reading it
+            # again inside each enclosing default would take quadratic time, and validation needs no result.
             self._count(cost.work)
             return None
         raise _Mismatch("the field is missing", (path, name))
@@ -225,7 +227,8 @@ class JsonReader:
                 (name, inner), *_ = value.items()
                 if name in by_name:
                     return by_name[name](inner, (path, name))
-            strict, self._strict = self._strict, True  # prefer an exact match to a branch that would drop fields
+            # Try the branches strictly first, so that an exact match wins over a branch that would drop unknown fields.
+            strict, self._strict = self._strict, True
             try:
                 result = first_fitting(value, path)
             finally:

@@ -91,7 +91,7 @@ def unqualified(name: str) -> str:
 
 
 def source_field(field: dict[str, Any], written: Mapping[str, dict[str, Any]]) -> dict[str, Any] | None:
-    """Return the writer's field that matches a reader's field by name or alias, or ``None``."""
+    """Return the field in ``written``, the writer's fields by name, that matches the reader's ``field`` by name or alias."""
     return next((written[name] for name in (field["name"], *field.get("aliases", ())) if name in written), None)
 
 

@@ -18,14 +18,17 @@ class _Branch(NamedTuple):
 
 
 class ReaderUnions:
-    """An index of the unions and named types in a reader's schema. Names are indexed once, as many unions can share a type."""
+    """Finds the types in a reader's Avro schema that can read a writer's type. ``readers`` are that schema's named types."""
 
     def __init__(self, readers: Definitions) -> None:
         self._readers = readers
         self._indexes: dict[int, dict[str | int, _Branch]] = {}
         """Results of ``_index``, keyed by ``id(union)``."""
         self._by_name: defaultdict[tuple[str, ...], dict[int, int]] = defaultdict(dict)
-        """The reader's types that match each kind and name, as ``{id(type): rank}``. Rank 0 matches by name, and 1 by alias."""
+        """Maps (kind, "in full", full name) and (kind, unqualified name) to the reader's types that match.
+
+        Each value is ``{id(type): rank}``, where rank 0 is a match by name and 1 a match by alias.
+        """
         for definition in readers.values():
             for rank, names in enumerate(([definition["name"]], definition["aliases"])):
                 for name in names:

@@ -1,6 +1,6 @@
 """Reads the data directory of a stopped node without changing it, for ``ayder verify`` and ``ayder restore``.
 
-The log is recovered as at a start, but through files that cannot be written, so the directory may be on a read-only mount.
+The log goes through the same recovery as when a node starts, but nothing is written, so the directory may be read-only.
 """
 
 from __future__ import annotations

@@ -4,15 +4,15 @@
 the output rows, the operator's changed state and the source offsets atomically, as one *step* (``steps``). In names and in the
 HTTP API, a continuous query is called a *stream*.
 
-Each query has a state, which is replicated (``broker/state/streams.py``) and changes only through the log:
+Each query has a status, which is replicated (``broker/state/streams.py``) and changes only through the log:
 
-* *running*: the leader has a task that reads and commits steps. This is the initial state. A user can pause the query, and its
+* *running*: the leader has a task that reads and commits steps. This is the initial status. A user can pause the query, and its
   task marks it as failed if it cannot continue.
 * *paused* and *failed*: the query keeps its offsets and its operator's state, but reads nothing until a user resumes it. It gets
   a task only while erased keys have to be removed from that state.
 
-A query can be deleted in any state. One that is then created under the same name has a new *incarnation* number, and shares
-nothing with it. ``runner`` describes the states of the task itself.
+A query can be deleted at any time. A later query with the same name has a new *incarnation* number, and shares nothing with the
+deleted one.
 
 Invariants:
 

@@ -1,7 +1,7 @@
 """Finds the records that were deleted before a continuous query read them, and skips them on request.
 
 A query commits its work in numbered atomic updates, called *steps*. A skip is a step that only advances the query's offsets, so
-it need not wait until the query has loaded its state. Like any step, it is rejected if another with its number is applied first.
+it can be written from outside the query's task. If the task commits a step first, the skip is rejected and is tried again.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def count_lost(state: StateMachine, stream: Stream) -> int:
 
 
 async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: SetStreamState) -> StreamChanged:
-    """Resume a query and skip the records that retention deleted unread. Return once both are stored. Raises ``AyderError``."""
+    """Apply the command ``resume``, and move its query past any deleted records that it has not read. Raises ``AyderError``."""
     resumed = proposer.propose(resume)
     try:
         # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
@@ -51,7 +51,7 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
         stream = state.streams.by_name.get(resume.name)
         if is_stored or stream is None:
             return result
-        if stream.state != RUNNING and count_lost(state, stream):
+        if stream.state != RUNNING and count_lost(state, stream):  # it has stopped again, so a skip would be rejected
             break
         try:
             is_stored = await _skip(state, proposer, resume.name)

@@ -13,8 +13,10 @@ The task is in one of these states:
   ``STEP_RECORDS``. If an offset or the state has changed, it goes on to *committing*, and otherwise to *waiting*.
 * *Waiting*: it returns to *reading* when an input grows, or after a short time, because the clock alone can close windows.
 * *Committing*: it proposes the step, and returns to *reading* once that is applied. While the node is overloaded, or its disk or
-  KV store is full, it proposes the same step again. It returns to *loading* if the step does not fit in a log entry, to make
-  smaller steps, or if a group needs a newer storage format, after raising the feature level.
+  KV store is full, it proposes the same step again.
+
+Two problems send the task back to *loading*. If a step does not fit in a log entry, it starts over with smaller steps. If an
+aggregation group does not fit in one KV entry, it first raises the cluster's *feature level*, which allows splitting the group.
 
 A *round* is one pass through *reading* and the state that follows it. In any state, the supervisor may cancel the task, or the
 task may end with one of these exceptions:
@@ -126,7 +128,7 @@ async def read_round(
         end = input_.partition.next_offset
         reader = PartitionReader(fetcher, input_.partition, end, with_keys=machine.takes_keys)
         end = max(end, input_.next_offset)
-        # If retention overtakes this round, the cursor stops, and the next round finds that records were lost.
+        # If retention deletes unread records meanwhile, the cursor stops there, and the next round reports the loss.
         cursors.append(Cursor(input_.source, input_.number, reader, input_.next_offset, end, budget, stops_at_gap=True))
     machine.stopped_by = None
     machine.watermark.track((input_.source, input_.number) for input_ in inputs)
@@ -169,17 +171,14 @@ class StreamRunner:
     on_step: Callable[[int], None]
     """Called after each applied step with the number of records that the step consumed."""
     blocked_by: str = ""
-    """The error that keeps the current step from being committed, or an empty string.
-
-    A restarted task starts with the reason why its predecessor was interrupted, and clears that after its first round.
-    """
+    """The error that keeps the query from committing, or an empty string. A restarted task inherits it from the previous one."""
     _machine: ContinuousMachine | None = None
     _seq: int = 0
     """Sequence number of the last applied step."""
     _records_before: int = 0
     """Total number of records consumed by the applied steps."""
     _policy_version: int = -1
-    """The catalogue's policy version when the input topics were last checked for new partitions."""
+    """The value of ``state.policy_version`` at the last check for new partitions. Adding partitions changes that value."""
 
     @property
     def waits_for(self) -> str:
@@ -262,7 +261,10 @@ class StreamRunner:
         return parts
 
     async def _begin_with_chunks(self, error: GroupTooLarge) -> _Parts:
-        """Raise the feature level and rebuild the query, after a group outgrew the format that older releases can read."""
+        """Rebuild the query so that it can split a large group over several KV entries.
+
+        Older releases cannot read split groups, so this first raises the feature level, which fails if a member runs one.
+        """
         try:
             await self.raise_level()
         except AyderError as rejection:

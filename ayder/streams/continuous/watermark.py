@@ -1,7 +1,7 @@
 """The watermark of a continuous query: the event time that all its inputs have reached, minus the allowed lateness.
 
-An *input* is a partition, or a whole source topic under versions 1 and 2 of the query semantics (``rules``). A *round* is one
-pass of the query's task over all inputs, after which it calls ``advance_clock``. An input is in one of two states:
+An *input* is a partition. Queries created with version 1 or 2 of the query semantics (``rules``) treat a whole source topic as
+one input. The query reads all inputs once per *round*, and then calls ``advance_clock``. An input is in one of two states:
 
 * *Active*: it holds the watermark back to its own highest event time. It becomes idle once it has been read to the end and has
   had no records for ``idle_ms``. An ``idle_ms`` of 0 disables this.
@@ -60,7 +60,10 @@ class InputWatermark(Protocol):
         """Update the watermark with a record's event time."""
 
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
-        """Advance the wall clock. ``horizon_ms`` is the watermark at which all pending rows are due, if there are any."""
+        """Update which inputs are idle at wall-clock time ``now_ms``, given the latest ``reads`` of all partitions.
+
+        ``horizon_ms`` is the watermark at which the query will have emitted all rows that it holds, or ``None`` if it has none.
+        """
 
     def silent_partitions(self) -> Sequence[SourcePartition]:
         """Return the partitions that hold back the watermark because they get no records, as of the last ``advance_clock``."""
@@ -92,7 +95,7 @@ class _Partition:
     had_event: bool = True
     """Whether an event time was observed in this round. Initially true, which starts the idle timeout."""
     active_at_ms: int = 0
-    """Wall-clock time of the last such round."""
+    """Wall-clock time of the last round in which ``had_event`` was true."""
 
     @property
     def reached_ms(self) -> float:
@@ -103,9 +106,10 @@ class PartitionWatermarks:
     """Tracks event time per partition, so that records that are in order within their partition are not late.
 
     Only records with an event time count as activity; otherwise a partition whose records are all filtered out would hold
-    back the watermark forever. A partition without activity for ``idle_ms`` is idle. It is not ignored, but assumed to have
-    reached the highest event time that any partition had ``idle_ms`` ago. When a producer resumes after a pause, its write to one
-    partition therefore does not make its writes to the others late.
+    back the watermark forever. A partition without activity for ``idle_ms`` is idle.
+
+    An idle partition is assumed to have reached the highest event time that any partition had ``idle_ms`` ago. Ignoring it would
+    be wrong: when a producer resumes after a pause, its first record would advance the watermark past its other partitions.
 
     The idle timeouts start again after ``load``, because producers may have been unable to write while the query was down.
     """
@@ -116,9 +120,9 @@ class PartitionWatermarks:
         self._idle_ms = idle_ms
         self._partitions: dict[SourcePartition, _Partition] = {}
         self._slowest: list[tuple[float, SourcePartition]] = []
-        """Heap of the partitions by ``reached_ms``. Entries other than the first may be too low."""
+        """Min-heap of (``reached_ms``, partition). A time is refreshed only when its entry reaches the top."""
         self._history: deque[tuple[int, int]] = deque()
-        """Wall-clock times within the last ``idle_ms``, each with the highest event time of all partitions by then."""
+        """Samples from the last ``idle_ms``, as (wall-clock time, highest event time of any partition at that moment)."""
         self._settled_ms: float = -math.inf
         """The highest event time as of ``idle_ms`` ago, which is that of the last entry removed from ``_history``."""
         self._last_event_at_ms = 0

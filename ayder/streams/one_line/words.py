@@ -37,10 +37,11 @@ class _Evidence:
         ]
         """The possible field names between the word's arithmetic operators."""
         self.unseen = UnseenFields([word.text, *self.operands])
+        """Its ``paths`` are those of these names that no sampled record has had as a field."""
         self._get = None if word.condition is None else getter(word.condition["field"])
         """Reads the field that the word is compared with. ``None`` if the word is itself used as a field."""
         self.is_value = self.has_numbers = self.has_strings = False
-        """Whether the field that the word is compared with ever holds the word itself, a number, or another string."""
+        """Whether the compared field has held, respectively, the word itself, a number, and any other string."""
 
     def observe(self, record: dict[str, Any]) -> None:
         self.unseen.observe((record,))
@@ -66,6 +67,7 @@ class _Evidence:
 
     @property
     def is_arithmetic(self) -> bool:
+        """Whether the word contains an operator, is neither a value nor a field, and seems to combine numbers or fields."""
         text = self.word.text
         if self.is_value or self.is_field or not OPERATOR.search(text):
             return False
@@ -105,7 +107,7 @@ class WordResolver:
         return len(batch.values)
 
     def resolve(self) -> list[str]:
-        """Rewrite the conditions that compare two fields, and return a warning for each word whose meaning is in doubt.
+        """Update each condition whose unquoted value turned out to name a field, and return warnings about doubtful words.
 
         Raises ``ValueError`` for arithmetic, and for a number in place of a field.
         """
@@ -131,4 +133,5 @@ class WordResolver:
             return True
         if evidence.is_value or op not in COMPARISONS:
             return False
+        # The word is neither a field nor a known value. That is unremarkable only in a test for equality with a text field.
         return op != "eq" or evidence.is_compared_with_numbers or not self._observations
