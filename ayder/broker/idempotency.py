@@ -14,7 +14,6 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import chain
 from typing import Final
 
 import attrs
@@ -141,16 +140,11 @@ class IdempotencyKeeper:
         """Register the gauges by calling ``supply(name, read)``. ``rocket_partitions`` returns the memory-only partitions."""
         state = self._state
 
-        def memory_bytes() -> int:
-            sealed = (partition for _, partition in state.catalogue.partitions())
-            return sum(partition.window.size_bytes for partition in chain(sealed, rocket_partitions()))
-
         def excess_bytes() -> int:
             windows = (partition.window for partition in rocket_partitions())
             rocket = sum(window.excess_bytes for window in windows if isinstance(window, CompactWindow))
             return max(state.catalogue.key_limits.excess_bytes, rocket)  # disk and memory-only topics have separate limits
 
-        supply("ayder_idempotency_memory_bytes", memory_bytes)
         supply("ayder_idempotency_excess_bytes", excess_bytes)
         supply("ayder_idempotency_excess_limit_bytes", lambda: (state.catalogue.key_limits.policy or self.policy).memory_bytes)
         supply("ayder_feature_level", lambda: state.level)

@@ -203,11 +203,11 @@ def test_an_export_the_log_relies_on_before_it_is_durable_is_noticed(
             return (lambda what: None) if name == call else getattr(REAL_FILES, name)
 
     def write(self: Any, *arguments: Any) -> Any:
-        self._files = NoSync()
+        self.files = NoSync()
         try:
             return real(self, *arguments)
         finally:
-            self._files = REAL_FILES
+            self.files = REAL_FILES
 
     monkeypatch.setattr(exports.KvExports, "write", write)
     assert_red(disk, place)

@@ -83,7 +83,14 @@ def write_three_topics(client: Blocking, disk: Path, *, interleaved: bool = Fals
     """Write 8 MB to each of three topics."""
     for number in range(240):
         assert produce(client, "abc"[number % 3 if interleaved else number // 80]) == 200
-    until(lambda: (disk / "data/log/reserve").stat().st_size > 2 * MIB, "the reserve grows with the segments")
+    wait_for_reserve(disk)
+
+
+def wait_for_reserve(disk: Path) -> None:
+    """Wait until the reserve has its full size. It is resized only every few seconds, and a smaller one may not suffice."""
+    log = disk / "data/log"
+    largest = max(path.stat().st_size for path in log.glob("seg-*.log"))
+    until(lambda: (log / "reserve").stat().st_size > largest, "the reserve grows with the segments")
 
 
 def use_up_preallocated_space(client: Blocking) -> None:
@@ -143,6 +150,7 @@ def test_deleted_keys_free_their_part_of_the_log(disk: Path, tmp_path: Path) -> 
         for number in range(100):
             assert client.request("PUT", f"/kv/n/{number}", RECORD).status == 200
         time.sleep(3)
+        wait_for_reserve(disk)
         with competitor(disk):
             use_up_preallocated_space(client)
             time.sleep(3)

@@ -15,12 +15,15 @@ off the event loop.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from operator import attrgetter
 from typing import Annotated, Final
 
 import msgspec
 import trio
 
 from ayder.broker.group_lag import Lag
+from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
@@ -236,6 +239,7 @@ async def _sample(context: Context) -> Sample:
     sample.gauges, sample.counters, sample.peers = _gauges(context), _counters(context), _peers(context)
     context.metrics.forget_topics(context.broker.state.catalogue.by_id)
     sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
+    sample.gauges["ayder_idempotency_memory_bytes"] = await _idempotency_key_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
     await _add_lag(context, sample)
     await _add_queues(context, sample)
@@ -388,10 +392,22 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
 
 
 async def _payload_bytes(context: Context) -> int:
-    """Return the total size of the keys and values that the log retains. Other tasks run between slices of partitions."""
+    """Return the total size of the keys and values that the log retains."""
+    return await _sum_over_partitions(context, attrgetter("retained_bytes"))
+
+
+async def _idempotency_key_bytes(context: Context) -> int:
+    """Return the memory that the idempotency keys of all topics use."""
+    size_of = attrgetter("window.size_bytes")
+    rocket_bytes: int = sum(map(size_of, context.rocket.partitions()))
+    return rocket_bytes + await _sum_over_partitions(context, size_of)
+
+
+async def _sum_over_partitions(context: Context, value_of: Callable[[Partition], int]) -> int:
+    """Add up a value of every partition in the catalogue. Other tasks run between slices of partitions."""
     total = in_slice = 0
     for topic in list(context.broker.state.catalogue.by_id.values()):
-        total += sum([partition.retained_bytes for partition in topic.partitions])
+        total += sum(map(value_of, topic.partitions))
         in_slice += len(topic.partitions)
         if in_slice >= _ITEMS_PER_SLICE:
             in_slice = 0
