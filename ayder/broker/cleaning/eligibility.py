@@ -87,7 +87,7 @@ class Eligibility:
         return [info for info in segments if info.segment_id in released]
 
     def limit(self) -> LogIndex:
-        """Return the log index at or before which a segment must end to be eligible."""
+        """Return the log index at or before which a segment must end for the log cleaner to rewrite or delete it."""
         if self._driver.alone:
             return self.erasure_limit()
         return min(self.erasure_limit(), self._follower_limit(self._snapshot_bytes()))

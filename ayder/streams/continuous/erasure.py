@@ -243,8 +243,9 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
 def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
     """Return a group's stored state without erased values, or ``None`` if the whole group must be deleted.
 
-    A large group stores further values in separate entries, each labelled with a group number. If the group is kept, its labels
-    are added to ``owners``, so that ``_clean_chunk`` keeps those entries too.
+    A large group stores further values in separate entries, each labelled with the number of the group that wrote it. Session
+    windows can merge, so a group may own several labels. Those of a kept group are added to ``owners``, so that
+    ``_clean_chunk`` keeps their entries too.
     """
     values, start_ms, end_ms, last_ms, count, accumulated, *rest = entry
     if erased.matches_any(values):
@@ -269,9 +270,9 @@ def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
         case "first" | "last":
             return (None, None) if erased.matches_value(state[1]) else state
         case "min" | "max":
-            number, shown, text = state
-            if erased.matches_value(shown):
-                number = shown = None
-            return (number, shown, None if erased.matches_value(text) else text)
+            number, as_written, text = state  # the extreme number, that number as the record had it, and the extreme string
+            if erased.matches_value(as_written):
+                number = as_written = None
+            return (number, as_written, None if erased.matches_value(text) else text)
         case _:
             return state

@@ -37,7 +37,7 @@ class _Evidence:
         ]
         """The possible field names between the word's arithmetic operators."""
         self.unseen = UnseenFields([word.text, *self.operands])
-        """Its ``paths`` are those of these names that no sampled record has had as a field."""
+        """``unseen.paths`` starts as the word and its operands. A name is removed once a sampled record has it as a field."""
         self._get = None if word.condition is None else getter(word.condition["field"])
         """Reads the field that the word is compared with. ``None`` if the word is itself used as a field."""
         self.is_value = self.has_numbers = self.has_strings = False
