@@ -332,12 +332,7 @@ class _Sessions:
 
     * an old record that would extend an open session backwards;
     * any record from before the end of its key's last closed session. That end is forgotten one gap later, because by then all
-      such records are old. With
-    ``prevents_overlap``, two more kinds of record are late, so that no session overlaps a closed one with the same key:
-
-    * A record from before the end of its key's last closed session. That end is remembered until the watermark has passed it
-      by one more gap, after which the next rule covers such records.
-    * A record that would extend an open session backwards, although a session of its own would already be closed.
+      such records are old.
     """
 
     def __init__(self, grouping: Grouping, gap_ms: int, *, prevents_overlap: bool) -> None:
