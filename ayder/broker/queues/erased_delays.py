@@ -58,7 +58,8 @@ class ErasedDelays:
             erasures = [erasure for erasure in known if erasure.index > self._erasure_index]
             self._erasure_index = known[-1].index
             for uid, records in in_flight.items():
-                shared = self._shared.get(partition_of(uid))  # the leader's read position, which may be ahead of the frontier
+                # The frontier is replicated state. The leader may have read further, in operations that are not applied yet.
+                shared = self._shared.get(partition_of(uid))
                 read_to = max(records.frontier, 0 if shared is None else shared.next_unread)
                 if records.floor < read_to:
                     erased_to = max(erasure.ends.get(uid, 0) for erasure in erasures)
@@ -104,7 +105,7 @@ class ErasedDelays:
         for offset in erased_offsets(page):
             if records.lease_of(offset):
                 self._leased.add((uid, offset))
-            elif records.attempts_of(offset, 1) and not records.is_free(offset, now_ms):  # unfinished, and still delayed
+            elif records.attempts_of(offset, 1) and not records.is_free(offset, now_ms):  # the list is empty if it is finished
                 ops.append(QueueOp(QueueOpKind.END_DELAY, partition_of(uid), offset, 1, 0, 0))
         if ops:
             await submit(ops)

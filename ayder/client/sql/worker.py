@@ -25,7 +25,7 @@ class Worker:
         self._executor = ThreadPoolExecutor(1, "ayder sql")
 
     def run(self, work: Callable[[], T]) -> Plan[T]:
-        """Return ``work()``. If the plan is cancelled, the work continues until it ends or is interrupted."""
+        """Call ``work`` in the worker thread and return its result. Cancelling the caller does not stop the thread."""
         return self._poll(self.start(work))
 
     def start(self, work: Callable[[], T]) -> Future[T]:

@@ -51,6 +51,8 @@ def run_suite(suite, arguments):
         shutil.copy(HERE / "outcome_plugin.py", tree)
         paths = arguments or [str(path) for pattern in SUITES[suite] for path in sorted(tree.glob(pattern))]
         command = [sys.executable, "-m", "pytest", "-q", "-p", "outcome_plugin", "--tb=short", "--continue-on-collection-errors"]
+        # A test that fails on an internal name may leak a socket, and the warning would fail whichever test runs next.
+        command += ["-W", "ignore::pytest.PytestUnraisableExceptionWarning"]
         done = subprocess.run([*command, *paths], cwd=tree, env=os.environ | {"DRAWN_TIMES": "1"}, check=False)
         if done.returncode not in (0, 1):
             sys.exit(f"pytest did not complete the suite {suite!r}: exit code {done.returncode}")
