@@ -46,7 +46,10 @@ class Slot(msgspec.Struct, eq=False):
         return self.request is not None and self.request.method == "HEAD"
 
     def resolved(self) -> None:
-        """Take the response of the resolved ``Deferred``, or start a task if it resolved to a ``Work``."""
+        """Handle the result of this slot's ``Deferred``, which calls this method once it has one.
+
+        A ``Response`` is ready to be sent. A ``Work`` is an async function that returns the response, so a task must run it first.
+        """
         assert self.deferred is not None
         result, self.deferred = self.deferred.response, None
         if isinstance(result, Work):

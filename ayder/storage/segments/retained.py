@@ -160,7 +160,8 @@ class RetainedCounts:
         reusable = () if has_moved_back else view.sealed
         for segment in reusable:
             cached = previous.get(segment)
-            if cached is None or segment.segment_id in view.copied:
+            was_merged = segment.segment_id in view.copied  # an earlier segment now has its records, and it awaits removal
+            if cached is None or was_merged:
                 continue
             if lowest_added_uid is not None and lowest_added_uid <= cached.highest_absent_uid:
                 continue  # count again: a partition that was missing, and so counted as deleted, may just have been new
@@ -175,7 +176,8 @@ class RetainedCounts:
     def _undoes_changes(self, added: set[int], removed: set[int], old: Mapping[int, int]) -> bool:
         """Return whether the new log start offsets seem older than ``old``, based on the added and removed partitions.
 
-        Partitions are removed only with their whole topic, and a deleted topic's uids are never used again.
+        Partitions are removed only with their whole topic. A new topic's uids are higher than those of every earlier topic,
+        including deleted ones, so a topic that appears with a uid at or below a removed one is not new.
         """
         # They are older if an existing topic has lost partitions, or a deleted topic is back. A topic exists if partition 0 does.
         has_shrunk = any(partition_uid(topic_of(uid), 0) in self._log_starts for uid in removed)
