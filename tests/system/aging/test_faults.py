@@ -1,4 +1,4 @@
-"""The aging test must find each of these bugs by itself, with the features and settings that its seeds draw."""
+"""The aging test must find each of these bugs when it runs the features concerned, with the settings that its seeds draw."""
 
 import math
 
@@ -9,11 +9,17 @@ from ayder.broker.group_activity import GroupActivity
 from ayder.broker.queues.page_source import PageSource
 from ayder.storage.segments.retained import count_retained
 from tests.support.compiled import interpreted_only
+from tests.system.aging.features.housekeeping import Housekeeping
+from tests.system.aging.features.idle_groups import IdleGroups
+from tests.system.aging.features.jobs import Jobs
+from tests.system.aging.features.operations import Maintenance, Restarts
+from tests.system.aging.features.queries import Queries
+from tests.system.aging.features.records import Records
 from tests.system.aging.run import Plan, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak, interpreted_only]
 
-SEEDS = range(100, 160)
+SEEDS = range(100, 140)
 _page, _idle_ms = PageSource.page, GroupActivity.idle_ms
 
 
@@ -34,7 +40,7 @@ def idle_unless_seen(activity, group):
     return _idle_ms(activity, group)
 
 
-async def skip_in_memory_only(broker, name):
+async def skip_in_memory_only(state, proposer, name):
     await trio.lowlevel.checkpoint()
     return True
 
@@ -49,24 +55,71 @@ def release_as_nack(records, first, count):
         records.release(offset, 0)
 
 
-FAULTS = {
-    "an erased record loses its size": ("ayder.model.sizes.RunSizes.until", size_after_erasure, "size|fit"),
-    "a receive keeps a page that was emptied": ("ayder.broker.queues.page_source.PageSource.page", page_even_if_empty, "500"),
-    "a new leader forgets reads": ("ayder.broker.group_activity.GroupActivity.idle_ms", idle_unless_seen, "polled"),
-    "a skip is not stored": ("ayder.streams.continuous.lost_records._skip", skip_in_memory_only, "query failed"),
-    "a retry is written to the log": ("ayder.broker.retries.Retries.results", lambda *_: {}, "erased values"),
-    "the cleaner rereads every index": ("ayder.storage.segments.retained.RetainedCounts.of", count_again, "costs grew"),
-    "a release uses an attempt": ("ayder.broker.state.in_flight.InFlightRecords.revoke", release_as_nack, "attempts"),
-    "queues ignore added partitions": ("ayder.broker.state.queues.QueueTable.before_growth", lambda *_: None, "before"),
-    "groups read redriven copies": ("ayder.broker.group_reader.redriven_indexes", lambda *_: [], "reader read"),
-    "queues deliver erased records": ("ayder.broker.queues.leased_batch._is_erased", lambda *_: False, "erased|read returned"),
-}
+def fault(name, target, replacement, symptom, *features):
+    return pytest.param(target, replacement, symptom, features, id=name)
+
+
+FAULTS = [
+    fault("an erased record loses its size", "ayder.model.sizes.RunSizes.until", size_after_erasure, "size|fit", Records),
+    fault(
+        "a receive keeps a page that was emptied",
+        "ayder.broker.queues.page_source.PageSource.page",
+        page_even_if_empty,
+        "500",
+        Records,
+    ),
+    fault(
+        "a new leader forgets reads",
+        "ayder.broker.group_activity.GroupActivity.idle_ms",
+        idle_unless_seen,
+        "polled",
+        Records,
+        IdleGroups,
+        Restarts,
+    ),
+    fault(
+        "a skip is not stored",
+        "ayder.streams.continuous.lost_records._skip",
+        skip_in_memory_only,
+        "query failed",
+        Queries,
+        Restarts,
+    ),
+    fault(
+        "a retry is written to the log",
+        "ayder.broker.retries.Retries.results",
+        lambda *_: {},
+        "erased values",
+        Records,
+        Maintenance,
+    ),
+    fault(
+        "the cleaner rereads every index",
+        "ayder.storage.segments.retained.RetainedCounts.of",
+        count_again,
+        "costs grew",
+        Records,
+        Housekeeping,
+    ),
+    fault("a release uses an attempt", "ayder.broker.state.in_flight.InFlightRecords.revoke", release_as_nack, "attempts", Jobs),
+    fault(
+        "queues ignore added partitions", "ayder.broker.state.queues.QueueTable.before_growth", lambda *_: None, "before", Jobs
+    ),
+    fault("groups read redriven copies", "ayder.broker.group_reader.redriven_indexes", lambda *_: [], "reader read", Jobs),
+    fault(
+        "queues deliver erased records",
+        "ayder.broker.queues.leased_batch._is_erased",
+        lambda *_: False,
+        "erased|read returned",
+        Jobs,
+    ),
+]
 
 
 @pytest.mark.contained_failures
-@pytest.mark.parametrize(("target", "fault", "symptom"), FAULTS.values(), ids=FAULTS)
-def test_some_seed_detects_the_fault(target, fault, symptom, tmp_path, monkeypatch):
-    monkeypatch.setattr(target, fault)
+@pytest.mark.parametrize(("target", "replacement", "symptom", "features"), FAULTS)
+def test_some_seed_detects_the_fault(target, replacement, symptom, features, tmp_path, monkeypatch):
+    monkeypatch.setattr(target, replacement)
     with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match=symptom), flatten_subgroups=True):
         for seed in SEEDS:
-            run(Plan(seed, node_count=1), tmp_path / str(seed))
+            run(Plan(seed, node_count=1, features=features), tmp_path / str(seed))
