@@ -16,7 +16,7 @@ PUBLISHED = {
     "commits": "commits --seconds 1 --rounds 5",
     "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
     "frontends": "frontends",
-    "latency_by_rate": "latency_by_rate",
+    "latency_by_rate": "latency_by_rate --chart data/latency.svg",
     "restart": "restart",
     "kv": "kv --seconds 1",
     "queues": "queues --seconds 1 --rounds 3",
@@ -28,6 +28,7 @@ PUBLISHED = {
     "sql": "sql",
     "sql_pipeline": "sql_pipeline",
     "whole_topic": "whole_topic",
+    "whole_topics": "whole_topics",
     "packing": "packing",
     "start_up": "start_up",
 }

@@ -48,7 +48,7 @@ class Slot(msgspec.Struct, eq=False):
     def resolved(self) -> None:
         """Handle the result of this slot's ``Deferred``, which calls this method once it has one.
 
-        A ``Response`` is ready to be sent. A ``Work`` is an async function that returns the response, so a task must run it first.
+        A ``Response`` is ready to be sent. A ``Work`` holds an async function that returns one, so a task must run it first.
         """
         assert self.deferred is not None
         result, self.deferred = self.deferred.response, None
