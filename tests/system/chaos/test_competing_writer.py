@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
 
 MIB = 1 << 20
 RECORD = b"x" * 100_000
-BEYOND_FULL = 40
-"""Records that the other members accept while one is full."""
+BEYOND_FULL = 5
+"""Records that the other members accept while one is full. It must store them in its reserve before it reaches a deletion."""
 DEFAULTS = {
     "storage__segment_bytes": 64 * MIB,
     "storage__segment_blocks": 32_768,
@@ -35,14 +35,15 @@ DEFAULTS = {
     "storage__reserve_bytes": MIB,
 }
 COMPETITOR = """
-import os, sys
+import os, sys, time
 fd = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 data = bytes(65536)
 while True:
     try:
         os.write(fd, data)
     except OSError:
-        pass
+        if pause_s := float(sys.argv[2]):
+            time.sleep(pause_s)
 """
 
 
@@ -60,8 +61,8 @@ def until(condition: Callable[[], object], what: str) -> None:
 
 
 @contextmanager
-def competitor(disk: Path) -> Iterator[None]:
-    with subprocess.Popen([sys.executable, "-c", COMPETITOR, str(disk / "other")]) as process:
+def competitor(disk: Path, *, pause_s: float = 0) -> Iterator[None]:
+    with subprocess.Popen([sys.executable, "-c", COMPETITOR, str(disk / "other"), str(pause_s)]) as process:
         try:
             until(lambda: not os.statvfs(disk).f_bavail, "the disk fills up")
             yield
@@ -91,6 +92,16 @@ def wait_for_reserve(disk: Path) -> None:
     log = disk / "data/log"
     largest = max(path.stat().st_size for path in log.glob("seg-*.log"))
     until(lambda: (log / "reserve").stat().st_size > largest, "the reserve grows with the segments")
+
+
+def first_segment(disk: Path) -> Path:
+    """Return the only segment that deleting topic ``a`` can free while the other process runs.
+
+    The rest of that topic shares a segment with ``b``, and compaction waits until the other process has stopped.
+    """
+    path = min(disk.glob("data/log/seg-*.log"))
+    assert path.stat().st_size > 2 * MIB
+    return path
 
 
 def use_up_preallocated_space(client: Blocking) -> None:
@@ -125,15 +136,15 @@ def test_deleted_records_free_their_space(disk: Path, tmp_path: Path, case: str)
                 client.request("PUT", f"/kv/n/{number}", RECORD[:30_000])
             use_up_preallocated_space(client)
             time.sleep(3)  # the log cleaner sees the full disk and has nothing to free yet
-            before = segment_bytes(disk)
+            before, first = segment_bytes(disk), first_segment(disk)
             delete(client, "a", "retention" if case == "retention" else "topic")
             for _ in range(3 if case == "restart" else 0):
                 server.kill()
                 server.start()
                 client = Blocking(server.port)
                 produce(client, "c")
-            if case != "interleaved":  # compaction may wait until the other process has stopped
-                until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+            if case != "interleaved":
+                until(lambda: not first.exists(), "the first segment is removed")
             time.sleep(6)
         until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
         delete(client, "b")
@@ -178,16 +189,19 @@ def test_a_cluster_member_frees_its_disk(disk: Path, tmp_path: Path, role: str) 
             on_leader().request("POST", "/ha/transfer", json.dumps({"node_id": "n1" if role == "leader" else "n2"}).encode())
             return False
 
+        def warnings() -> list[str]:
+            return cluster.client("n1").request("GET", "/ready").json.get("warnings")
+
         until(has_role, f"n1 becomes the {role}")
         write_three_topics(on_leader(), disk)
-        with competitor(disk):
+        with competitor(disk, pause_s=0.005):  # without a pause, it can take the reserve that the member needs to catch up
+            until(lambda: produce(on_leader(), "c") and warnings(), "the member's preallocated space is used up")
             for _ in range(BEYOND_FULL):
                 produce(on_leader(), "c")
             time.sleep(3)
-            before = segment_bytes(disk)
+            first = first_segment(disk)  # the total size proves nothing, because the member catches up in the freed space
             until(lambda: on_leader().request("DELETE", "/broker/topics/a").status == 200, "the deletion is accepted")
-            until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+            until(lambda: not first.exists(), "the first segment is removed")
         delete(on_leader(), "b")
         until(lambda: produce(on_leader(), "c") == 200, "writes are accepted")
-        member = cluster.client("n1")
-        until(lambda: not member.request("GET", "/ready").json.get("warnings"), "the member has space again")
+        until(lambda: not warnings(), "the member has space again")
