@@ -30,7 +30,9 @@ def our_codec(reader: Any, writer: Any = None, **more: Any) -> AvroCodec:
     try:
         return AvroCodec(json.dumps(reader), writer_schema_text=None if writer is None else json.dumps(writer), **more)
     except SchemaRefused as refused:
-        assert any(words in refused.reason for words in ("two branches of type", "take no bytes")), refused
+        assert any(words in refused.reason for words in ("two branches of type", "take no bytes", "more zero-byte parts")), (
+            refused
+        )
         assume(False)
         raise
 
