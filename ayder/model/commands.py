@@ -195,14 +195,14 @@ class StreamStep(msgspec.Struct, array_like=True, frozen=True):
 
     A step is one atomic batch of output and progress. It is accepted if the query is running, ``incarnation`` is the query's
     current id, and ``seq`` is its next step number (``fence.py``). ``next_offsets`` holds the offsets that the query has read
-    up to. ``metadata`` is the operators' metadata, which is opaque here.
+    up to. ``facts`` is the operators' metadata, which is opaque here. The name cannot change, because the state hash covers it.
     """
 
     name: str
     incarnation: int
     seq: int
     next_offsets: dict[int, int]
-    metadata: bytes
+    facts: bytes
     guarded: Annotated[int, msgspec.Meta(ge=0)]
 
 

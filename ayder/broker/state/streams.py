@@ -82,7 +82,7 @@ class StreamTable:
         is_accepted, _ = check_fence(None if stream is None else stream.fence, command)
         if isinstance(command, StreamStep):
             if is_accepted and stream is not None:
-                stream.seq, stream.metadata, stream.stepped_at_ms = command.seq, command.metadata, log_time_ms
+                stream.seq, stream.metadata, stream.stepped_at_ms = command.seq, command.facts, log_time_ms
                 stream.next_offsets = {**stream.next_offsets, **command.next_offsets}
             return StreamStepped(is_accepted)
         return self._changed(command, stream, is_accepted, index)
