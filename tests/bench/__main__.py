@@ -14,6 +14,7 @@ import time
 PUBLISHED = {
     "produce": "produce --rounds 7",
     "commits": "commits --seconds 1 --rounds 5",
+    "instructions": "instructions",
     "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
     "frontends": "frontends",
     "latency_by_rate": "latency_by_rate --chart data/latency.svg",
