@@ -1,8 +1,8 @@
 """``make soak``: run the long tests and the randomised searches, and print a table of their results.
 
-Two lanes run concurrently: one for searches that use a single thread, and one for those that start node processes. The output
-of each search is kept in a file and names any failing seed; a failure does not stop the other searches. The tests marked
-``soak`` always run to completion, however short the time, and the randomised searches share the time that remains.
+Two lanes run concurrently: one mostly for searches that use a single thread, and one for those that build packages or start node
+processes. The output of each search is kept in a file and names any failing seed; a failure does not stop the other searches. The
+tests marked ``soak`` always run to completion, however short the time, and the randomised searches share the time that remains.
 """
 
 from __future__ import annotations
@@ -61,9 +61,7 @@ IN_ONE_THREAD = (
     Search("other soak tests", f"{PYTEST} -m 'soak and not chaos' --ignore={IMAGE}", 0),
     Search("HTTP and aging tests with frontends", f"{PYTEST} tests/http tests/system/aging", 0, frontends=True),
     Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0),
-    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
     Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0),
-    Search("the compiled wheel, quick tests", "tests.system.compiled", 0),
     Search("disks after power cuts", "tests.storage --minutes {minutes}", 5),
     Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 3, True),
     Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True),
@@ -72,6 +70,8 @@ IN_ONE_THREAD = (
 WHOLE_NODES = (
     Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
     Search("the previous release's own tests", "tests.system.previous_release", 0),
+    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
+    Search("the compiled wheel, quick tests", "tests.system.compiled", 0),
     Search("limits and chaos tests with frontends", f"{PYTEST} tests/system/limits tests/system/chaos", 0, frontends=True),
     Search("clusters with frontends under faults", "tests.system.cluster --minutes {minutes}", 2, frontends=True),
     Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_chaos.py", 1, True),
