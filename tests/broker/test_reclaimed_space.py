@@ -109,16 +109,18 @@ async def test_writes_resume_before_the_next_reclamation_once_the_disk_has_space
         assert turns[first : first + 3] == ["room", "room", "reclaim"], "the writer has a turn in between"
 
 
-async def test_a_follower_waiting_to_reclaim_space_soon_accepts_entries_again(
+async def test_a_follower_that_reclaims_space_waits_only_briefly_for_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sealing, "_FOLLOWER_COVER_S", 0.01)
+    monkeypatch.setattr(sealing, "_COVER_S", 1e6)
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         cleaner = cluster.followers[0].node.cleaner
         monkeypatch.setattr(cleaner.sealer, "_write_wanted_checkpoints", trio.sleep_forever)
         cleaner.sealer.want_covered(cleaner.sealer.covered_index + 1)
         with trio.fail_after(30):
             await cleaner.reclaim()
+        assert cleaner.sealer.awaits_checkpoints, "the next call continues the work"
 
 
 async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_reclamation(
