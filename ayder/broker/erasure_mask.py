@@ -14,7 +14,7 @@ from ayder.model.erasure import Erasure, Mask, deleted_keys, digest_of
 
 
 class ErasedRecords:
-    """This node's progress on erasures.
+    """Tracks which erasures this node has finished, and provides the mask that hides the data of the others from readers.
 
     ``known`` returns the erasures in the replicated state. ``hide_history`` hides the KV store's past changes from watchers.
     """

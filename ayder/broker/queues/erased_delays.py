@@ -70,7 +70,10 @@ class ErasedDelays:
         return self._next_uid() is not None
 
     def _next_uid(self) -> int | None:
-        """Return the id of a partition to search next, if any. Its unsearched offsets must all be below its frontier."""
+        """Return the id of a partition to search for delayed erased records, if any.
+
+        A partition is skipped until the replicated state records the queue as having read all the offsets to be searched.
+        """
         in_flight = self._queue.in_flight
         return next((uid for uid, offsets in self._unsearched.items() if offsets.stop <= in_flight[uid].frontier), None)
 
