@@ -1,8 +1,8 @@
 """Instructions per request, against earlier commits: ``python -m tests.bench.instructions [--commits 0195812f,HEAD~1]``.
 
-Timings on a shared machine vary by a quarter between runs, which hides small regressions and suggests false ones. This script runs
-a node under Valgrind's Callgrind, and counts the instructions that all its threads execute outside the kernel. It says nothing
-about system calls, waiting or cache misses.
+Timings on a shared machine vary by a quarter between runs, which hides small regressions and suggests false ones. This script
+runs a node under Valgrind's Callgrind, and counts the instructions that all its threads execute outside the kernel. It says
+nothing about system calls, waiting or cache misses.
 
 The client sends one request on each connection and then reads all the responses. The node's timers still run in real time, and it
 groups requests as they arrive, so the counts of one commit vary by 2 %, or by up to 8 % with 64 connections.
