@@ -14,7 +14,7 @@ _NEW_CLUSTER = (
 
 
 def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[str]:
-    """Return the reason why this voter cannot reach a voting majority, or an empty list if it can.
+    """Return the reason why this voter cannot reach a voting majority, or an empty list if the operator need do nothing.
 
     ``connected`` lists the peers that are connected in both directions. A peer that reports lost data cannot vote, but such a
     report is ignored if the peer is unreachable, because it may have been repaired since.
@@ -46,6 +46,6 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     only_stale_copies = all(report.copied for report in reports if report.damaged)
     if not only_stale_copies and not membership.has_quorum([name for name in voters if name not in damaged]):
         return [f"{cause}. Too few intact nodes are left for a repair, so waiting will not help: {_NEW_CLUSTER}"]
-    if not unreachable:
+    if not unreachable:  # only old copies are missing from the majority, and every voter is connected
         return []
     return [f"{cause}. Start or reconnect {', '.join(unreachable)}; if a majority is lost permanently, {_NEW_CLUSTER}"]
