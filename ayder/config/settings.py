@@ -365,7 +365,7 @@ class TopicsConfig:
     auto_create: bool = setting(True, "create a topic when a record is first produced to it")
     max_partitions: int = count(1_024, "maximum partitions per topic", at_most=1_024)
     max_topics: int = count(10_000, "maximum number of topics")
-    max_groups: int = count(100_000, "maximum number of consumer groups; a commit that would create another gets 400")
+    max_groups: int = count(100_000, "maximum number of consumer groups")
     group_idle_ms: int = milliseconds(
         0,
         "delete a consumer group after this long without reads or commits, counted from the last restart or leader change at "
