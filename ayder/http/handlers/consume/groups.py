@@ -125,13 +125,13 @@ def describe_group(context: Context, request: Request, parameters: tuple[bytes, 
 async def _group(context: Context, principal: Principal, name: str) -> Response:
     time_slice = TimeSlice()
     topic_ids = await _describable(context, principal, await context.group_lag.commits_by_topic(name, time_slice), time_slice)
-    lags, encoded = list[tuple[Topic, str, Lag]](), []
+    lags, encoded = list[tuple[Topic, str, Lag]](), list[bytes]()
     for topic_id in sorted(topic_ids):
         if (topic := context.broker.state.catalogue.by_id.get(topic_id)) is not None:
             status = _topic_status(context, name, topic)
             lags.append((topic, name, context.group_lag.measure(name, topic, topic_cursors(context, topic).partitions)))
             if status:  # encode each topic now, without brackets; encoding all at the end could block the event loop
-                encoded.append(msgspec.json.encode(status)[1:-1])
+                encoded += b",", msgspec.json.encode(status)[1:-1]
         if time_slice.is_over:
             await time_slice.next()
     if not lags:
@@ -143,7 +143,8 @@ async def _group(context: Context, principal: Principal, name: str) -> Response:
         total.add(lag)
     topics = [{"topic": topic.name, **_lag_fields(lag)} for topic, _, lag in lags]
     head = msgspec.json.encode({"ok": True, "group": name, **_lag_fields(total), "topics": topics})
-    return Response(200, b'%b,"partitions":[%b]}' % (head[:-1], b",".join(encoded)))
+    # The body can have tens of megabytes, so it is copied only once. The slice drops the first comma.
+    return Response(200, b"".join([head[:-1], b',"partitions":[', *encoded[1:], b"]}"]))
 
 
 async def _describable(context: Context, principal: Principal, topic_ids: Iterable[int], time_slice: TimeSlice) -> set[int]:
