@@ -21,6 +21,13 @@ class ArchivedNode(Protocol):
     def leads(self) -> bool:
         """Whether this node is the leader and has applied the log that it started with."""
 
+    @property
+    def term(self) -> int:
+        """This node's current Raft term."""
+
+    async def still_leads(self, term: int) -> bool:
+        """Return whether a majority confirms that this node has been the leader without interruption since ``term``."""
+
     def position(self) -> Position:
         """Return the position of the last applied entry."""
 

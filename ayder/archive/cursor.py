@@ -6,7 +6,7 @@ only if its own log contains that history's last entry. A new cluster restored f
 its own history.
 
 Invariant: a history's *log objects* (uploaded batches of entries) have no gaps and no overlaps, because each starts where the
-previous one ends and an object's name can be written only once.
+previous one ends and an existing object is never overwritten. The exception is a former leader's last upload (``writer.py``).
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@
 * On any other node, it discards the *cursor*, which records how far the archive has been written. A follower asks the bucket how
   far the leader has got in only two cases: while it is erasing data from its own log, and after a call of ``confirmed_index``.
 
+A cursor is valid only while no other node has led. Another leader may write further and then delete old objects, which frees
+their names, so an upload from an outdated cursor can succeed. One such object is harmless, because readers prefer the later ones,
+but continuing after it would overlap them. The leader therefore confirms its leadership after every upload.
+
 Blocking calls run in worker threads, and every wait is bounded. Clients never wait for the archive: a bucket error is logged
 once and retried, and only the archive's lag grows. An unexpected exception in a snapshot upload, an erasure pass or pruning
 does not interrupt the log's upload.
@@ -69,6 +73,8 @@ class ArchiveWriter:
         self._threads = trio.CapacityLimiter(1)
         """The archive's own thread limiter, so that a hanging bucket cannot use up the node's worker threads."""
         self._failures = 0
+        self._cursor_term = 0
+        """The Raft term in which the cursor was read from the archive."""
         self._complete_at: float | None = None
         """The last time at which the archive was complete, or ``None`` while this node is not writing it."""
         self._restorable: LogIndex | None = None
@@ -177,7 +183,13 @@ class ArchiveWriter:
         try:
             while self._node.leads:
                 applied, began = self._node.position(), trio.current_time()
-                if not await self._in_thread(self._log.write_next, applied):
+                if self._log.cursor is None:
+                    self._cursor_term = self._node.term
+                has_more = await self._in_thread(self._log.write_next, applied)
+                if not await self._node.still_leads(self._cursor_term):
+                    self._log.cursor = None
+                    return
+                if not has_more:
                     await self._write_head(applied)
                     break
                 await trio.sleep((trio.current_time() - began) / _PAUSE_DIVISOR)

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
+from typing import Final
 
 import attrs
+import trio
 
 from ayder.archive.bucket import bucket_of
 from ayder.archive.catalog import ArchiveCatalog
@@ -28,12 +30,15 @@ from ayder.config.archive_settings import ArchiveConfig, archive_url
 from ayder.config.loading import ConfigError
 from ayder.config.settings import Config
 from ayder.model.entries import LogIndex
+from ayder.model.errors import AyderError
 from ayder.node.backup import Backups
 from ayder.raft.driver import Driver
 from ayder.storage.interface import LogStore
 from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 from ayder.supervision import Supervisor
+
+_CONFIRMATION_S: Final = 10.0
 
 
 @attrs.frozen(eq=False)
@@ -55,6 +60,17 @@ class _Archived:
     @property
     def leads(self) -> bool:
         return self._driver.ready
+
+    @property
+    def term(self) -> int:
+        return self._driver.consensus.current_term
+
+    async def still_leads(self, term: int) -> bool:
+        with trio.move_on_after(_CONFIRMATION_S), suppress(AyderError):
+            if not self._driver.alone:
+                await self._driver.read_barrier()
+            return self.term == term
+        return False
 
     def position(self) -> Position:
         last_applied = EntryId(self._state.applied_index, self._state.applied_term, self._state.log_time_ms)

@@ -265,6 +265,7 @@ class Driver:
         """Wait until a read would see everything acknowledged before this call (ReadIndex, thesis 6.4).
 
         Raises ``AyderError`` (not_leader) if this node is not the leader, or loses leadership before a quorum confirms it.
+        Do not call this on a node that is ``alone``: it sends no heartbeats, so the wait would not end.
         """
         read = self._reads.begin()
         self.advance()

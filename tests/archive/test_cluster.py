@@ -1,8 +1,10 @@
-"""Restoring from a cluster's archive: as a member that may not vote until repaired, or as a new three-node cluster."""
+"""A cluster's archive across leader changes, and restoring it as one member or as a new three-node cluster."""
 
 from __future__ import annotations
 
 import shutil
+import threading
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -10,17 +12,22 @@ import trio
 
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
+from ayder.archive.catalog import histories_of, log_of
+from ayder.archive.directory import DirectoryBucket
+from ayder.archive.layout import log_index_of
 from ayder.broker import erasure
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
+from ayder.node.archiving import open_archive
 from ayder.node.point_in_time import restore_from_archive
 from tests.archive.erasure.test_erasure import BODY, left_in
 from tests.archive.test_refusals import fill_table, rows_become
 from tests.broker.test_erasure import KEY, VALUE, fill
 from tests.support.backups import everything, populate
+from tests.support.in_process import Client
 from tests.support.lives import SETTINGS
 from tests.support.ports import free_ports
-from tests.support.three_nodes import NAMES, Cluster, name_of, three_nodes
+from tests.support.three_nodes import NAMES, Cluster, name_of, three_nodes, until
 
 TOML = "".join(
     f'[[cluster.nodes]]\nid = "{name}"\nhost = "127.0.0.1"\nraft_port = {port}\n'
@@ -152,3 +159,53 @@ async def test_an_erasure_and_a_failover_during_an_outage_leave_no_gap(tmp_path:
         await restored(archive, tmp_path / "new", name, "new", new_cluster=True, until_ms=moment)
     async with three_nodes(tmp_path / "new", cluster__name="new", **SETTINGS) as cluster:
         await rows_become(await cluster.settle(), "user=bob")
+
+
+async def test_a_reelected_leader_does_not_continue_from_a_pruned_position(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One upload hangs for as long as another node leads, so the archive task never sees its node as a follower."""
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}
+    put_new, hanging, resumed = DirectoryBucket.put_new, [], threading.Event()
+
+    def put_slowly(bucket: DirectoryBucket, name: str, data: bytes) -> bool:
+        if "/log/" in name and not hanging:
+            hanging.append(name)
+            assert resumed.wait(60)
+        return put_new(bucket, name, data)
+
+    async def transfer(target: Client) -> None:
+        await cluster.leader.post("/ha/transfer", {"node_id": name_of(target)})
+        assert await cluster.settle() is target
+
+    async with three_nodes(tmp_path / "c", **settings) as cluster:
+        first = await cluster.settle()
+        await first.produce("t", b"before")
+        await archived(cluster)
+        monkeypatch.setattr(DirectoryBucket, "put_new", put_slowly)
+        try:
+            await first.produce("t", b"hanging")
+            await until(lambda: hanging)
+            await transfer(cluster.followers[0])
+            for _ in range(3):
+                await cluster.leader.produce("t", b"meanwhile")
+                await archived(cluster)
+            await transfer(first)
+            for _ in range(3):
+                await first.produce("t", b"after")
+            catalog = open_archive(f"file://{archive}", first.node.broker.config.archive)
+            (history,) = histories_of(catalog.bucket)
+            *pruned, kept = (info.name for info in log_of(catalog.bucket, history, 0))
+            assert hanging[0] in pruned
+            catalog.bucket.delete(pruned)
+        finally:
+            resumed.set()
+        await until(lambda: (archive / hanging[0]).exists())
+        await archived(cluster)
+        applied_index = first.node.broker.applied_index
+    late, *objects = (catalog.read_log(info.name) for info in log_of(catalog.bucket, history, 0))
+    assert late.first == log_index_of(hanging[0]), "the late upload is harmless, and the next pruning removes it"
+    assert objects[0].first == log_index_of(kept) and objects[-1].end.index == applied_index
+    assert all(earlier.end == later.before for earlier, later in pairwise(objects))

@@ -40,7 +40,7 @@ def state_at(world: World, until_ms: int | None) -> tuple[int, list[LogEntry], s
     manifest = world.archived.read_snapshot(best.history_id, best.name)
     for piece in manifest.pieces:
         world.archived.envelope.decode(piece, world.bucket.get(piece))
-    end = LogEnd(manifest.last_entry, best.name.timestamp_ms)
+    end = LogEnd(manifest.last_entry, best.name.timestamp_ms, point.history.end.index)
     behind = [one for block in entries_after(world.archived, best, end, point.log_time_ms) for one in block]
     return best.name.index, behind, end.damage
 
@@ -54,6 +54,7 @@ def test_a_restore_yields_a_single_history_despite_failures(seed: int) -> None:
     writers = [world.writer(log) for log in logs]
     pruner = Pruner(world.archived, KEEP_MS, lambda: world.now_ms)
     world.bucket.fails = lambda _what: chance.random() < 0.15
+    leader = None
     for _ in range(chance.randrange(20, 120)):
         world.now_ms += chance.choice((0, 5_000, HOUR, 10 * HOUR))
         for _ in range(chance.randrange(4)):
@@ -65,17 +66,22 @@ def test_a_restore_yields_a_single_history_despite_failures(seed: int) -> None:
             log.first_index = chance.randint(log.first_index, log.applied + 1)
         if chance.random() < 0.2:
             writer.cursor = None
+        if writer.cursor is None:
+            leader = writer
         try:
-            while writer.write_next(log.position):
+            while writer.write_next(log.position) and writer is leader:
                 pass
-            if writer.cursor and writer.cursor.snapshot_is_due(world.now_ms, log.applied):
+            cursor = writer.cursor
+            if writer is not leader:  # ``ArchiveWriter`` finds out after one upload, but its background tasks may continue
+                writer.cursor = None
+            if cursor and cursor.snapshot_is_due(world.now_ms, log.applied):
                 known = known_segments(world.archived, str(number), world.now_ms, KEEP_MS)
-                copy = world.copy(writer.cursor.history_id, log, known, node_id=str(number))
+                copy = world.copy(cursor.history_id, log, known, node_id=str(number))
                 while copy.step():
                     pass
-                writer.cursor.snapshot_stored(copy.name, 0)
-            if chance.random() < 0.2 and writer.cursor:
-                pruner.prune(writer.cursor.history_id)
+                cursor.snapshot_stored(copy.name, 0)
+            if chance.random() < 0.2 and cursor:
+                pruner.prune(cursor.history_id)
         except BucketError:
             continue
     world.bucket.fails = lambda _what: False
@@ -96,10 +102,13 @@ def test_a_restore_yields_a_single_history_despite_failures(seed: int) -> None:
         assert all(one.end == following.before for one, following in pairwise(objects)), "no gap, and nothing twice"
     for until_ms in range(world.now_ms - KEEP_MS, world.now_ms + 1, 5 * HOUR):
         with suppress(NotRestorable):
-            stands, behind, _ = state_at(world, until_ms)
+            stands, behind, damage = state_at(world, until_ms)
             assert behind == history[stands : stands + len(behind)]
             assert all(one.log_time_ms <= until_ms for one in behind)
-            assert all(one.log_time_ms >= until_ms for one in history[stands + len(behind) :]), "nothing earlier is missing"
+            if damage:  # a restore fails if the last leader stored a snapshot, but not the entries just before it
+                assert "were archived and are missing" in damage
+            else:
+                assert all(one.log_time_ms >= until_ms for one in history[stands + len(behind) :]), "nothing earlier is missing"
 
 
 class LogPass(ErasurePass):
