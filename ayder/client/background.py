@@ -38,7 +38,7 @@ _entered: ContextVar[tuple[BackgroundContext[Any], ...]] = ContextVar("ayder.cli
 
 
 class BackgroundContext(Resource[W]):
-    """A context manager whose subclasses define what happens before, during and after the block."""
+    """A context manager that runs ``work`` in a thread or task, for example to renew a lease, while its block executes."""
 
     def __init__(self, session: Session) -> None:
         super().__init__(session)

@@ -17,6 +17,7 @@ from ayder.broker.transactions import Transaction
 from ayder.model.commands import KV_TRANSACTION
 from tests.broker.test_transactions import Serial
 from tests.support.drawn import drawn
+from tests.support.soak import in_soak
 
 _take_block = Proposals.take_block
 _commands = Transaction.commands
@@ -60,7 +61,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
+@pytest.mark.parametrize("mutant", [in_soak(name) if "catches up" in name else name for name in MUTANTS])
 def test_every_mutant_is_detected(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, mistake = MUTANTS[mutant]
     monkeypatch.setattr(owner, name, mistake)

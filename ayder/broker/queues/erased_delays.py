@@ -72,7 +72,7 @@ class ErasedDelays:
     def _next_uid(self) -> int | None:
         """Return the id of a partition to search for delayed erased records, if any.
 
-        A partition is skipped until the replicated state records the queue as having read all the offsets to be searched.
+        A partition is skipped until, according to the replicated state, the queue has read all the offsets to be searched.
         """
         in_flight = self._queue.in_flight
         return next((uid for uid, offsets in self._unsearched.items() if offsets.stop <= in_flight[uid].frontier), None)

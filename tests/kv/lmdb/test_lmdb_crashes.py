@@ -127,7 +127,7 @@ def test_a_damaged_lmdb_is_moved_aside_and_rebuilt_after_any_crash(
     assert judge.rebuilt == judge.images > 60
 
 
-@pytest.mark.parametrize("harm", [in_soak(cut_short), no_meta_page, in_soak(condemned), None])
+@pytest.mark.parametrize("harm", [in_soak(cut_short), in_soak(no_meta_page), in_soak(condemned), None])
 def test_a_second_power_failure_during_the_rebuild(disk: RecordedDisk, place: Path, harm: Any) -> None:
     """The startup is recorded too, and each of its crash images must pass the same checks."""
     recording, choose = record_kv(disk, 4, 45), random.Random(2)

@@ -56,7 +56,7 @@ TASKS_WITHOUT_CHECKED_WORK = {
 """These tasks run like the others, and their failures are errors, but no step waits for their work."""
 
 
-@pytest.mark.parametrize("seed", [1, 2, *map(in_soak, SOAK_SEEDS)])
+@pytest.mark.parametrize("seed", [in_soak(1), 2, *map(in_soak, SOAK_SEEDS)])
 def test_a_random_combination(seed, tmp_path):
     run(Plan(seed), tmp_path)
 

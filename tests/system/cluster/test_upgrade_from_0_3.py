@@ -20,6 +20,7 @@ from ayder import __version__
 from ayder.client import Client
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
+from tests.support.soak import in_soak
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster, wait_for
 from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace, states
@@ -157,7 +158,7 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
         assert client.topic("t").send("after").duplicate is False
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.2.0"])
+@pytest.mark.parametrize("release", ["0.3.0", in_soak("0.2.0")])
 def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_level_3(release, tmp_path):
     source, backup = tmp_path / "old", tmp_path / "backup.tar"
     source.mkdir()

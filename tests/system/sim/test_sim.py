@@ -260,6 +260,7 @@ def test_ddmin_removes_unnecessary_items() -> None:
     assert ddmin(range(5), lambda items: True) == []
 
 
+@pytest.mark.soak
 def test_a_shrunk_run_is_smaller_and_violates_the_same_invariant() -> None:
     mutant = next(one for one in MUTANTS if one.name == "commits entries of old terms")
     with applied(mutant):

@@ -96,6 +96,7 @@ def first_failing_seed(seeds: Iterable[int], look: Callable[[int], object]) -> i
     return None
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutants_of_stale_copy_detection_are_killed(mutant: Mutant) -> None:
     with applied(mutant):
