@@ -1,7 +1,7 @@
 # These targets need only Python >= 3.11 and make:
 #   make serve    a node on 127.0.0.1:1109 with its data in ./data
 #   make quick    linters, types, import contracts and the fast tests; under two minutes
-#   make test     the same checks and the whole test suite, as in CI; about fifteen minutes
+#   make test     the same checks and the whole test suite, as in CI; 15 to 20 minutes
 #   make soak     long repetitions and randomised fault searches, for MINUTES=60 (CONTRIBUTING.md says when)
 #   make dist     the release packages in ./dist: a wheel that includes the manual, and an sdist
 #                 COMPILED=1 adds a faster wheel for this platform and version of Python; that needs a C compiler
