@@ -206,6 +206,6 @@ async def test_a_reelected_leader_does_not_continue_from_a_pruned_position(
         await archived(cluster)
         applied_index = first.node.broker.applied_index
     late, *objects = (catalog.read_log(info.name) for info in log_of(catalog.bucket, history, 0))
-    assert late.first == log_index_of(hanging[0]), "the late upload is harmless, and the next pruning removes it"
+    assert late.first == log_index_of(hanging[0]), "the hanging upload succeeded, under a name that was pruned"
     assert objects[0].first == log_index_of(kept) and objects[-1].end.index == applied_index
     assert all(earlier.end == later.before for earlier, later in pairwise(objects))

@@ -5,7 +5,7 @@ runs a node under Valgrind's Callgrind, and counts the instructions that all its
 nothing about system calls, waiting or cache misses.
 
 The client sends one request on each connection and then reads all the responses. The node's timers still run in real time, and it
-groups requests as they arrive, so the counts of one commit vary by 2 %, or by up to 8 % with 64 connections.
+groups requests as they arrive, so the counts of one commit vary by about a tenth between runs.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ def main() -> int:
     """Return pytest's exit code."""
     with tempfile.TemporaryDirectory(prefix="ayder-compiled-") as folder:
         tree = build(Path(folder))
-        # More examples of the same properties would run the same compiled lines, so ignore the multiplier of make soak.
+        # Use the default number of examples for property tests. With the multiplier of make soak, this run takes too long.
         environment = {**os.environ, "PYTHONPATH": str(tree), "DRAWN_TIMES": "0"}
         release = subprocess.check_output([sys.executable, "-m", "ayder", "--version"], cwd=tree, env=environment, text=True)
         assert "compiled" in release, release
