@@ -55,9 +55,9 @@ class LevelRaiser:
     def resume(self, saved: Upgrade | None) -> None:
         """Continue the delay before the feature level is raised, after a restart, unless an older release has run meanwhile.
 
-        ``saved`` holds the start of the delay, from the ``peers`` file. If release 0.3.0 has run on a cluster member, it has
-        dropped that field, so ``saved`` is ``None``. On a standalone node, 0.3.0 does not rewrite the file. It does start a new
-        Raft term, so there ``saved`` is used only if its term is still the current one.
+        ``saved`` holds the start of the delay, from the ``peers`` file. If an older release has run on a cluster member, it
+        has dropped that field, so ``saved`` is ``None``. On a standalone node, it may not have rewritten the file. It has started
+        a new Raft term, so there ``saved`` is used only if its term is still the current one.
         """
         if saved is not None and (not self._driver.alone or saved.term == self._driver.consensus.current_term):
             self._releases.upgrade = saved

@@ -23,6 +23,7 @@ import attrs
 import msgspec
 
 from ayder.model.clocks import ClockReading
+from ayder.model.commands import NEWEST_LEVEL
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog, NewerFormat
 from ayder.storage.files import REAL_FILES, Files, read_file, remove_if_exists, replace_file
@@ -89,7 +90,8 @@ class Upgrade(msgspec.Struct, frozen=True):
 class _PeersFile(msgspec.Struct):
     protocols: dict[str, int]
     version: int = _VERSION
-    upgrade: Upgrade | msgspec.UnsetType = msgspec.UNSET
+    upgrade: Upgrade | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name=f"upgrade_to_{NEWEST_LEVEL}")
+    """Each feature level has its own key, so that a release neither reads nor preserves the delay of another release."""
 
 
 class _ErasedFile(msgspec.Struct):

@@ -1,7 +1,7 @@
 """A cluster is upgraded from release 0.3.0 and rolled back under continuous writes, and loses and duplicates nothing.
 
 In between, this release uses the features that change stored data. Release 0.3.0 must then open its data directories, and
-restore its backup and its archive. Once the feature level is 3, older releases must refuse all of these instead.
+restore its backup and its archive. Once the feature level has risen, older releases must refuse all of these instead.
 """
 
 import itertools
@@ -149,7 +149,7 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
         wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began", 30)
         assert levels(cluster, cluster.names) == {0}
         assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 0
-        wait_for(lambda: levels(cluster, cluster.names) == {3} or None, "the level did not reach every node", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {4} or None, "the level did not reach every node", 30)
         cluster.stop("n3")
         shutil.rmtree(cluster.nodes["n3"].data)
         cluster.mistakes["n3"] = old
@@ -159,7 +159,7 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
 
 
 @pytest.mark.parametrize("release", ["0.3.0", in_soak("0.2.0")])
-def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_level_3(release, tmp_path):
+def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_the_newest_level(release, tmp_path):
     source, backup = tmp_path / "old", tmp_path / "backup.tar"
     source.mkdir()
     released_source(release, source)
@@ -179,8 +179,8 @@ def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_level_3(rel
             assert [value for *_, value in records(client, "t")] == [b"record"], "the attempt did no harm"
             backup.write_bytes(client.api("GET", "/admin/backup").body)
         server.terminate()
-        assert "version 7" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
-        assert "version 7" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
+        assert "version 8" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert "version 8" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
 
 
 def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_damaged_chunk(tmp_path):
@@ -232,7 +232,7 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         wait_for(lambda: local_values(name) == values or None, "the node was not repaired", 60)
 
 
-def test_0_3_refuses_an_archive_of_level_3(tmp_path):
+def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
     source, archive, restored = tmp_path / "old", tmp_path / "archive", tmp_path / "restored"
     source.mkdir()
     archive.mkdir()
@@ -248,7 +248,7 @@ def test_0_3_refuses_an_archive_of_level_3(tmp_path):
     command += ["--set", f"raft.node_id={server.node_id}"]
     done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode != 0 and "Traceback" not in done.stderr, done
-    assert "version 7" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
+    assert "version 8" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
     assert not list(restored.glob("log/seg-*")), "a partial restore must not look like a data directory"
 
 
