@@ -6,6 +6,7 @@ every status that it can return, including those for authentication, rate limits
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterable
 from typing import Any, Final
@@ -38,6 +39,9 @@ def document(routes: Iterable[Route]) -> Schema:
     described = [(route, OPERATIONS[route.method, route.template]) for route in routes]
     bodies = [body for _, entry in described for body in _bodies(entry)]
     schemas, components = msgspec.json.schema_components(bodies, ref_template="#/components/schemas/{name}")
+    for component in components.values():
+        if "description" in component:  # a docstring, which keeps its indentation before Python 3.13
+            component["description"] = inspect.cleandoc(component["description"])
     body_schemas = iter(schemas)
     paths: dict[str, Schema] = {}
     for route, entry in described:
