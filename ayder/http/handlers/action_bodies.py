@@ -1,4 +1,4 @@
-"""Decodes the JSON bodies of transactions and queue requests, which may be as large as a produce request, in a thread."""
+"""Decodes the JSON bodies of transactions, queue requests and schemas, which may be megabytes long, in a thread."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def decode_in_thread(decode: _Decode, request: Request, max_operations: in
 
 
 def with_large_bodies(handler: Handler, decode: _Decode) -> Handler:
-    """Wrap a queue handler that decodes its body with ``decode``, so that a large body cannot block the event loop.
+    """Wrap a handler that decodes its body with ``decode``, so that a large body cannot block the event loop.
 
     Such a body is decoded in a thread and encoded again without whitespace. It is then small, because its fields have limits.
     """

@@ -6,7 +6,7 @@ from functools import partial
 
 from ayder.http.context import Context
 from ayder.http.messages import HandlerResult, Request, Response
-from ayder.http.router import SQS_ACCOUNT, Audit, Body, Route
+from ayder.http.router import SQS_ACCOUNT, Audit, Body, Parsing, Route
 from ayder.model.errors import AyderError
 
 _TIME_LIMIT_MS = 10_000
@@ -38,7 +38,7 @@ def _render_error(error: AyderError) -> Response:
 # The router treats the routes as public. The handler authenticates, because the signature covers the body.
 _route = partial(
     Route, scope=None, body=Body.ACTIONS, read_only=False, always_forward=True, time_limit_ms=_TIME_LIMIT_MS,
-    render_error=_render_error, audit=Audit.BY_HANDLER,
+    render_error=_render_error, audit=Audit.BY_HANDLER, parsing=Parsing.METERED,
 )  # fmt: skip
 ROUTES = (
     _route("POST", "/", sqs, summary="Call an Amazon SQS operation"),
