@@ -49,6 +49,10 @@ class ReceiveOptions:
     worker: str = ""
     prefetch: bool = False
     """Whether the worker buffers the records and processes them one by one. See ``limits.prefetchable``."""
+    one_per_partition: bool = False
+    """Whether the worker may hold only one record of each partition at a time, if the queue is ordered by partition."""
+    pipelined: bool = False
+    """Whether to return as soon as leases are proposed. The caller must set ``LeasedBatch.on_done`` before its next ``await``."""
 
 
 @attrs.define(slots=True, eq=False)
