@@ -18,6 +18,7 @@ import trio
 
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import Scrub
+from ayder.storage.known_damage import KnownDamage
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.scrubber")
@@ -31,7 +32,7 @@ _BUSY_PAUSES = 20
 
 @attrs.define(eq=False, repr=False, slots=False, kw_only=True)
 class Scrubber:
-    """The scrub loop and its findings.
+    """The scrub loop. It adds its findings to ``known_damage``, and clears the files that are intact or gone.
 
     ``clock_ms`` is the wall clock, and ``busy`` returns whether the disk has more urgent work. Each of ``sources`` is called
     in a worker thread at the start of a pass to list files.
@@ -43,14 +44,21 @@ class Scrubber:
     _busy: Callable[[], bool]
     _sources: Sequence[Callable[[], list[Scrub]]]
     _supervisor: Supervisor
+    known_damage: KnownDamage = attrs.Factory(KnownDamage)
 
     def __attrs_post_init__(self) -> None:
-        self.damages: dict[str, str] = {}
-        """A description of the damage by file name, kept until the file is repaired or deleted."""
         self.bytes_read = 0
-        self.damages_found = 0
         self.last_pass_ms = 0
         """Unix time in milliseconds at which the last complete pass ended, or 0 if none has."""
+
+    @property
+    def damages(self) -> dict[str, str]:
+        """A description of the known damage, by file name."""
+        return {name: str(damage) for name, damage in self.known_damage.files.items()}
+
+    @property
+    def damages_found(self) -> int:
+        return self.known_damage.found
 
     async def run(self) -> None:
         """Scrub periodically until cancelled, rechecking damaged files every hour. An interval of 0 disables scrubbing."""
@@ -72,24 +80,22 @@ class Scrubber:
         files = await self._files()
         for file in files:
             await self._read(file)
-        self._forget_gone(files)
         self.last_pass_ms = self._clock_ms()
         logger.info("scrubbed", extra={"files": len(files), "damaged": len(self.damages)})
 
     async def recheck_damaged(self) -> None:
         """Read the damaged files again, and clear the findings for those that are now intact or deleted."""
-        files = await self._files()
-        self._forget_gone(files)
-        for file in files:
+        for file in await self._files():
             if file.name in self.damages:
                 await self._read(file)
 
     async def _files(self) -> list[Scrub]:
-        return await trio.to_thread.run_sync(lambda: [file for source in self._sources for file in source()])
-
-    def _forget_gone(self, files: list[Scrub]) -> None:
-        for name in self.damages.keys() - {file.name for file in files}:
-            del self.damages[name]
+        """List the files to verify, and forget the damage of those that are gone."""
+        damaged = self.known_damage.files
+        files = await trio.to_thread.run_sync(lambda: [file for source in self._sources for file in source()])
+        for name in damaged.keys() - {file.name for file in files}:
+            self.known_damage.clear(name)
+        return files
 
     async def _read(self, file: Scrub) -> None:
         """Read one file and note whether it is damaged. After an unexpected error, the next pass reads it again."""
@@ -103,23 +109,17 @@ class Scrubber:
                 self.bytes_read += read
                 await self._pause(read)
         except CorruptLog as damage:
-            self._note_damage(file.name, str(damage))
+            self.known_damage.note(file.name, str(damage))
         except OSError as error:
             if error.errno == errno.EIO:
-                self._note_damage(file.name, f"{file.name}: {error}")
+                self.known_damage.note(file.name, f"{file.name}: {error}")
             else:
                 logger.warning("could not read a file while scrubbing", extra={"file": file.name, "reason": str(error)})
         else:
-            self.damages.pop(file.name, None)
+            self.known_damage.clear(file.name)
         finally:
             if isinstance(steps, Generator):
                 steps.close()
-
-    def _note_damage(self, name: str, description: str) -> None:
-        if name not in self.damages:
-            self.damages_found += 1
-            logger.error("scrubbing found a damaged file", extra={"file": name, "damage": description})
-        self.damages[name] = description
 
     async def _pause(self, read: int) -> None:
         await trio.sleep(read / self._bytes_per_second)
