@@ -77,6 +77,26 @@ async def test_slack_gets_its_challenge_only_with_a_recent_signature(tmp_path, g
         assert (reply.status, reply.body, await records(node.client, "slack.events")) == (200, b"3eZbrw", [])
 
 
+@pytest.mark.parametrize("write_mode", ["sync-majority", "sync-all"])
+async def test_slack_forms_get_an_empty_response(tmp_path, guide, write_mode):
+    forms = [urlencode(form).encode() for form in ({"payload": '{"type":"view_submission"}'}, {"text": "&ssl_check=1"})]
+    async with configured(tmp_path, guide, topics__default_partitions=1, cluster__write_mode=write_mode) as node:
+        replies = [await send(node.client, "/hooks/slack", body, FORM | slack(SECRET, body)) for body in forms]
+        check = b"token=t&ssl_check=1"
+        replies += [await send(node.client, "/hooks/slack", check, FORM | signed) for signed in ({}, slack(SECRET, check))]
+        assert [(reply.status, reply.body) for reply in replies] == [(200, b"")] * 4
+        for target, body in (("/hooks/slack", forms[1]), ("/hooks/gitlab", check)):
+            assert (await send(node.client, target, body, FORM)).status == 401
+        assert [record["value"].encode() for record in await records(node.client, "slack.events")] == forms
+
+
+@pytest.mark.parametrize(("name", "header"), [("bitbucket", "x-event-key"), ("gitlab", "x-gitlab-event")])
+async def test_the_event_type_is_kept(tmp_path, guide, name, header):
+    async with configured(tmp_path, guide) as node:
+        await send(node.client, f"/hooks/{name}", BODY, SENDERS[name](SECRET, BODY) | {header: "push"})
+        assert [record["headers"][header] for record in await records(node.client, f"{name}.events")] == ["push"]
+
+
 async def test_cloud_events_senders_get_consent_only_for_the_url_of_a_hook(tmp_path, guide):
     toml = guide + entry("in", name="a", topic="t", scheme="url", secret_files=[secret_file(tmp_path, "url", URL_SECRET)])
     consenting = (f"/hooks/a/{URL_SECRET}", "/hooks/gitlab")
