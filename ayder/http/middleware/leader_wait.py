@@ -22,7 +22,8 @@ from ayder.broker.proposer import Members
 from ayder.config.settings import HttpConfig
 from ayder.http.messages import Request
 from ayder.http.middleware.forwarding import time_limit_s
-from ayder.http.middleware.repeats import ResponseLost
+from ayder.http.middleware.isolation import Isolated
+from ayder.http.middleware.repeats import PositionLost, ResponseLost, polls_from_end
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.driver import Driver
 
@@ -48,7 +49,7 @@ class LeaderWait:
 
     def is_retryable(self, error: AyderError) -> bool:
         """Return whether an error means that no leader is available, so that a retry may soon succeed."""
-        if self._driver.alone:
+        if self._driver.alone or isinstance(error, PositionLost):
             return False
         if isinstance(error, ResponseLost):
             return True
@@ -76,6 +77,8 @@ class LeaderWait:
 
         Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
         """
+        if isinstance(error, Isolated) and polls_from_end(request):
+            return False  # the poll may have begun, and would begin again at a later end
         is_repeat = isinstance(error, ResponseLost)
         was_unreachable = is_repeat or error.details.get("leader_url")
         if self.changes == since and self._is_known and not was_unreachable:
