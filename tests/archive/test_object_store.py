@@ -16,11 +16,11 @@ from ayder.archive.envelope import Envelope
 from ayder.broker import erasure
 from ayder.config.loading import load_config
 from ayder.node.point_in_time import restore_from_archive
-from tests.archive.erasure.test_erasure import BODY, filled
+from tests.archive.erased_objects import BODY, filled
 from tests.archive.seaweed import BUCKET, PROGRAM, SETTINGS, running_seaweed
-from tests.archive.test_restore import archived
-from tests.broker.test_erasure import VALUE
+from tests.support.archiving import archived
 from tests.support.backups import everything, populate
+from tests.support.erasure import VALUE
 from tests.support.lives import living
 
 pytestmark = [

@@ -12,14 +12,13 @@ import trio
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
 from ayder.model.errors import CorruptLog
-from tests.archive.test_refusals import command, values_in, written
-from tests.archive.test_restore import archiving, restored
+from tests.support.archiving import archiving, command, restored, values_in, written
 from tests.support.releases import released_source
 
 KEY = "ab" * 32
 OLD_NODE = """
 import sys, pathlib, trio, ayder
-from tests.archive.test_restore import archived, archiving
+from tests.support.archiving import archived, archiving
 
 async def restorable(client):
     await archived(client)

@@ -17,7 +17,7 @@ from ayder.archive.restore_point import NotRestorable, find_restore_point
 from ayder.archive.snapshot_writer import known_segments
 from ayder.model.commands import CorrectClock, encode_block, encode_command
 from tests.archive.fakes import HOUR, Log, World, entry, erasure
-from tests.archive.test_writers import KEEP_MS, LogPass, archive_all, grow, state_at
+from tests.archive.log_passes import KEEP_MS, LogPass, archive_all, grow, state_at
 
 KEY = b"k" * 32
 

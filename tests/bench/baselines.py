@@ -95,7 +95,7 @@ def etcd(directory: Path) -> Iterator[Etcd | None]:
     flags = ["--listen-client-urls", clients, "--advertise-client-urls", clients, "--listen-peer-urls", peers]
     flags += ["--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}"]
     with _process(["etcd", "--data-dir", str(directory / "etcd"), *flags], directory / "etcd.log"):
-        _wait_for(f"{clients}/health")
+        _wait_serving(f"{clients}/health")
         yield Etcd(clients)
 
 
@@ -110,7 +110,7 @@ def _process(words: list[str], log_path: Path) -> Iterator[int]:
         process.wait()
 
 
-def _wait_for(url: str) -> None:
+def _wait_serving(url: str) -> None:
     deadline = time.monotonic() + 30
     while True:
         try:

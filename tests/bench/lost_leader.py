@@ -34,7 +34,7 @@ from ayder.config.loading import token_hash
 from tests.bench.node import interpreter_line
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
 from tests.support.sqs import signed_headers
-from tests.system.cluster.local import wait_for
+from tests.support.waiting import wait_for
 
 HOSTS = {f"n{number}": f"10.77.0.{number}" for number in (1, 2, 3)}
 CLIENT_HOST, PORT, HOOK_PORT = "10.77.0.254", 7001, 8000
@@ -251,7 +251,7 @@ def measure(prefix: str, name: str, limit_s: float) -> bool:
     """Run one round inside the clients' namespace."""
     logging.disable(logging.WARNING)
     with tempfile.TemporaryDirectory() as directory, running_nodes(prefix, Path(directory)) as processes:
-        wait_for(lambda: all(readiness(node).get("ready") for node in HOSTS) or None, "the cluster did not start", 60)
+        wait_for(lambda: all(readiness(node).get("ready") for node in HOSTS), "the cluster did not start", 60)
         leader = readiness("n1")["leader"]
         follower, other = (node for node in HOSTS if node != leader)
         for topic in ("sent", "events", "hooked"):
@@ -270,7 +270,7 @@ def measure(prefix: str, name: str, limit_s: float) -> bool:
             add_rule(f"{prefix}-clients", "output", f"{hidden} reject with tcp reset")
             urls = urls[1:2]
         workload = Workload(urls, follower)
-        wait_for(lambda: workload.sends >= 40 or None, "nothing is sent", 60)  # by now the other clients are waiting
+        wait_for(lambda: workload.sends >= 40, "nothing is sent", 60)  # by now the other clients are waiting
         return lose_leader(prefix, leader, follower, workload, limit_s)
 
 

@@ -19,7 +19,7 @@ from statistics import median
 from tests.bench import wrk
 from tests.bench.cluster import cluster
 from tests.bench.node import REPOSITORY, checkout, interpreter_line, running
-from tests.bench.stalls import wait_for
+from tests.bench.stalls import wait_for_file
 from tests.bench.turns import line
 
 TARGET = 0.25
@@ -40,7 +40,7 @@ def measure(root: Path, source: Path, seconds: float) -> tuple[float, float]:
         checkpoints = len(list((nodes[0].data / "checkpoints").glob("*.ckp")))
         print(f"  {seen}; {checkpoints} checkpoints")
         for node in nodes:
-            wait_for(node.turns)
+            wait_for_file(node.turns)
             print(f"    {line(node.turns)}", flush=True)
         return max(held for node in nodes for _, held in json.loads(node.turns.read_text())["turns"]), seen.max_ms
 

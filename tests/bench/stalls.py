@@ -75,12 +75,12 @@ def measure(node: Node, targets: list[str], seconds: float, *, keyed: bool) -> N
     checkpoint = f"checkpoint {max(sizes, default=0) / 1e6:.1f} MB"
     if recorded:
         os.kill(node.pid, signal.SIGUSR2)
-        wait_for(node.turns)
+        wait_for_file(node.turns)
         print(f"    {line(node.turns)}")
     print(f"    load {load}; segments {sealed:+d}, {checkpoint}, memory {node.rss_mb():.0f} MB", flush=True)
 
 
-def wait_for(path: Path) -> None:
+def wait_for_file(path: Path) -> None:
     """Wait for the node to write the file. Raise ``TimeoutError`` if it does not."""
     deadline = time.monotonic() + 10
     while not path.exists() or not path.stat().st_size:

@@ -18,7 +18,7 @@ from tests.bench import wrk
 from tests.bench.node import Node, free_port, fresh_directory, interpreter_line
 from tests.bench.records import Loader
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
-from tests.system.test_nginx import running_nginx
+from tests.support.nginx import running_nginx
 
 SCRIPT = Path(__file__).with_name("webhooks.lua")
 BODY = json.dumps({"action": "opened", "text": "x" * 990})

@@ -23,7 +23,7 @@ from typing import Any
 import duckdb
 
 from tests.bench.node import Node, fresh_directory, interpreter_line
-from tests.streams.test_joins_same_as_duckdb import AVRO, ENCODERS, PROTO, START_MS
+from tests.streams.join_formats import AVRO, ENCODERS, PROTO, START_MS
 
 PARTITIONS = 8
 BATCH = 2_000

@@ -9,7 +9,6 @@ from struct import pack
 import trio
 from hypothesis import strategies as st
 
-from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Page
 from ayder.broker.state.partition import Partition
 from ayder.config.loading import load_config
@@ -27,6 +26,7 @@ from ayder.model.records import Record
 from ayder.model.runs import encode_records, encode_run, encode_values
 from ayder.storage.interface import RunRead
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
+from tests.support.brokers import broker_on
 
 UID = 1 << 16
 
@@ -54,7 +54,7 @@ class Log:
             "storage.read_cache_bytes": str(read_bytes),
         }
         self.store = HookedStore(MemoryDisk(), MemoryOptions(segment_blocks=segment_blocks))
-        self.broker = Broker(config=load_config(flags, {}, None), store=self.store)
+        self.broker = broker_on(self.store, load_config(flags, {}, None))
         self.fetcher = self.broker.new_fetcher()
         self.records: list[tuple[Record, int]] = []
         self.block(encode_command(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9)))

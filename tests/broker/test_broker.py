@@ -2,57 +2,20 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import cast
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from ayder.broker.broker import Broker
 from ayder.broker.pending_block import PendingBlock
-from ayder.config.loading import load_config
 from ayder.model.commands import BLOCK_HEADER_BYTES, CreateTopic, DeleteTopic, Retention
-from ayder.model.entries import EntryKind, LogEntry
+from ayder.model.entries import LogEntry
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import KEYS, Run, encode_values
-from ayder.raft.driver import Driver
-from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
+from tests.broker.manual_writer import broker_by_hand, persist, take, write
 from tests.support.drawn import drawn
 from tests.support.waiters import Waiter
 
 NO_ROOM = AyderError(ErrorCode.STORAGE_FULL, "full")
-
-
-def broker_by_hand(**settings_: int) -> Broker:
-    """A broker with a ready but inactive driver; the test takes and applies blocks. Topic ``t`` has two partitions."""
-    flags = {"storage.log": "memory", **{f"raft.{name}": str(value) for name, value in settings_.items()}}
-    store = MemoryLogStore(MemoryDisk(), MemoryOptions())
-    broker = Broker(config=load_config(flags, {}, None), store=store)
-    driver = SimpleNamespace(ready=True, alone=True, refuse_until_ns=0, poke=lambda: None, clock_ms=lambda: 0)
-    broker.attach(cast(Driver, driver))
-    broker.proposals.admit(100).add_command(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9), Waiter())
-    write(broker)
-    return broker
-
-
-def take(broker: Broker) -> LogEntry | None:
-    payload = broker.proposals.take_block()
-    if payload is None:
-        return None
-    entry = LogEntry(broker.store.last_index + 1, 1, EntryKind.BLOCK, 0, payload)
-    broker.proposals.proposed(entry)
-    return entry
-
-
-def persist(broker: Broker, entry: LogEntry) -> None:
-    (placement,) = broker.store.append([entry], None)
-    broker.apply(entry, placement)
-
-
-def write(broker: Broker) -> None:
-    while (entry := take(broker)) is not None:
-        persist(broker, entry)
 
 
 class Queue(RuleBasedStateMachine):

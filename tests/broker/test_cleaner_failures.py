@@ -6,13 +6,13 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-import trio
 
 from ayder.broker import erasure, log_cleaner
 from ayder.model.errors import CorruptLog
 from ayder.storage.aof import AofLogStore
 from tests.support.lives import living
 from tests.support.stored_bytes import revealed
+from tests.support.waiting import until
 
 SECRET = b"lives-in-elm-street"
 SEGMENTS = 5
@@ -44,12 +44,6 @@ def with_secret(path):
     while True:
         with suppress(FileNotFoundError):  # the cleaner removed a file that was listed
             return sorted(file.name for file in (path / "log").iterdir() if SECRET in revealed(file.read_bytes()))
-
-
-async def until(condition):
-    with trio.fail_after(30):
-        while not condition():
-            await trio.sleep(0.01)
 
 
 @pytest.mark.contained_failures

@@ -28,7 +28,7 @@ from ayder.model.commands import (
 )
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
-from tests.broker.test_stream_steps import OUT, apply, fresh_kv, one
+from tests.broker.stream_steps import OUT, apply, fresh_kv, one
 from tests.kv.log import put
 from tests.support.drawn import drawn
 

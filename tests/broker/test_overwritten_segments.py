@@ -6,10 +6,10 @@ from pathlib import Path
 
 from ayder.broker.broker import Broker
 from ayder.broker.log_cleaner import LogCleaner
-from ayder.config.loading import load_config
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
+from tests.support.brokers import broker_on
 from tests.support.components import cleaner_of
 
 
@@ -24,7 +24,7 @@ def open_store(path: Path) -> AofLogStore:
 
 def begin(path: Path) -> tuple[AofLogStore, Broker, LogCleaner]:
     store = open_store(path)
-    broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=store)
+    broker = broker_on(store)
     checkpoints = FileCheckpointStore(path / "checkpoints")
     newest = checkpoints.newest()
     if newest is not None:

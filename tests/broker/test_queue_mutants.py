@@ -12,7 +12,8 @@ from hypothesis.stateful import run_state_machine_as_test
 from ayder.broker.queues import shared_partition
 from ayder.broker.state import in_flight, queues
 from ayder.broker.state.in_flight import InFlightRecords
-from tests.broker import test_queue_shared_partition, test_queue_state
+from tests.broker.queue_state_machine import QueueStateMachine
+from tests.broker.shared_partition_machine import SharedPartitionMachine
 from tests.support.drawn import drawn
 
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -71,8 +72,8 @@ SHARED_PARTITION = {
 @pytest.mark.parametrize(
     ("machine", "patch"),
     [
-        *(pytest.param(test_queue_state.Machine, patch, id=name) for name, patch in STATE.items()),
-        *(pytest.param(test_queue_shared_partition.Machine, patch, id=name) for name, patch in SHARED_PARTITION.items()),
+        *(pytest.param(QueueStateMachine, patch, id=name) for name, patch in STATE.items()),
+        *(pytest.param(SharedPartitionMachine, patch, id=name) for name, patch in SHARED_PARTITION.items()),
     ],
 )
 def test_a_mutant_is_detected(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ import trio
 from ayder.broker.retention import RetentionEnforcer
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 LIMITS = {"ttl_ms": 10**9, "max_bytes": 10}
 RARE_CHECKS = {"topics__retention_check_ms": 86_400_000}

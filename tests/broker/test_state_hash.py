@@ -9,7 +9,7 @@ from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
-from tests.model.test_commands import COMMANDS
+from tests.model.sample_commands import COMMANDS
 
 COMMAND_HASHES = {
     "batch-head": "570a2d7ae8816b37",

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ayder.client.testing import running_node
+from tests.support.examples import text_fits
 from tests.system.docs.pages import ROOT, examples, text_of
-from tests.system.docs.test_http_api_examples import text_fits
 
 
 @pytest.mark.slow

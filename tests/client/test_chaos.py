@@ -10,6 +10,7 @@ import pytest
 
 from ayder.client import Client, Conflict
 from ayder.client.testing import Cluster, Node
+from tests.support.waiting import wait_for
 
 PARTITIONS = 3
 KEYS = 20
@@ -60,13 +61,6 @@ def work(ayder: Client, done: threading.Event, asked: list[str], name: str) -> N
                 continue
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.01)
-
-
 def strike(leader: Node, how: str, goes_on: Callable[[], None]) -> None:
     """Disable the leader, check that work continues, and restore it."""
     {"kill": leader.kill, "stop": leader.stop, "freeze": leader.freeze}[how]()
@@ -102,7 +96,7 @@ def test_nothing_is_lost_or_duplicated_while_leaders_fail(ayder_cluster: Cluster
 
         def goes_on() -> None:
             goal = len(seen) + 300
-            until(lambda: len(seen) >= goal, "records stopped")
+            wait_for(lambda: len(seen) >= goal, "records stopped")
 
         try:
             goes_on()

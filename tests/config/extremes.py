@@ -17,12 +17,11 @@ import trio
 
 from ayder.config.loading import load_config
 from ayder.config.settings import settings
-from ayder.http.connection.listener import HttpServer
-from ayder.http.serve import ServedNode
-from ayder.node.node import open_node
 from ayder.storage.files import REAL_FILES
+from tests.support.in_process import started
 from tests.support.ports import free_ports
-from tests.support.three_nodes import NAMES, Cluster, name_of, until
+from tests.support.three_nodes import NAMES, Cluster, name_of
+from tests.support.waiting import until
 
 MIB = 1 << 20
 TYPED_BATCH = "application/vnd.ayder.records+ndjson"
@@ -202,17 +201,11 @@ class LargestWorkload(Workload):
 async def _standalone(directory: Path, values: Mapping[str, Any]) -> AsyncIterator[int]:
     """Run a standalone node; yields its port."""
     flags = {"storage.data_dir": str(directory / "data"), "http.port": "0", **_archive(directory, values), **as_flags(values)}
-    config = load_config(flags, {}, None)
-    async with open_node(config) as node, trio.open_nursery() as nursery:
-        served = ServedNode(node)
-        server = HttpServer(served.application, config.http, served.poller)
-        await nursery.start(server.serve)
-        served.add_server(server.state)
+    async with started(load_config(flags, {}, None), listen=True, wait_ready=False) as parts:
         with trio.fail_after(30):
-            await node.wait_ready()
-        yield int(server.urls[0].rpartition(":")[2])
-        await server.drain()
-        nursery.cancel_scope.cancel()
+            await parts.node.wait_ready()
+        yield int(parts.server.urls[0].rpartition(":")[2])
+        await parts.server.drain()
 
 
 def _archive(directory: Path, values: Mapping[str, Any]) -> dict[str, str]:

@@ -15,22 +15,18 @@ from ayder.model.commands import (
     Command,
     CommitOffset,
     CommitOffsets,
-    CommittedAt,
     CorrectClock,
     CreateCheckedTopic,
     CreateTopic,
     DeleteQueue,
     DeleteStream,
     DeleteTopic,
-    EndsAt,
     Erase,
     ErasingStep,
     GrowTopic,
     Guard,
-    LeasesHeld,
     PutQueue,
     PutStream,
-    QueueSettings,
     RaiseLevel,
     RequireLevel,
     Retention,
@@ -39,8 +35,6 @@ from ayder.model.commands import (
     SetStreamState,
     SetTopicSchema,
     StreamStep,
-    TopicSchema,
-    TrimPartition,
     TrimPartitions,
     decode_block,
     encode_block,
@@ -48,39 +42,11 @@ from ayder.model.commands import (
 )
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import Run, encode_values
+from tests.model.sample_commands import COMMANDS
 from tests.support.drawn import drawn
 
 GOLDEN = Path(__file__).parent / "golden"
 
-COMMANDS: dict[str, Command] = {
-    "create-topic": CreateTopic("orders", 3, "sealed", Retention(60_000, None), "sync-majority", 16_384, 604_800_000),
-    "grow-topic": GrowTopic(7, 1024),
-    "delete-topic": DeleteTopic("orders"),
-    "commit-offsets": CommitOffsets((CommitOffset(1, 2, "group", (1 << 63) - 1), CommitOffset(1, 0, "other", -1, True))),
-    "set-retention": SetRetention("*", None, Retention(0, (1 << 63) - 1)),
-    "set-retention-partition": SetRetention("orders", 1023, Retention(None, 1)),
-    "trim-partitions": TrimPartitions((TrimPartition(65_538, 1 << 40, 1 << 45), TrimPartition(65_537, 0, 0))),
-    "batch-head": BatchHead(65_538, b"d" * 16 + b"key", 2),
-    "put-stream": PutStream("counts", (1 << 63) - 1, b'{"into":{"topic":"t"}}'),
-    "delete-stream": DeleteStream("counts"),
-    "set-stream-state": SetStreamState("counts", 7, "failed", "the topic was deleted"),
-    "stream-step": StreamStep("counts", 7, 1 << 40, {1 << 48 | 65_538: 9, 65_537: 0}, b"facts", 3),
-    "erasing-step": ErasingStep("counts", 7, 9, {}, b"facts", 250),
-    "set-topic-schema": SetTopicSchema("orders", TopicSchema("order", 3, "binary", "confluent")),
-    "raise-level": RaiseLevel(1),
-    "require-level": RequireLevel(3),
-    "set-idempotency-policy": SetIdempotencyPolicy(16_384, 120_000, 640 << 20),
-    "correct-clock": CorrectClock(-86_400_000, None, 1_700_000_000_000),
-    "correct-clock-uncounted": CorrectClock(90_001, 90_000, 0),
-    "guard": Guard((EndsAt(65_538, 41), EndsAt(65_537), CommittedAt(65_538, "group", None), CommittedAt(65_538, "g", 4)), 2),
-    "guard-leases": Guard((LeasesHeld(3, ((2, 41, 5, 1 << 40), (0, 7, 1, 9))), EndsAt(65_538)), 2),
-    "put-queue": PutQueue(1, "mailer", QueueSettings("key", 5, "orders.dead", (1000, 60_000))),
-    "put-queue-as-it-is": PutQueue(1, "mailer", None),
-    "delete-queue": DeleteQueue(3),
-    "erase": Erase((1, 65_535), b"s" * 16, (b"d" * 16, b"e" * 16), True, 1 << 40),
-    "claim-partitions": ClaimPartitions(3, (0, 1023), "worker-a"),
-    "create-checked-topic": CreateCheckedTopic("orders", 3, "rocket", Retention(), None, 16, 604, TopicSchema("order")),
-}
 TAGS = {
     CreateTopic: 2, DeleteTopic: 3, CommitOffsets: 4, SetRetention: 5, TrimPartitions: 6, BatchHead: 7, PutStream: 12,
     DeleteStream: 13, SetStreamState: 14, StreamStep: 15,

@@ -17,13 +17,6 @@ QUICK = PeerLimits(min_backoff_s=0.01, max_backoff_s=0.05)
 MIB = 1 << 20
 
 
-async def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    """Wait until the condition holds. The timeout only limits how long a failing test hangs."""
-    with trio.fail_after(seconds):
-        while not condition():
-            await trio.sleep(0.002)
-
-
 class Node:
     """A peer network and the messages that it has received."""
 

@@ -14,7 +14,6 @@ import trio
 from trio.testing import MockClock
 
 from ayder.broker.broker import Broker
-from ayder.config.loading import load_config
 from ayder.model.commands import CreateTopic, Retention
 from ayder.model.entries import EntryKind, HardState, LogEntry, Placement
 from ayder.model.errors import AyderError, ErrorCode, StoragePoisoned
@@ -23,8 +22,9 @@ from ayder.raft.driver import Driver
 from ayder.storage.interface import StorageFull
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 from tests.raft.recording_network import Network
-from tests.raft.waiting import settled, until
+from tests.support.brokers import broker_on
 from tests.support.waiters import FAR_NS, Waiter
+from tests.support.waiting import settled, until
 
 
 class GatedStore(MemoryLogStore):
@@ -71,7 +71,7 @@ class Rig:
 
 def rig_on(disk: MemoryDisk, clock: MockClock) -> Rig:
     store = GatedStore(disk)
-    broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=store)
+    broker = broker_on(store)
     consensus = Consensus(node_id="n", voters=("n",), log=store, election_ticks=3)
     for info in store.segments():
         consensus.observe_log_time(info.last_time_ms)

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.config.loading import load_config
 from ayder.model.entries import EntryKind, LogEntry, NodeId
 from ayder.raft.consensus import Consensus
 from ayder.raft.driver import Driver
 from ayder.raft.messages import AppendEntries, AppendReply, Message
 from ayder.storage.memory import MemoryLogStore
+from tests.support.brokers import broker_on
 
 BLOCK_BYTES = 4 << 20
 
@@ -35,7 +35,7 @@ class Recorder:
 async def test_retransmitted_entries_do_not_stop_a_follower_from_reading(tmp_path: Path) -> None:
     config = load_config({"storage.log": "memory"}, {}, None)
     store = MemoryLogStore.open(tmp_path, monotonic_ns=time.monotonic_ns)
-    broker = Broker(config=config, store=store)
+    broker = broker_on(store, config)
     consensus = Consensus(node_id="b", voters=("a", "b", "c"), log=store, election_ticks=10_000, spread=lambda _: 0)
     driver = Driver(consensus=consensus, log=store, source=broker.proposals, applier=broker, tick_s=0.05, clock_ms=lambda: 0)
     broker.attach(driver)

@@ -13,13 +13,13 @@ from trio.testing import MockClock
 
 from ayder.broker.broker import Broker
 from ayder.broker.proposals import Proposals
-from ayder.config.loading import load_config
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
 from ayder.raft.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, RequestVote, VoteReply
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 from tests.raft.recording_network import Network
-from tests.raft.waiting import settled, until
+from tests.support.brokers import broker_on
+from tests.support.waiting import settled, until
 
 TICK_S = 0.05
 ELECTION, HEARTBEAT = 20, 2
@@ -92,7 +92,7 @@ class Rig:
 @asynccontextmanager
 async def running(clock: MockClock) -> AsyncIterator[Rig]:
     store = CountingStore(MemoryDisk(), MemoryOptions())
-    broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=store)
+    broker = broker_on(store)
     broker.proposals.__class__ = CountingProposals
     proposals = cast(CountingProposals, broker.proposals)
     consensus = Consensus(

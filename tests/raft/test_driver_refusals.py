@@ -11,8 +11,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from ayder.broker.broker import Broker
-from ayder.config.loading import load_config
 from ayder.model.entries import EntryKind, LogEntry, NodeId
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
@@ -32,6 +30,7 @@ from ayder.raft.messages import (
     VoteReply,
 )
 from ayder.storage.memory import MemoryLogStore
+from tests.support.brokers import broker_on
 
 META = SnapshotMeta(50, 1, Membership(voters=("a", "b", "c")), 0)
 
@@ -53,7 +52,7 @@ class Recorder:
 async def leader(path: Path) -> AsyncIterator[Driver]:
     """Node ``b``, elected by ``a`` in term 1."""
     store = MemoryLogStore.open(path, monotonic_ns=time.monotonic_ns)
-    broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=store)
+    broker = broker_on(store)
     consensus = Consensus(node_id="b", voters=("a", "b", "c"), log=store, election_ticks=10_000, spread=lambda _: 0)
     driver = Driver(consensus=consensus, log=store, source=broker.proposals, applier=broker, tick_s=0.05, clock_ms=lambda: 0)
     broker.attach(driver)

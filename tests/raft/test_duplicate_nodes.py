@@ -10,9 +10,9 @@ from ayder.raft.messages import PeerReport
 from ayder.raft.peers.handshake import HandshakeReader, Refusal, encode_refusal
 from ayder.raft.peers.wire import PING
 from ayder.storage.start_record import HighWater
+from tests.raft.inbound_peer import Listener
+from tests.raft.outbound_peer import Ear, Speaker
 from tests.raft.peer_pair import A, closed, memory_pair, wire_bytes
-from tests.raft.test_peer_inbound import Listener
-from tests.raft.test_peer_outbound import Ear, Speaker
 
 
 def report(run_id: int) -> bytes:

@@ -8,8 +8,8 @@ import pytest
 from trio.testing import MockClock
 
 from ayder.model.errors import CorruptLog
-from tests.raft.test_batch_writer import copied, leading, written
-from tests.raft.waiting import settled
+from tests.raft.manual_leader import copied, leading, written
+from tests.support.waiting import settled
 
 
 async def test_a_node_stops_after_a_partly_applied_entry(mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from ayder.broker.broker import Broker
-from ayder.config.loading import load_config
 from ayder.raft.consensus import Consensus
 from ayder.raft.disk_calls import WriteCalls
 from ayder.raft.driver import Driver
@@ -16,6 +14,7 @@ from ayder.raft.membership import Membership
 from ayder.raft.messages import InstallSnapshot, Snapshot, SnapshotMeta
 from ayder.storage.interface import StorageFull
 from ayder.storage.memory import MemoryLogStore
+from tests.support.brokers import broker_on
 
 SNAPSHOT = Snapshot(SnapshotMeta(50, 1, Membership(voters=("a", "b")), 0), b"")
 
@@ -48,7 +47,7 @@ class FullLog(MemoryLogStore):
 def driver_of(path: Path) -> tuple[Driver, FullLog, Streams]:
     log = FullLog.open(path, monotonic_ns=time.monotonic_ns)
     assert isinstance(log, FullLog)
-    broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=log)
+    broker = broker_on(log)
     consensus = Consensus(node_id="b", voters=("a", "b"), log=log, election_ticks=10, spread=lambda _: 0)
     driver = Driver(consensus=consensus, log=log, source=broker.proposals, applier=broker, tick_s=1, clock_ms=lambda: 0)
     streams = Streams(log)

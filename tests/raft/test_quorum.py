@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from ayder.model.errors import CorruptLog
 from ayder.raft.membership import MemberAddress, Membership, MembershipHistory
 from ayder.raft.quorum import VoteResult, committed_index, joint_committed_index, joint_vote, majority, vote_won
+from tests.raft.joint_changes import check_joint_changes
 
 NAMES = ["a", "b", "c", "d", "e", "f", "g"]
 
@@ -133,20 +134,7 @@ def test_configurations_roll_back_with_the_log() -> None:
 
 
 def test_several_members_change_in_one_joint_configuration() -> None:
-    """Going from one voter to three and back never passes through two, so neither half has an even size."""
-    alone = Membership(voters=("a",), learners=("b", "c"))
-    joint = alone.promoting("b", "c")
-    assert joint == Membership(voters=("a", "b", "c"), outgoing=("a",)) and joint.settled().voters == ("a", "b", "c")
-    back = joint.settled().removing("b", "c")
-    assert back == Membership(voters=("a",), outgoing=("a", "b", "c")) and back.settled() == Membership(voters=("a",))
-    mixed = Membership(voters=("a", "b"), learners=("c", "d")).removing("b", "c")
-    assert mixed == Membership(voters=("a",), outgoing=("a", "b"), learners=("d",))
-    for wrong in (
-        lambda: alone.promoting("b", "x"), lambda: alone.removing("b", "x"), lambda: alone.removing("a"),
-        lambda: joint.settled().removing("a", "b", "c"),
-    ):  # fmt: skip
-        with pytest.raises(ValueError, match=r"is not|cannot"):
-            wrong()
+    check_joint_changes()
 
 
 def test_a_change_carries_new_addresses_of_old_members() -> None:

@@ -13,8 +13,6 @@ from contextlib import asynccontextmanager
 import trio
 from trio.testing import MockClock
 
-from ayder.broker.broker import Broker
-from ayder.config.loading import load_config
 from ayder.model.entries import EntryKind, LogIndex, NodeId
 from ayder.raft.consensus import Consensus
 from ayder.raft.driver import Driver
@@ -26,8 +24,9 @@ from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
 from tests.raft.recording_network import Network
 from tests.raft.snapshot_holder import CLUSTER, MEMBERS, Holder
-from tests.raft.waiting import until
+from tests.support.brokers import broker_on
 from tests.support.disks import RecordingFiles
+from tests.support.waiting import until
 
 LAST = 6
 
@@ -56,7 +55,7 @@ class Leader:
     def __init__(self) -> None:
         self.log = CollectedLog(MemoryDisk(), MemoryOptions())
         self.network = Network()
-        broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=self.log)
+        broker = broker_on(self.log)
         self.consensus = Consensus(
             node_id="a", voters=("a", "b", "c"), log=self.log, election_ticks=20, heartbeat_ticks=2, spread=lambda _: 0,
             limits=Limits(cache_bytes=0),

@@ -12,7 +12,8 @@ import trio
 
 from tests.streams.stream_requests import records
 from tests.support.in_process import Client
-from tests.support.three_nodes import Cluster, name_of, three_nodes, until
+from tests.support.three_nodes import Cluster, change_leader, three_nodes
+from tests.support.waiting import until
 
 COUNT: dict[str, Any] = {
     "source": {"topic": "clicks", "partition": 0},
@@ -48,25 +49,6 @@ class Producing:
             if reply is not None and reply.status == 200:
                 return
             await trio.sleep(0.02)
-
-
-async def change_leader(cluster: Cluster, *, crash: bool) -> None:
-    old = cluster.leader
-    name = name_of(old)
-    if crash:
-        await cluster.stop(name)
-        await until(lambda: leads(cluster))
-        await cluster.start(name)
-    else:
-        await old.post("/ha/transfer", {"node_id": name_of(cluster.followers[0])})
-        await until(lambda: leads(cluster) and cluster.leader is not old)
-
-
-def leads(cluster: Cluster) -> bool:
-    try:
-        return cluster.leader is not None
-    except KeyError:
-        return False
 
 
 @pytest.mark.slow

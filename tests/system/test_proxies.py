@@ -13,12 +13,12 @@ from contextlib import closing, contextmanager
 import pytest
 
 from ayder.config.loading import token_hash
+from tests.support.nginx import NAME, TOKEN, make_certificate, running_nginx
+from tests.support.nginx import adapted as nginx_config
 from tests.support.ports import free_ports
 from tests.support.server import Server
-from tests.system import test_nginx
-from tests.system.cluster.local import wait_for
+from tests.support.waiting import wait_for
 from tests.system.deploy_files import DEPLOY, LIMIT_S
-from tests.system.test_nginx import NAME, TOKEN, make_certificate
 
 pytestmark = pytest.mark.slow
 STREAM = {"Accept": "text/event-stream"}
@@ -42,7 +42,7 @@ def running(folder, command, environment=None):
 
 
 def nginx(folder, node_port, port):
-    return test_nginx.running_nginx(folder, test_nginx.adapted(folder, node_port, port), port)
+    return running_nginx(folder, nginx_config(folder, node_port, port), port)
 
 
 def haproxy(folder, node_port, port):
@@ -122,8 +122,8 @@ def test_records_keep_their_headers_and_keys_their_escapes(site):
 def test_the_poll_of_a_worker_that_has_disconnected_takes_no_record(site):
     site.json("POST", "/broker/topics", b'{"name":"jobs","partitions":1}')
     with site.send("POST", "/broker/queue/jobs/g/receive?wait_ms=60000", b"{}", {"Content-Type": "application/json"}):
-        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") or None, "the poll did not arrive", LIMIT_S)
-    wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0 or None, "the poll is still waiting", 20)
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes"), "the poll did not arrive", LIMIT_S)
+    wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting", 20)
     site.json("POST", "/broker/topics/jobs/produce", b"job")
     assert site.json("POST", "/broker/queue/jobs/g/receive")["messages"][0]["value"] == "job"
 

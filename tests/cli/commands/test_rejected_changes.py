@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
+
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.usefixtures("node")
 
@@ -25,21 +25,17 @@ def test_a_rejected_trim_or_set_changes_nothing(cli):
 
 
 def test_resume_and_doctor_suggest_skipping_lost_records(cli):
-    def wait_for(text):
-        deadline = time.monotonic() + 20
-        while text not in cli("stream", "show", "lossy").out:
-            assert time.monotonic() < deadline
 
     cli("produce", "lossy-in", "-p", "0", '{"n":1}')
     cli("stream", "put", "lossy", "lossy-in where n > 0")
     try:
-        wait_for(b"1 record in")
+        wait_for(lambda: b"1 record in" in cli("stream", "show", "lossy").out)
         cli("stream", "pause", "lossy")
         cli("produce", "lossy-in", "-p", "0", '{"n":2}')
         cli("topic", "trim", "lossy-in", "--before", "latest")
         said = cli("stream", "resume", "lossy")
         assert said.code == 1 and "--skip-lost" in said.err
-        wait_for(b"failed")
+        wait_for(lambda: b"failed" in cli("stream", "show", "lossy").out)
         assert b"ayder stream resume lossy --skip-lost" in cli("doctor").out
         assert cli("stream", "resume", "lossy", "--skip-lost").code == 0
     finally:

@@ -1,10 +1,10 @@
 """The ``read`` scope, and what an anonymous ``consume`` scope may do with a webhook's queue."""
 
-from tests.http.access.test_route_scopes import BODIES, COMMIT, PROTECTED, grant, name_of, path_of, prepare
+from tests.http.access.route_requests import BODIES, COMMIT, PROTECTED, grant, name_of, path_of, prepare
 from tests.http.webhooks.hooks import SECRET, configured, entry, secret_file
 from tests.support.in_process import running, scoped_tokens
 from tests.support.ports import free_ports
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 
 async def test_read_allows_every_read_and_no_change():

@@ -6,13 +6,12 @@ from dataclasses import dataclass
 
 import trio
 
-from ayder.config.loading import load_config
+from ayder.config.loading import token_hash
 from ayder.http.connection.listener import HttpServer
 from ayder.http.serve import ServedNode
-from ayder.node.node import open_node
-from tests.http.sockets import PATIENCE_S, read_some
+from tests.http.sockets import read_some
 from tests.support import frontends
-from tests.support.in_process import Client
+from tests.support.in_process import Client, config_of, started
 
 
 @dataclass
@@ -33,17 +32,12 @@ class Running:
 
 @contextlib.asynccontextmanager
 async def running(count=1, toml="", **settings):
-    flags = {"storage.log": "memory", "http.port": "0"} | {
-        name.replace("__", "."): str(value) for name, value in settings.items()
-    }
-    config = load_config(flags, {}, toml)
-    async with open_node(config) as node, trio.open_nursery() as nursery:
-        served = ServedNode(node)
-        server = HttpServer(served.application, config.http, served.poller)
-        served.add_server(server.state)
-        await node.wait_ready()
-        started = await nursery.start(frontends.serve, server, count)
-        yield Running(Client(node, served.application), served, server, started)
+    config = config_of(toml, **{"http__port": 0, **settings})
+    async with started(config) as parts, trio.open_nursery() as nursery:
+        server = HttpServer(parts.served.application, config.http, parts.served.poller)
+        parts.served.add_server(server.state)
+        tasks = await nursery.start(frontends.serve, server, count)
+        yield Running(parts.client, parts.served, server, tasks)
         nursery.cancel_scope.cancel()
 
 
@@ -69,7 +63,6 @@ async def warm_up(stream, **options):
         assert (await exchange(stream, produce(**options)))[0].status == 200
 
 
-async def until(condition):
-    with trio.fail_after(PATIENCE_S):
-        while not condition():
-            await trio.sleep(0.002)
+def tokens(**extras):
+    table = '[[auth.tokens]]\nname = "{0}"\nsha256 = "{1}"\n{2}\n'
+    return "".join(table.format(name, token_hash(name), extra) for name, extra in {"dev": 'scopes = ["*"]', **extras}.items())

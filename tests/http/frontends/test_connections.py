@@ -11,9 +11,9 @@ import trustme
 from ayder.http.connection.listener import read_tls_files, tls_context
 from ayder.http.frontends import wire
 from ayder.model.errors import Outcome
-from tests.http.frontends.nodes import exchange, produce, request, running, until, warm_up
-from tests.http.frontends.test_differential import tokens
+from tests.http.frontends.nodes import exchange, produce, request, running, tokens, warm_up
 from tests.http.sockets import read_all, read_some
+from tests.support.waiting import until
 
 HEALTH = request("GET", "/health")
 

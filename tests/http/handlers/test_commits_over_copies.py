@@ -1,6 +1,6 @@
 """A conditional commit is not stopped by the redriven copies that its group was never shown."""
 
-from tests.http.handlers.test_transactions import commit, produce, refused, transact
+from tests.http.handlers.transaction_requests import commit, produce, refused, transact
 from tests.support.in_process import running
 
 QUEUE = "/broker/queue/t/mailer"

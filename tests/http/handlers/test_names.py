@@ -8,7 +8,7 @@ import pytest
 
 from ayder.http.handlers.admin import operations
 from ayder.node.metrics import OTHER
-from tests.http.test_metrics import scrape
+from tests.http.scrapes import scrape
 from tests.streams.stream_requests import put, table, until_read
 from tests.support.in_process import running, scoped_tokens
 

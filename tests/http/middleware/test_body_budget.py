@@ -12,7 +12,7 @@ from ayder.http.serve import ServedNode
 from ayder.http.threads import parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 MIB = 1 << 20
 GZIP = {b"content-encoding": b"gzip"}

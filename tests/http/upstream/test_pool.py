@@ -11,7 +11,7 @@ import trio
 from ayder.http.upstream.connection import UpstreamError
 from ayder.http.upstream.pool import ConnectionPool
 from ayder.runtime.poller import Poller
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n%d"
 CLOSE = None

@@ -16,8 +16,7 @@ from standardwebhooks import Webhook
 
 from ayder.config import launch
 from ayder.http.serve import ServedNode
-from ayder.node.node import open_node
-from tests.support.in_process import Client, scoped_tokens
+from tests.support.in_process import Client, flags_of, scoped_tokens, started
 
 SECRET = "whsec_" + base64.b64encode(b"the first secret of the tests").decode()
 OTHER_SECRET = "whsec_" + base64.b64encode(b"the second secret of the tests").decode()
@@ -79,12 +78,11 @@ async def configured(directory: Path, toml: str, **settings: object) -> AsyncIte
     file = directory / "ayder.toml"
     file.write_text(scoped_tokens() + toml)
     flags = {"storage.log": "memory", "storage.data_dir": str(directory / "data")}
-    flags |= {name.replace("__", "."): str(value) for name, value in settings.items()}
-    async with open_node(launch.config_from_process(flags, config_path=str(file))) as node, trio.open_nursery() as nursery:
-        served = ServedNode(node)
-        nursery.start_soon(served.webhooks.run)
-        await node.wait_ready()
-        yield Configured(Client(node, served.application), served, file)
+    config = launch.config_from_process(flags | flags_of(settings), config_path=str(file))
+    async with started(config, wait_ready=False) as parts, trio.open_nursery() as nursery:
+        nursery.start_soon(parts.served.webhooks.run)
+        await parts.node.wait_ready()
+        yield Configured(parts.client, parts.served, file)
         nursery.cancel_scope.cancel()
 
 

@@ -8,7 +8,7 @@ from ayder.broker.queues.prefetcher import Prefetcher
 from ayder.http.webhooks.delivery import Delivery
 from tests.http.webhooks.hooks import SECRET, configured, entry, receiving, secret_file
 from tests.support.in_process import running
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.contained_failures
 

@@ -19,7 +19,7 @@ from ayder.http.router import Match
 from ayder.model.errors import AyderError
 from tests.http.sockets import connect, read_some
 from tests.http.webhooks.hooks import OTHER_SECRET, SECRET, URL_SECRET, configured, entry, records, secret_file, send, signed
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 BODY = b'{"id": "evt_1",  "amount": 1.50, "name": "Zo\xc3\xab"}\n'
 

@@ -1,7 +1,7 @@
 """An outbound webhook follows its queue's pause."""
 
 from tests.http.webhooks.hooks import SECRET, configured, entry, receiving, secret_file
-from tests.support.three_nodes import until
+from tests.support.waiting import until
 
 
 async def test_a_paused_hook_sends_nothing_until_it_is_resumed(tmp_path):

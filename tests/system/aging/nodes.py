@@ -9,7 +9,8 @@ import trio
 from ayder.config.loading import load_config
 from ayder.http.connection.listener import HttpServer
 from ayder.http.serve import ServedNode
-from ayder.node.node import Node, open_node
+from ayder.node.node import Node
+from tests.support.in_process import started
 from tests.support.ports import free_ports
 from tests.support.stored_bytes import revealed
 
@@ -68,18 +69,11 @@ class Nodes:
     async def _run(self, name, task_status):
         config, stop_requested, stopped = self.config(name), trio.Event(), trio.Event()
         with trio.CancelScope() as scope:
-            async with open_node(config) as node, trio.open_nursery() as nursery:
-                served = ServedNode(node)
-                server = HttpServer(served.application, config.http, served.poller)
-                nursery.start_soon(served.run)
-                await nursery.start(server.serve)
-                served.add_server(server.state)
-                await node.wait_ready()
-                task_status.started(Running(node, served, server, scope, stop_requested, stopped))
+            async with started(config, listen=True, http_tasks=True) as parts:
+                task_status.started(Running(parts.node, parts.served, parts.server, scope, stop_requested, stopped))
                 await stop_requested.wait()
-                await served.begin_stop()
-                await server.drain()
-                nursery.cancel_scope.cancel()
+                await parts.served.begin_stop()
+                await parts.server.drain()
         stopped.set()
 
     async def start(self):

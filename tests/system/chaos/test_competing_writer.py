@@ -11,15 +11,16 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from tests.support.server import Server
+from tests.support.small_disks import resize
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
-from tests.system.chaos.test_full_disk import resize, small_disk  # noqa: F401
 from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
@@ -48,23 +49,16 @@ while True:
 
 
 @pytest.fixture
-def disk(small_disk: Path) -> Path:  # noqa: F811
+def disk(small_disk: Path) -> Path:
     resize(small_disk, "48m")
     return small_disk
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.1)
 
 
 @contextmanager
 def competitor(disk: Path, *, pause_s: float = 0) -> Iterator[None]:
     with subprocess.Popen([sys.executable, "-c", COMPETITOR, str(disk / "other"), str(pause_s)]) as process:
         try:
-            until(lambda: not os.statvfs(disk).f_bavail, "the disk fills up")
+            wait_for(lambda: not os.statvfs(disk).f_bavail, "the disk fills up")
             yield
         finally:
             process.kill()
@@ -91,7 +85,7 @@ def wait_for_reserve(disk: Path) -> None:
     """Wait until the reserve has its full size. It is resized only every few seconds, and a smaller one may not suffice."""
     log = disk / "data/log"
     largest = max(path.stat().st_size for path in log.glob("seg-*.log"))
-    until(lambda: (log / "reserve").stat().st_size > largest, "the reserve grows with the segments")
+    wait_for(lambda: (log / "reserve").stat().st_size > largest, "the reserve grows with the segments")
 
 
 def first_segment(disk: Path) -> Path:
@@ -144,11 +138,11 @@ def test_deleted_records_free_their_space(disk: Path, tmp_path: Path, case: str)
                 client = Blocking(server.port)
                 produce(client, "c")
             if case != "interleaved":
-                until(lambda: not first.exists(), "the first segment is removed")
+                wait_for(lambda: not first.exists(), "the first segment is removed")
             time.sleep(6)
-        until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+        wait_for(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
         delete(client, "b")
-        until(lambda: produce(client, "c") == 200, "writes are accepted again")
+        wait_for(lambda: produce(client, "c") == 200, "writes are accepted again")
         check_third_topic(client)
 
 
@@ -168,7 +162,7 @@ def test_deleted_keys_free_their_part_of_the_log(disk: Path, tmp_path: Path) -> 
             before = segment_bytes(disk)
             for number in range(1, 100):
                 assert client.request("DELETE", f"/kv/n/{number}").status == 200
-            until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+            wait_for(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
         server.kill()
         server.start()
         assert [Blocking(server.port).request("GET", f"/kv/n/{number}").status for number in (0, 1)] == [200, 404]
@@ -192,16 +186,16 @@ def test_a_cluster_member_frees_its_disk(disk: Path, tmp_path: Path, role: str) 
         def warnings() -> list[str]:
             return cluster.client("n1").request("GET", "/ready").json.get("warnings")
 
-        until(has_role, f"n1 becomes the {role}")
+        wait_for(has_role, f"n1 becomes the {role}")
         write_three_topics(on_leader(), disk)
         with competitor(disk, pause_s=0.005):  # without a pause, it can take the reserve that the member needs to catch up
-            until(lambda: produce(on_leader(), "c") and warnings(), "the member's preallocated space is used up")
+            wait_for(lambda: produce(on_leader(), "c") and warnings(), "the member's preallocated space is used up")
             for _ in range(BEYOND_FULL):
                 produce(on_leader(), "c")
             time.sleep(3)
             first = first_segment(disk)  # the total size proves nothing, because the member catches up in the freed space
-            until(lambda: on_leader().request("DELETE", "/broker/topics/a").status == 200, "the deletion is accepted")
-            until(lambda: not first.exists(), "the first segment is removed")
+            wait_for(lambda: on_leader().request("DELETE", "/broker/topics/a").status == 200, "the deletion is accepted")
+            wait_for(lambda: not first.exists(), "the first segment is removed")
         delete(on_leader(), "b")
-        until(lambda: produce(on_leader(), "c") == 200, "writes are accepted")
-        until(lambda: not warnings(), "the member has space again")
+        wait_for(lambda: produce(on_leader(), "c") == 200, "writes are accepted")
+        wait_for(lambda: not warnings(), "the member has space again")

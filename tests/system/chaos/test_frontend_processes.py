@@ -11,15 +11,10 @@ import trio
 from tests.support.frontends import children_of
 from tests.support.server import Server
 from tests.support.soak import in_soak
+from tests.support.waiting import until
 from tests.system.chaos.http_client import Blocking, Connection, NotSent, Unanswered
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
-
-
-async def until(condition):
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.05)
 
 
 def has_exited(pid):
@@ -57,11 +52,11 @@ async def test_a_failed_frontend_is_replaced_and_none_outlives_the_node(tmp_path
         async with trio.open_nursery() as nursery:
             for name in range(6):
                 nursery.start_soon(produce, server.port, name, acknowledged)
-            await until(lambda: len(acknowledged) > 60)
+            await until(lambda: len(acknowledged) > 60, seconds=60)
             os.kill(victim, number)
-            await until(lambda: len(set(children_of(server.pid)) - {victim}) == 2)
+            await until(lambda: len(set(children_of(server.pid)) - {victim}) == 2, seconds=60)
             before = len(acknowledged)
-            await until(lambda: len(acknowledged) > before + 60)
+            await until(lambda: len(acknowledged) > before + 60, seconds=60)
             nursery.cancel_scope.cancel()
         stored = []
         while page := client.get(f"/broker/topics/t/0/records?offset={len(stored)}&limit=1000")["messages"]:
@@ -71,7 +66,7 @@ async def test_a_failed_frontend_is_replaced_and_none_outlives_the_node(tmp_path
         frontends = children_of(server.pid)
         assert survivor in frontends and has_exited(victim)
         server.signal(signal.SIGKILL)
-        await until(lambda: all(map(has_exited, frontends)))
+        await until(lambda: all(map(has_exited, frontends)), seconds=60)
         assert "Traceback" not in server.stderr
 
 

@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.ports import free_ports
 from tests.support.server import Server
+from tests.support.small_disks import resize
 from tests.support.soak import in_soak
 from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.cluster.calls import create
@@ -25,26 +26,6 @@ from tests.system.cluster.local import Cluster
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 PATIENCE_S = 30.0
-
-
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """Mount a 2 MiB tmpfs."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    if os.geteuid() != 0:
-        pytest.skip("mounting a tmpfs needs root")
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", str(disk)], capture_output=True, text=True)
-    if mounted.returncode != 0:
-        pytest.skip(f"no tmpfs can be mounted here: {mounted.stderr.strip()}")
-    try:
-        yield disk
-    finally:
-        subprocess.run(["umount", "--lazy", str(disk)], check=True)
-
-
-def resize(disk: Path, size: str) -> None:
-    subprocess.run(["mount", "-o", f"remount,size={size}", str(disk)], check=True)
 
 
 def value(n: int, size: int = 2000) -> bytes:

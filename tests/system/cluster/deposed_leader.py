@@ -16,8 +16,9 @@ from typing import Any
 
 import trio
 
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Reply
-from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster
 from tests.system.cluster.proxy import open_network
 
 QUESTIONS: dict[str, Callable[[Any], bool]] = {

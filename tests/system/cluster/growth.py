@@ -10,8 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, produce
-from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster
 
 SMALL_LOG: dict[str, Any] = {
     "storage__segment_bytes": 65536,

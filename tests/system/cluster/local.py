@@ -15,10 +15,10 @@ import signal
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import ClassVar, Self, TypeVar
+from typing import ClassVar, Self
 
 import attrs
 
@@ -27,14 +27,14 @@ from ayder.storage.aof import AofLogStore
 from tests.support.ports import free_ports
 from tests.support.server import Launch, Server, by_serve
 from tests.support.stored_bytes import revealed
+from tests.support.waiting import wait_for
 from tests.system.chaos.disks import Disk
 from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.chaos.volatile_disk import Lost
 from tests.system.cluster.certificates import write_certificates
 
-__all__ = ["Cluster", "NodeStatus", "wait_for"]
+__all__ = ["Cluster", "NodeStatus"]
 
-_T = TypeVar("_T")
 
 SETTLE_S = 30.0
 _ASK_S = 2.0
@@ -329,13 +329,3 @@ class Cluster:
 
 
 _MAIN = "\nimport sys\nfrom ayder.__main__ import main\nsys.exit(main(sys.argv[1:]))\n"
-
-
-def wait_for(ask: Callable[[], _T | None], complaint: str | Callable[[], str], seconds: float) -> _T:
-    """Poll ``ask`` until it returns something other than ``None``, and return that. Raise ``TimeoutError`` on timeout."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        if (answer := ask()) is not None:
-            return answer
-        time.sleep(0.02)
-    raise TimeoutError(complaint if isinstance(complaint, str) else complaint())

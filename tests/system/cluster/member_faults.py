@@ -55,7 +55,7 @@ async def replace_while_cut_off(scene: Scene) -> None:
     """Remove an isolated follower, which must not disrupt the cluster when it reconnects."""
     name = (await scene.followers(1))[0]
     scene.network.isolate([name])
-    await _until(scene, "/ha/membership/remove", name)
+    await _change_until_done(scene, "/ha/membership/remove", name)
     scene.bites["removals"] += 1
     await scene.pause_s(1.5, 2.5)
     scene.network.heal()
@@ -63,7 +63,7 @@ async def replace_while_cut_off(scene: Scene) -> None:
 
 
 async def _away_and_back(scene: Scene, name: str) -> None:
-    await _until(scene, "/ha/membership/remove", name)
+    await _change_until_done(scene, "/ha/membership/remove", name)
     scene.bites["removals"] += 1
     await scene.leader([one for one in scene.names if one != name])
     await scene.pause_s(0.1, 0.5)
@@ -71,13 +71,13 @@ async def _away_and_back(scene: Scene, name: str) -> None:
 
 
 async def _back(scene: Scene, name: str) -> None:
-    await _until(scene, "/ha/membership/add", name)
+    await _change_until_done(scene, "/ha/membership/add", name)
     await scene.pause_s(0.0, 0.3)
-    await _until(scene, "/ha/membership/promote", name)
+    await _change_until_done(scene, "/ha/membership/promote", name)
     scene.bites["promotions"] += 1
 
 
-async def _until(scene: Scene, path: str, name: str) -> None:
+async def _change_until_done(scene: Scene, path: str, name: str) -> None:
     """Retry a membership change until it succeeds. These changes are idempotent."""
     with trio.fail_after(SETTLED_S):
         while await _change(scene, path, name, lambda said: said["ok"]) is not True:

@@ -6,8 +6,9 @@ import json
 import shutil
 from pathlib import Path
 
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, produce
-from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster
 
 _LARGE = "x" * 12_000
 
@@ -21,7 +22,7 @@ def facts(cluster: Cluster, name: str) -> tuple[int, str]:
 def wait_same(cluster: Cluster) -> None:
     """Wait until all running nodes have the same applied index and state hash."""
     cluster.wait_agreed()
-    wait_for(lambda: len({facts(cluster, name) for name in cluster.running}) == 1 or None, "the nodes differ", SETTLE_S)
+    wait_for(lambda: len({facts(cluster, name) for name in cluster.running}) == 1, "the nodes differ", SETTLE_S)
 
 
 def wait_whole(cluster: Cluster, *names: str) -> None:

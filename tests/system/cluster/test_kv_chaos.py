@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import wait_for
 from tests.system.chaos.mutations import CONDITIONS_SEE_THE_EXPIRED, EXPIRES_EARLY, IGNORES_CAS, REPEATS_A_CHANGE
 from tests.system.chaos.seeded import assert_detected, prove
 from tests.system.cluster.kv_chaos import SHORT, Findings, run_kv_chaos
-from tests.system.cluster.local import Cluster, wait_for
+from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 

@@ -28,7 +28,7 @@ from tests.system.cluster.chaos import run_cell
 from tests.system.cluster.deposed_leader import a_deposed_leader_serves_no_stale_reads
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.scenarios import a_leader_without_followers_claims_nothing, a_stale_node_does_not_win
-from tests.system.cluster.test_stale_directory import a_stale_directory_does_not_vote
+from tests.system.cluster.stale_copies import a_stale_directory_does_not_vote
 
 # A mutated node may fail anywhere.
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark.contained_failures]

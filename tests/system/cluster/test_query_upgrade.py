@@ -6,7 +6,8 @@ import json
 import pytest
 
 from tests.support.releases import old_code, released_source
-from tests.system.cluster.local import Cluster, wait_for
+from tests.support.waiting import wait_for
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import levels, replace
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
@@ -30,7 +31,7 @@ def count_up_to(cluster, total, *names):
         def status(name=name):
             return cluster.call_until_done("GET", f"/streams/{name}").json
 
-        wait_for(lambda: not status()["lag"] or None, lambda: str(status()), 60)
+        wait_for(lambda: not status()["lag"], lambda: str(status()), 60)
         (row,) = cluster.call_until_done("GET", f"/kv/{name}?values=1").json["items"]
         assert json.loads(base64.b64decode(row["value"]))["ids"] == total
 

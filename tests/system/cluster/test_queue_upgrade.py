@@ -12,7 +12,8 @@ from tests.support.in_process import BELOW_LEVEL_3
 from tests.support.lives import living
 from tests.support.releases import old_code, released_source
 from tests.support.soak import in_soak
-from tests.system.cluster.local import Cluster, wait_for
+from tests.support.waiting import wait_for
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import levels, replace, states
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -46,7 +47,7 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
         cluster.call_until_done("PUT", "/broker/topics/jobs", b'{"partitions":3}')
         assert [receive_and_release(cluster) for _ in range(2)] == [[("first", 1)], [("first", 2)]], "the attempt counts"
         assert levels(cluster, ["n1", "n2"]) == {1}
-        wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
 
         for _ in range(2):  # so that both retained checkpoints remember the added partitions
             cluster.call_until_done("POST", "/admin/snapshot")
@@ -57,7 +58,7 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
         found, receipts = receive(cluster)
         assert found == [("first", 3)]
         cluster.call_until_done("POST", f"{QUEUE}/nack", receipts[:-1] + b',"delay_ms":0}')
-        wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
 
         for name in ("n1", "n3"):
             replace(cluster, name, "")

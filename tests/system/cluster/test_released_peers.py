@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.releases import released_source
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, produce
-from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster
 from tests.system.cluster.repairs import wait_same, wait_whole
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -67,4 +68,4 @@ def test_a_new_node_among_released_ones_gets_its_vote_and_leads(tmp_path: Path, 
         cluster.kill()
         cluster.start()
         cluster.make_leader("n1", SETTLE_S)
-        wait_for(lambda: cluster.leader() == "n1" or None, "the new one does not lead", SETTLE_S)
+        wait_for(lambda: cluster.leader() == "n1", "the new one does not lead", SETTLE_S)

@@ -14,83 +14,13 @@ import pytest
 from ayder.storage.start_record import StartFile
 from tests.support.slots import newest_state
 from tests.support.soak import in_soak
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, local, produce
-from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster
 from tests.system.cluster.repairs import wait_same, wait_whole
+from tests.system.cluster.stale_copies import Copies, a_stale_directory_does_not_vote, copy_data
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
-
-
-def copy_data(source: Path, target: Path) -> None:
-    """Copy a data directory, starting again if its running node renames or deletes a file meanwhile."""
-    for attempts_left in reversed(range(5)):
-        try:
-            shutil.copytree(source, target)
-        except shutil.Error:
-            if not attempts_left:
-                raise
-            shutil.rmtree(target)
-        else:
-            return
-
-
-class Copies(Cluster):
-    """Three nodes: ``back`` gets a stale directory, ``behind`` misses the latest records, and ``leader_`` has them all."""
-
-    def begin(self, *, exchange_leader: bool = False) -> None:
-        self.start()
-        self.wait_founded()
-        create(self)
-        produce(self, ["before"])
-        self.leader_ = self.wait_leader()
-        self.back, self.behind = (name for name in self.names if name != self.leader_)
-        if exchange_leader:
-            self.back, self.leader_ = self.leader_, self.back
-
-    def copy(self, *, cold: bool) -> Path:
-        """Copy the data directory of ``back``. With ``cold``, the node is stopped during the copy."""
-        kept = self.nodes[self.back].data.with_name("yesterday")
-        if cold:
-            self.stop(self.back)
-        copy_data(self.nodes[self.back].data, kept)
-        if cold:
-            self.start(self.back)
-            wait_same(self)
-        return kept
-
-    def write(self, size: int = 10) -> list[str]:
-        """Stop ``behind``, write 200 records, and return all values in the topic."""
-        self.stop(self.behind)
-        values = [f"record {number}".ljust(size, "-") for number in range(200)]
-        produce(self, values)
-        return ["before", *values]
-
-    def exchange(self, kept: Path) -> None:
-        shutil.rmtree(self.nodes[self.back].data)
-        shutil.copytree(kept, self.nodes[self.back].data)
-
-    def produce_at(self, name: str, values: list[str]) -> None:
-        """Produce through a specific node, because a request to a paused node would hang."""
-        for value in values:
-            reply = self.client(name).request("POST", "/broker/topics/t/produce?partition=0", value.encode())
-            assert reply.status == 200, reply
-
-    def held(self, name: str) -> list[str]:
-        """Return all values that a node has applied."""
-        found: list[str] = []
-        while True:
-            target = f"/broker/topics/t/0/records?offset={len(found)}&limit=100&consistency=local"
-            reply = self.client(name).request("GET", target)
-            if reply.status == 404:  # the node has only just started
-                return []
-            page = reply.json["messages"]
-            if not page:
-                return found
-            found += [message["value"] for message in page]
-
-    def said(self, name: str) -> str:
-        """Return a node's ``/ready`` response as text."""
-        return str(self.client(name).request("GET", "/ready").json)
 
 
 @pytest.mark.parametrize(
@@ -106,7 +36,7 @@ def test_a_stale_directory_is_detected_by_an_up_to_date_node_and_repaired(tmp_pa
         cluster.kill(cluster.back)
         cluster.exchange(kept)
         cluster.start(cluster.back)
-        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr or None, "not a word", SETTLE_S)
+        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr, "not a word", SETTLE_S)
         cluster.kill(cluster.leader_)
         cluster.start(cluster.behind)
         said = wait_for(lambda: said if "stale copy" in (said := cluster.said(cluster.back)) else None, "no reason", SETTLE_S)
@@ -122,30 +52,11 @@ def test_a_stale_directory_is_detected_by_a_peer_that_saw_a_later_start(tmp_path
     a_stale_directory_does_not_vote(tmp_path)
 
 
-def a_stale_directory_does_not_vote(directory: Path) -> None:
-    """Nothing is lost if a stale directory returns while the only node with all records is down."""
-    with Copies(directory) as cluster:
-        cluster.begin()
-        kept = cluster.copy(cold=True)
-        values = cluster.write()
-        cluster.kill()
-        cluster.exchange(kept)
-        cluster.start(cluster.back, cluster.behind)
-        stale = cluster.nodes[cluster.back]
-        wait_for(lambda: "stale copy" in stale.stderr or cluster.leader(), "the stale directory was not reported", SETTLE_S)
-        time.sleep(3)
-        assert cluster.leader() is None, "a stale directory voted"
-        cluster.start(cluster.leader_)
-        wait_whole(cluster, *cluster.names)
-        wait_same(cluster)
-        assert linearizable(cluster) == values
-
-
 def wait_written_down(cluster: Cluster, name: str) -> None:
     """Wait until a node has persisted its current commit index, which it does once per election timeout."""
     committed = cluster.status_of(name).commit_index  # type: ignore[union-attr]
     data = cluster.nodes[name].data
-    wait_for(lambda: newest_state(StartFile, data).committed_index >= committed or None, "it was not written down", SETTLE_S)
+    wait_for(lambda: newest_state(StartFile, data).committed_index >= committed, "it was not written down", SETTLE_S)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +89,7 @@ def test_a_node_with_entries_the_cluster_lost_stays_out_and_keeps_them(tmp_path:
                 cluster.start(leader)
             said = wait_for(lambda: said if "lost entries" in (said := cluster.said(leader)) else None, "no reason", SETTLE_S)
             assert "does not participate" in said
-            wait_for(lambda: cluster.held(leader) == values or None, "not everything is there to be saved", SETTLE_S)
+            wait_for(lambda: cluster.held(leader) == values, "not everything is there to be saved", SETTLE_S)
             assert cluster.held(new_leader) == ["before", *others]
             assert cluster.client(leader).request("GET", "/admin/backup").status == 200
             cluster.kill(leader)
@@ -199,7 +110,7 @@ def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
                 elsewhere.client_ports[other] = cluster.client_ports[other]
         shutil.copytree(kept, elsewhere.nodes[name].data)
         elsewhere.start(name)
-        wait_for(lambda: "One of the two was started on a copy" in elsewhere.said(name) or None, "no reason", SETTLE_S)
+        wait_for(lambda: "One of the two was started on a copy" in elsewhere.said(name), "no reason", SETTLE_S)
         for node in (elsewhere.nodes[name], *(cluster.nodes[other] for other in cluster.names if other != name)):
             assert f"another process runs as {name}" in node.stderr
         produce(cluster, ["while the clone runs"])

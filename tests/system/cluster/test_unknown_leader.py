@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import local
-from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster
 from tests.system.cluster.repairs import Growing, a_follower, replace_disk, wait_same, wait_whole, written
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -36,7 +37,7 @@ def test_a_node_finds_a_leader_that_joined_while_it_was_down(tmp_path: Path) -> 
         wait_same(cluster)
         cluster.make_leader(away, SETTLE_S)
         cluster.change("remove")
-        wait_for(lambda: "n4 is not a member" in " ".join(reasons(cluster, "n4")) or None, "it knows no reason", SETTLE_S)
+        wait_for(lambda: "n4 is not a member" in " ".join(reasons(cluster, "n4")), "it knows no reason", SETTLE_S)
 
 
 def reasons(cluster: Cluster, name: str) -> list[str]:

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.support.releases import old_code, released_source
-from tests.system.cluster.local import Cluster, wait_for
+from tests.support.waiting import wait_for
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace
 
 pytestmark = [pytest.mark.chaos, pytest.mark.soak]
@@ -49,7 +50,7 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
             assert levels(cluster, ("n1", "n2")) == {1}, "n3 can still come back with the old release"
             cluster.mistakes["n3"] = EAGER
             cluster.start("n3")
-            wait_for(lambda: levels(cluster, cluster.names) == {2} or None, "the feature level was not raised", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {2}, "the feature level was not raised", 30)
             with client_of(cluster) as client:
                 assert unblocked(client) == ["blocked"]
             cluster.kill(cluster.wait_leader())

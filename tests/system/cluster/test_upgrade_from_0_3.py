@@ -21,8 +21,9 @@ from ayder.client import Client
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.soak import in_soak
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
-from tests.system.cluster.local import Cluster, wait_for
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace, states
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -57,7 +58,7 @@ def use_features(cluster, client):
     client.topic("brief").send("expired")
     for number in range(10):
         limited.send(f"{number:017}", key="ann" if number % 2 else "bob")
-    wait_for(lambda: (len(records(client, "limited")) == 5 and not records(client, "brief")) or None, "nothing was trimmed", 30)
+    wait_for(lambda: len(records(client, "limited")) == 5 and not records(client, "brief"), "nothing was trimmed", 30)
     people.create(1)
     for key in ("ann", "bob", "eve"):
         people.send(f"about {key}", key=key)
@@ -68,7 +69,7 @@ def use_features(cluster, client):
     bob, eve = client.api("POST", f"{queue}/receive?limit=2").json()["messages"]
     client.api("POST", f"{queue}/nack", {"receipts": [bob["receipt"]]})
     client.api("POST", f"{queue}/release", {"receipts": [eve["receipt"]]})
-    wait_for(lambda: records(client, "people.dead") or None, "no dead letter was written", 30)
+    wait_for(lambda: records(client, "people.dead"), "no dead letter was written", 30)
     for name in cluster.names:
         for path in ("/admin/snapshot", "/admin/compact"):
             assert cluster.client(name).request("POST", path).status == 200
@@ -149,12 +150,12 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
         wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began", 30)
         assert levels(cluster, cluster.names) == {0}
         assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 0
-        wait_for(lambda: levels(cluster, cluster.names) == {4} or None, "the level did not reach every node", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {4}, "the level did not reach every node", 30)
         cluster.stop("n3")
         shutil.rmtree(cluster.nodes["n3"].data)
         cluster.mistakes["n3"] = old
         cluster.start("n3")
-        wait_for(lambda: "no common protocol version" in cluster.nodes["n3"].stderr or None, "it was not refused", 30)
+        wait_for(lambda: "no common protocol version" in cluster.nodes["n3"].stderr, "it was not refused", 30)
         assert client.topic("t").send("after").duplicate is False
 
 
@@ -208,7 +209,7 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
                 load.wait_for_progress()
                 assert not packed_bytes(name)
             cluster.call_until_done("POST", RAISE)
-            wait_for(lambda: all(map(packed_bytes, cluster.names)) or None, "a node did not pack its log", 60)
+            wait_for(lambda: all(map(packed_bytes, cluster.names)), "a node did not pack its log", 60)
             load.wait_for_progress()
         load.check()
 
@@ -229,7 +230,7 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         wait_for(has_stopped, "the node did not notice the damage", 30)
         cluster.nodes[name].wait()
         cluster.start(name)
-        wait_for(lambda: local_values(name) == values or None, "the node was not repaired", 60)
+        wait_for(lambda: local_values(name) == values, "the node was not repaired", 60)
 
 
 def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
@@ -241,8 +242,8 @@ def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
         with Client(server.start(), token="dev") as client:
             client.topic("t").send("record")
         node = Blocking(server.port)
-        wait_for(lambda: any(archive.iterdir()) or None, "nothing was archived", 30)
-        wait_for(lambda: node.metric("ayder_archive_lag_entries") == 0 or None, "the archive does not catch up", 30)
+        wait_for(lambda: any(archive.iterdir()), "nothing was archived", 30)
+        wait_for(lambda: node.metric("ayder_archive_lag_entries") == 0, "the archive does not catch up", 30)
         server.terminate()
     command = [sys.executable, "-m", "ayder", "restore", f"file://{archive}", "--data", restored, "--new-cluster"]
     command += ["--set", f"raft.node_id={server.node_id}"]
@@ -288,9 +289,9 @@ def test_pausing_and_single_jobs_are_refused_until_the_last_0_3_member_is_upgrad
         assert jobs() == before and len(before) == 3
         assert cluster.client("n1").get(queue)["paused"] is False
         assert attempt("n1", "dead-letter").status == 200, "this needs no new log command"
-        wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
 
         replace(cluster, "n3", "")
         cluster.make_leader("n1", 30)
-        wait_for(lambda: attempt("n1", "pause").status == 200 or None, "the queue still cannot be paused", 30)
+        wait_for(lambda: attempt("n1", "pause").status == 200, "the queue still cannot be paused", 30)
         assert [attempt("n1", action).status for action in ("run-now", "cancel")] == [200, 200]

@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from ayder.client import AyderError, Client
-from tests.system.cluster.local import wait_for
+from tests.support.waiting import wait_for
 
 EAGER = "import ayder.broker.idempotency as keys\nkeys.WRITES_BEFORE_LEVEL_2 = 0\n"
 """Start-up code for this release that tries to raise the feature level to 2 from the first write on."""
@@ -99,7 +99,7 @@ class Load:
 
             wait_for(is_drained, "jobs are left in the queue", 30)
         assert self._acknowledged == set(range(produced))
-        wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
         for gauge in ("ayder_kv_keys", "ayder_kv_live_bytes", "ayder_kv_revision"):
             assert len({cluster.client(name).metric(gauge) for name in cluster.names}) == 1, gauge
 

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from tests.system.console.helpers import go, sign_in
-from tests.system.console.test_console_in_browser import pytestmark as browser_marks
+import pytest
 
-pytestmark = browser_marks
+from tests.system.console.chromium import CHROMIUM
+from tests.system.console.helpers import go, sign_in
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("console in a browser"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path (Debian: apt install chromium)"),
+]
 SHOWN = "[...document.querySelectorAll('.record .preview')].map((one) => one.textContent)"
 
 

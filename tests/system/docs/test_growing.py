@@ -15,12 +15,12 @@ from pathlib import Path
 import attrs
 import pytest
 
+from tests.support.examples import documents, fits
 from tests.support.ports import free_ports
 from tests.support.server import Server, by_serve
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
-from tests.system.cluster.local import wait_for
 from tests.system.docs.pages import ROOT, Example, examples, text_of
-from tests.system.docs.test_http_api_examples import documents, fits
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("curl") is None, reason="the examples are curl calls")]
 PAGE = "operations/standalone-to-cluster.md"
@@ -125,7 +125,7 @@ def starts_again_and_is_a_member(first: Server) -> None:
     first.terminate()
     first.start()
     client = Blocking(first.port)
-    wait_for(lambda: client.request("GET", "/ready").status == 200 or None, "the first node is not ready", 60)
+    wait_for(lambda: client.request("GET", "/ready").status == 200, "the first node is not ready", 60)
     assert len(client.get("/ha/membership")["membership"]["nodes"]) == 3
 
 

@@ -9,15 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.examples import documents, fits, text_fits
+from tests.support.nginx import NAME, NGINX, make_certificate, running_nginx
 from tests.support.ports import free_ports
 from tests.support.server import SMALL
-from tests.system.chaos.test_full_disk import small_disk  # noqa: F401  (a fixture)
 from tests.system.deploy_files import DEPLOY
 from tests.system.docs.kubectl import Kubectl
 from tests.system.docs.machines import Machines
 from tests.system.docs.pages import DOCS, examples
-from tests.system.docs.test_http_api_examples import documents, fits, text_fits
-from tests.system.test_nginx import NAME, NGINX, make_certificate, running_nginx
 
 pytestmark = pytest.mark.slow
 

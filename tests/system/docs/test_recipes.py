@@ -13,9 +13,9 @@ import attrs
 import pytest
 
 from tests.cli.legacy_server import old_program
+from tests.support.examples import documents, fits, text_fits
 from tests.support.server import Server
 from tests.system.docs.pages import ROOT, examples, text_of
-from tests.system.docs.test_http_api_examples import documents, fits, text_fits
 
 RECIPES = {title: text for title, _, text in (part.partition("\n") for part in text_of("guides/recipes.md").split("\n## ")[1:])}
 pytestmark = pytest.mark.slow

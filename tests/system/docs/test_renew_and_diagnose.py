@@ -18,9 +18,9 @@ import trustme
 
 from ayder.config.loading import token_hash
 from tests.support.contained_failures import watch_log
+from tests.support.examples import documents, fits, text_fits
 from tests.support.ports import free_ports
 from tests.system.docs.pages import ROOT, examples, text_of
-from tests.system.docs.test_http_api_examples import documents, fits, text_fits
 
 pytestmark = pytest.mark.slow
 TOKEN = "an-operator-of-the-manual"

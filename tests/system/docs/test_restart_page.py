@@ -15,10 +15,10 @@ import attrs
 import pytest
 
 from ayder.cli.commands.local.local_cluster import local_members, serve_flags
+from tests.support.examples import text_fits
 from tests.support.ports import free_ports
 from tests.system.chaos.http_client import Blocking
 from tests.system.docs.pages import ROOT, examples, text_of
-from tests.system.docs.test_http_api_examples import text_fits
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import attrs
 import pytest
 
 from ayder.client.testing import running_node
+from tests.support.examples import PRELUDES, run, text_fits
 from tests.support.soak import short_and_long
 from tests.system.docs.pages import FIRST, examples, text_of
-from tests.system.docs.test_http_api_examples import PRELUDES, run, text_fits
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.system.cluster.local import wait_for
+from tests.support.waiting import wait_for
 from tests.system.limits.api import TIMEOUT_S
 from tests.system.limits.generator import KIB, MIB, NAME, OneOf, Range, Request, case
 

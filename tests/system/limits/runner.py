@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.system.cluster.local import Cluster, wait_for
+from tests.support.waiting import wait_for
+from tests.system.cluster.local import Cluster
 from tests.system.limits import (  # noqa: F401
     cases_broker,
     cases_produce,

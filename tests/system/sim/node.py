@@ -30,6 +30,7 @@ from ayder.raft.messages import Message, Outbound, RequestVote, Snapshot
 from ayder.raft.progress import Limits
 from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.storage.interface import StorageFull
+from tests.support.brokers import broker_on
 from tests.system.sim.aof_disk import AofDisk, options_for
 from tests.system.sim.applier import Applying
 from tests.system.sim.background_tasks import BackgroundTasks, config_for
@@ -108,7 +109,7 @@ class SimNode:
         self.config = config_for(name, world.knobs) if world.knobs.housed else CONFIG
         self.disk: Disk | AofDisk = self.make_disk()
         self.core: Consensus | None = None
-        self.broker = Broker(config=CONFIG, store=cast(Any, Disk().index))
+        self.broker = broker_on(cast(Any, Disk().index), CONFIG)
         self.driver: SimDriver | None = None
         self.house: BackgroundTasks | None = None
         """The background tasks, in runs that enable them."""
@@ -210,11 +211,11 @@ class SimNode:
     def make_broker(self) -> Broker:
         """Create a broker on top of the disk's log and KV store."""
         if not self.world.knobs.housed:
-            return Broker(config=CONFIG, store=self.disk.index)
+            return broker_on(self.disk.index, CONFIG)
         keys = self.disk.keys if isinstance(self.disk, DataDirectoryDisk) else None
         if isinstance(self.disk, KeyedDisk):
             keys = KvStateMachine(self.disk.store, ring_bytes=self.config.kv.history_memory_bytes)
-        return Broker(config=self.config, store=self.disk.index, kv=keys, clock_ns=self.monotonic_ns)
+        return broker_on(self.disk.index, self.config, kv=keys, clock_ns=self.monotonic_ns)
 
     def make_core(self, **arguments: Any) -> Consensus:
         """Create the consensus core. Subclasses override this to change its arguments."""

@@ -15,12 +15,12 @@ import boto3
 import pytest
 from botocore.config import Config
 
+from tests.support.nginx import NGINX, running_nginx
 from tests.support.ports import free_ports
 from tests.support.server import Server, by_hypercorn, by_serve
 from tests.support.sqs import SDK_ENVIRONMENT
 from tests.system.cluster.local import Cluster
 from tests.system.docs.pages import ROOT
-from tests.system.test_nginx import NGINX, running_nginx
 
 SETTINGS = {"storage__segment_bytes": 4 << 20, "storage__segment_blocks": 20_000, "logging__level": "info"}
 
@@ -113,3 +113,13 @@ def deployed(folder: Path, kind: str) -> Iterator[Deployment]:
         servers = f"upstream ayder {{ {upstream} keepalive 16; }} server {{ listen 127.0.0.1:{port}; {locations} }}"
         with running_nginx(folder, servers, port):
             yield Deployment(folder, port, ("app", "the-secret"), cluster)
+
+
+WAIT_S = 120
+
+
+def counts(sqs, queue):
+    """Return the numbers of visible and in-flight messages."""
+    names = ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible"]
+    found = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=names)["Attributes"]
+    return tuple(int(found[name]) for name in names)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.sqs.deployments import deployed
-from tests.system.sqs.test_clients import WAIT_S, counts, eventually
+from tests.support.waiting import wait_for
+from tests.system.sqs.deployments import WAIT_S, counts, deployed
 
 pytestmark = pytest.mark.soak
 BOTOCORE_1_29 = ("boto3==1.26.165", "botocore==1.29.165", "s3transfer==0.6.2", "urllib3==1.26.20")
@@ -95,9 +95,11 @@ def test_celery(tmp_path, packages):
     ):
         assert producer.wait(WAIT_S) == 0
         expected = {"attempt 0", "attempt 1", "on time", "held"}
-        eventually(lambda: worker.poll() is not None or set(deployment.text("ran.log").splitlines()) == expected, "no task ran")
+        wait_for(
+            lambda: worker.poll() is not None or set(deployment.text("ran.log").splitlines()) == expected, "no task ran", WAIT_S
+        )
         assert worker.poll() is None
-        eventually(lambda: counts(sqs, "celery") == (0, 0), "the tasks were not acknowledged")
+        wait_for(lambda: counts(sqs, "celery") == (0, 0), "the tasks were not acknowledged", WAIT_S)
 
 
 @pytest.mark.timeout(600)

@@ -17,30 +17,18 @@ import pytest
 from tests.support.server import Server, by_serve
 from tests.support.soak import in_soak
 from tests.support.sqs import redrive_policy, signed_headers
-from tests.system.cluster.local import wait_for
+from tests.support.waiting import wait_for
 from tests.system.docs.pages import examples, text_of
-from tests.system.sqs.deployments import deployed
+from tests.system.sqs.deployments import WAIT_S, counts, deployed
 
 pytestmark = pytest.mark.slow
 GUIDE = text_of("guides/sqs.md")
 BOTO3_EXAMPLE, CELERY_EXAMPLE, CURL_EXAMPLE = examples(GUIDE)
 KINDS = ("serve", "hypercorn", "serve-nginx", "hypercorn-nginx")
-WAIT_S = 120
 
 
 def kinds(*quick):
     return pytest.mark.parametrize("kind", [kind if kind in quick else in_soak(kind, id=kind) for kind in KINDS])
-
-
-def counts(sqs, queue):
-    """Return the numbers of visible and in-flight messages."""
-    names = ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible"]
-    found = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=names)["Attributes"]
-    return tuple(int(found[name]) for name in names)
-
-
-def eventually(condition, what):
-    wait_for(lambda: condition() or None, what, WAIT_S)
 
 
 @kinds("serve", "hypercorn", "serve-nginx")
@@ -97,7 +85,7 @@ def test_a_running_node_picks_up_a_new_key_and_a_new_secret(tmp_path):
             if value == "first":
                 config.write_text(f'[[sqs.credentials]]\naccess_key_id = "app"\nsecret_file = "{secret}"\n')
             server.signal(signal.SIGHUP)
-            eventually(partial(accepts, value), "the key was not reloaded")
+            wait_for(partial(accepts, value), "the key was not reloaded", WAIT_S)
         assert not accepts("first") and "only after a restart" not in server.stderr
 
 
@@ -112,10 +100,10 @@ def test_celery_acknowledges_late_retries_and_counts_down(tmp_path, kind):
     ):
         assert producer.wait(WAIT_S) == 0
         expected = {"attempt 0", "attempt 1", "on time", "held"}
-        eventually(lambda: set(deployment.text("ran.log").splitlines()) == expected, "the tasks did not run")
-        eventually(lambda: counts(sqs, "celery") == (0, 1), "only the running task should be unacknowledged")
+        wait_for(lambda: set(deployment.text("ran.log").splitlines()) == expected, "the tasks did not run", WAIT_S)
+        wait_for(lambda: counts(sqs, "celery") == (0, 1), "only the running task should be unacknowledged", WAIT_S)
         (tmp_path / "release").touch()
-        eventually(lambda: counts(sqs, "celery") == (0, 0), "the last task was not acknowledged")
+        wait_for(lambda: counts(sqs, "celery") == (0, 0), "the last task was not acknowledged", WAIT_S)
 
 
 @pytest.mark.soak
@@ -126,7 +114,9 @@ def test_the_celery_example(tmp_path):
             deployment.program("worker.log", sys.executable, "-m", "celery", "-A", "tasks", "worker"),
             deployment.program("producer.log", sys.executable, "-c", "import tasks; tasks.add.delay(2, 3)"),
         ):
-            eventually(lambda: re.search(r"the sum is.*\b5$", deployment.text("worker.log"), re.DOTALL | re.MULTILINE), "no sum")
+            wait_for(
+                lambda: re.search(r"the sum is.*\b5$", deployment.text("worker.log"), re.DOTALL | re.MULTILINE), "no sum", WAIT_S
+            )
 
 
 @pytest.fixture(scope="module")
@@ -149,7 +139,7 @@ def test_sqs_consumer(tmp_path, kind, node_project):
         with deployment.program("consumer.log", "node", "--no-warnings", str(script)):
             for body in bodies:
                 sqs.send_message(QueueUrl=url, MessageBody=body)
-            eventually(lambda: counts(sqs, url) == (0, 0), "the messages were not deleted")
+            wait_for(lambda: counts(sqs, url) == (0, 0), "the messages were not deleted", WAIT_S)
             assert deployment.text("consumer.log").splitlines() == bodies
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from tests.system.cluster.local import wait_for
+from tests.support.waiting import wait_for
 from tests.system.sqs.deployments import deployed, kill
 
 TASKS = 10_000
@@ -36,13 +36,10 @@ def test_every_accepted_task_is_stored_once_and_runs_in_its_groups_order(tmp_pat
         def lines(name):
             return deployment.text(name).splitlines()
 
-        def wait_until(condition, what):
-            wait_for(lambda: condition() or None, what, 900)
-
         workers = [programs.enter_context(deployment.program(f"worker-{number}.log", *WORKER)) for number in range(2)]
         producer = programs.enter_context(deployment.program("producer.log", sys.executable, "-m", APP, "load", str(TASKS)))
         for accepted in (TASKS // 4, TASKS // 2):
-            wait_until(lambda: len(lines("accepted.log")) >= accepted or producer.poll() is not None, "too few sends")  # noqa: B023
+            wait_for(lambda: len(lines("accepted.log")) >= accepted or producer.poll() is not None, "too few sends", 900)  # noqa: B023
             leader = cluster.wait_leader()
             cluster.kill(leader)
             cluster.wait_leader()
@@ -56,7 +53,7 @@ def test_every_accepted_task_is_stored_once_and_runs_in_its_groups_order(tmp_pat
         accepted = lines("accepted.log")
         assert len(set(accepted)) == TASKS
         assert Counter(stored_tasks(cluster, "celery") + stored_tasks(cluster, "ordered.fifo")) == Counter(accepted)
-        wait_until(lambda: set(lines("ran.log")) == set(accepted), "some tasks never ran")
+        wait_for(lambda: set(lines("ran.log")) == set(accepted), "some tasks never ran", 900)
 
         # Delivery is at least once, so the order is that of each task's first run.
         by_group = {}

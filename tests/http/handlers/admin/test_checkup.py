@@ -1,7 +1,8 @@
 """``GET /admin/checkup``: the status of a node's peers, and where the ``dev`` token is accepted."""
 
 from tests.support.in_process import running, scoped_tokens
-from tests.support.three_nodes import three_nodes, until
+from tests.support.three_nodes import three_nodes
+from tests.support.waiting import until
 
 
 async def test_a_member_reports_the_status_of_its_peers() -> None:

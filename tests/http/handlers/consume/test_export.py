@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import base64
 import json
 
 import pytest
 
 from ayder.model.errors import AyderError
+from tests.http.handlers.consume.typed_records import numbered, send
 from tests.support.in_process import running, scoped_tokens
 
-TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 ORDER = {"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]}
-
-
-async def send(client, *records, topic="t", partition=0):
-    """Produce records given as values or as the lines of a typed batch."""
-    lines = [one if isinstance(one, dict) else {"value_b64": base64.b64encode(one).decode()} for one in records]
-    body = "\n".join(map(json.dumps, lines)).encode()
-    await client.call("POST", f"/broker/topics/{topic}/produce-ndjson?partition={partition}", body, headers=TYPED, ok=200)
 
 
 async def export(client, query="", *, after_first_chunk=None, chunks=None):
@@ -33,10 +25,6 @@ async def export(client, query="", *, after_first_chunk=None, chunks=None):
 
     await response.stream(receive)
     return [json.loads(line) for line in b"".join(chunks).splitlines()]
-
-
-def numbered(count):
-    return [b'{"n":%d}' % n for n in range(count)]
 
 
 async def test_export_covers_all_partitions_up_to_a_fixed_end_in_small_chunks():

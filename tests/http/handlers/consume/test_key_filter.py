@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from ayder.broker import record_filter
-from tests.http.handlers.consume.test_export import numbered, send
+from tests.http.handlers.consume.typed_records import numbered, send
 from tests.support.in_process import running
 
 PATHS = ["/broker/topics/t/records", "/broker/topics/t/0/records", "/broker/consume/t/g/0"]

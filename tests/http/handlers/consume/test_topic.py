@@ -14,12 +14,11 @@ from ayder.broker.state.partition import IdempotencyWindow, Partition
 from ayder.http.encoding.pages import render_binary
 from ayder.model.records import partition_uid
 from tests.http.event_collector import EVENT_STREAM
-from tests.http.handlers.consume.test_tail import Subscriber, tails
-from tests.http.handlers.produce.test_rocket import restart
-from tests.http.handlers.produce.test_rocket_cluster import hand_over
-from tests.raft.waiting import settled, until
+from tests.http.handlers.rocket_epochs import restart
+from tests.http.tails import Subscriber, tails
 from tests.support.in_process import Client, running, scoped_tokens
-from tests.support.three_nodes import three_nodes
+from tests.support.three_nodes import hand_over, three_nodes
+from tests.support.waiting import settled, until
 
 RECORDS = "/broker/topics/t/records"
 

@@ -3,48 +3,28 @@
 from __future__ import annotations
 
 import gzip
-import re
-from collections import Counter
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-import trio
-import trio.testing
 
-from ayder.config.loading import load_config
-from ayder.http.connection.head_templates import HeadTemplates
 from ayder.http.connection.listener import HttpServer
-from ayder.http.serve import ServedNode
-from ayder.node.node import open_node
-from tests.http.sockets import PATIENCE_S, connect
-from tests.http.template_helpers import EagerTemplates, NoTemplates
-from tests.http.toy import read_answers
-from tests.support.in_process import Client
-
-AUTH = "Authorization: Bearer dev"
-ORIGIN = "https://app.example"
-FLAGS = {"storage.log": "memory", "http.port": "0", "http.cors_origins": f'["{ORIGIN}"]'}
-VARYING = re.compile(
-    rb"(?i)(?<=date: )[^\r]+|(?<=reset: )\d+|(?<=after: )\d+|(?<=dur=)[\d.]+|(?<=_us\":)\d+|(?<=_ms\":)\d+|(?<=length: )\d+"
-    rb"|(?<=_after\":)\d+|(?<=topic-id: )\w+"
+from tests.http.conversations import (
+    AUTH,
+    ORIGIN,
+    Act,
+    begin_drain,
+    compare,
+    delete_topic,
+    produce,
+    read_everything,
+    refuse_writes,
 )
-
-Act = Callable[[Client, HttpServer], Awaitable[object]]
-
-
-def produce(value: bytes, *lines: str, topic: str = "t", query: str = "?partition=0") -> bytes:
-    fields = [f"POST /broker/topics/{topic}/produce{query} HTTP/1.1", "Host: localhost", AUTH, *lines]
-    return "\r\n".join([*fields, f"Content-Length: {len(value)}", "", ""]).encode() + value
+from tests.support.in_process import Client
 
 
 def same(*values: bytes, **rest: Any) -> list[tuple[bytes, int]]:
     """Return steps that send each request after the previous response has arrived."""
     return [(produce(value, **rest), 1) for value in values]
-
-
-async def delete_topic(client: Client, _server: HttpServer) -> None:
-    await client.call("DELETE", "/broker/topics/t", ok=200)
 
 
 async def create_with_partitions(client: Client, _server: HttpServer) -> None:
@@ -54,18 +34,6 @@ async def create_with_partitions(client: Client, _server: HttpServer) -> None:
 async def check_values(client: Client, _server: HttpServer) -> None:
     await client.call("PUT", "/schemas/s", {"type": "avro", "schema": '"string"'}, ok=200)
     await client.call("PUT", "/broker/topics/t/schema", {"name": "s"}, ok=200)
-
-
-async def refuse_writes(client: Client, _server: HttpServer) -> None:
-    client.node.broker.driver.refuse_until_ns = 1 << 62
-
-
-async def begin_drain(_client: Client, server: HttpServer) -> None:
-    server.state.drain()
-
-
-async def read_everything(_client: Client, _server: HttpServer) -> None:
-    await trio.testing.wait_all_tasks_blocked(0.01)
 
 
 async def create_rocket(client: Client, _server: HttpServer) -> None:
@@ -208,63 +176,6 @@ CONVERSATIONS: dict[str, list[tuple[bytes, int] | Act]] = {
     "a rocket topic without room": [create_rocket, *same(b"one", b"two"), fill_memory, *same(b"six", b"ten")],
     "a server that stops": [*same(b"one", b"two"), begin_drain, *same(b"six")],
 }
-
-
-async def converse(
-    steps: list[tuple[bytes, int] | Act],
-    templates: HeadTemplates,
-    toml: str | None = None,
-) -> tuple[bytes, list[dict[str, Any]], Counter[Any]]:
-    """Return what the client read, the records in the topic, and the request metrics."""
-    config = load_config(FLAGS, {}, toml)
-    async with open_node(config) as node, trio.open_nursery() as nursery:
-        served = ServedNode(node)
-        server = HttpServer(served.application, config.http, served.poller)
-        server.state.templates = templates
-        await nursery.start(server.serve)
-        served.add_server(server.state)
-        await node.wait_ready()
-        client = Client(node, served.application)
-        received = b""
-        async with await connect(server) as stream:
-            for step in steps:
-                if callable(step):
-                    await step(client, server)
-                    continue
-                sent, answers = step
-                await stream.send_all(sent)
-                received += await read_answered(stream, answers) if answers else b""
-                await trio.testing.wait_all_tasks_blocked(0 if answers else 0.01)
-            await stream.send_eof()
-            with trio.fail_after(PATIENCE_S):
-                async for data in stream:
-                    received += data
-        said = await client.call("GET", "/broker/topics/t/0/records?limit=100")
-        held = [one | {"timestamp_ms": 0} for one in said.json()["messages"]] if said.status == 200 else []
-        counted = Counter({key: sum(each.counts) for key, each in node.metrics._requests.items()})
-        nursery.cancel_scope.cancel()
-    return VARYING.sub(b"*", received), held, counted
-
-
-async def read_answered(stream: trio.SocketStream, count: int) -> bytes:
-    received = b""
-    with trio.fail_after(PATIENCE_S):
-        while True:
-            data = await stream.receive_some()
-            received += data
-            try:
-                if not data or len(read_answers(received)) >= count:
-                    return received
-            except (AssertionError, KeyError, ValueError):
-                continue
-
-
-async def compare(steps: list[tuple[bytes, int] | Act], toml: str | None = None) -> bytes:
-    """Check that templates make no difference to a conversation, and return what the client read."""
-    cached = await converse(steps, EagerTemplates(), toml)
-    assert cached == await converse(steps, NoTemplates(), toml)
-    assert cached[0].startswith(b"HTTP/1.")
-    return cached[0]
 
 
 @pytest.mark.parametrize("steps", CONVERSATIONS.values(), ids=CONVERSATIONS)

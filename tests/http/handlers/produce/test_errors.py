@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.http.handlers.produce.test_produce import everything, values, with_topic
+from tests.http.handlers.produce.stored_records import everything, values, with_topic
 from tests.support.in_process import running
 
 RECORDS = {b"content-type": b"application/vnd.ayder.records+ndjson"}

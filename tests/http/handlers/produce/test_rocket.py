@@ -11,7 +11,6 @@ import pytest
 import trio
 import trio.testing
 
-from ayder.broker.broker import Broker
 from ayder.broker.proposals import Proposals
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.config.loading import load_config
@@ -21,7 +20,10 @@ from ayder.model.entries import EntryKind
 from ayder.runtime.poller import Poller
 from ayder.storage.interface import LogStore
 from ayder.supervision import Supervisor
+from tests.http.handlers.rocket_epochs import restart
+from tests.support.brokers import broker_on
 from tests.support.in_process import Client, running
+from tests.support.waiting import until
 
 TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 CLAIMS = {"batch_id": 0, "sealed": False, "durable": False, "mode": "rocket", "synced": None}
@@ -36,11 +38,6 @@ async def rocket(client: Client, name: str = "r", partitions: int = 1, **more: o
 async def append(client: Client, value: bytes = b"v", query: str = "partition=0", *, ok: int = 200, **headers: str) -> Any:
     named = {name.replace("_", "-").encode(): value.encode() for name, value in headers.items()}
     return (await client.call("POST", f"/broker/topics/r/produce?{query}", value, headers=named, ok=ok)).json()
-
-
-def restart(client: Client) -> None:
-    """Simulate a re-election of this node: the term advances and in-memory records are lost."""
-    client.node.driver.consensus.current_term += 1
 
 
 # -- produce responses ------------------------------------------------------------------------------------------
@@ -155,14 +152,6 @@ async def test_a_long_poll_returns_when_a_record_arrives(nursery: trio.Nursery) 
         await append(client, b"news")
         await until(lambda: seen)
         assert seen[0]["messages"][0]["value"] == "news"
-
-
-async def until(condition: Any) -> None:
-    """The timeout only keeps a failing test from hanging."""
-    with trio.fail_after(30):
-        while not condition():
-            await trio.testing.wait_all_tasks_blocked()
-            await trio.sleep(0.001)
 
 
 class Stream:
@@ -456,7 +445,7 @@ async def test_rk4_a_busy_log_delays_large_groups_of_responses_but_not_small_one
 
 def _idle_rocket_topics(poller: Poller) -> RocketTopics:
     config = load_config({"storage.log": "memory"}, {}, "")
-    broker = Broker(config=config, store=cast(LogStore, SimpleNamespace(survives_restart=False)))
+    broker = broker_on(cast(LogStore, SimpleNamespace(survives_restart=False)), config)
     return RocketTopics(
         config=config,
         state=broker.state,

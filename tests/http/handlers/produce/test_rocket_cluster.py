@@ -6,8 +6,8 @@ from typing import Any
 
 import trio
 
-from tests.support.in_process import Client
-from tests.support.three_nodes import Cluster, name_of, three_nodes, until
+from tests.support.three_nodes import Cluster, hand_over, name_of, three_nodes
+from tests.support.waiting import until
 
 PRODUCE = "/broker/topics/r/produce?partition=0"
 RECORDS = "/broker/topics/r/0/records"
@@ -21,14 +21,6 @@ async def begin(cluster: Cluster) -> str:
     await leader.post("/broker/commit", {"topic": "r", "group": "g", "partition": 0, "offset": 0})
     await cluster.settle()
     return str(epoch)
-
-
-async def hand_over(cluster: Cluster) -> Client:
-    """Transfer leadership to another node."""
-    old = cluster.leader
-    await old.post("/ha/transfer", {"node_id": name_of(cluster.followers[0])})
-    await until(lambda: not old.node.driver.ready)
-    return await cluster.settle()
 
 
 async def test_followers_store_nothing_and_redirect_to_the_leader() -> None:

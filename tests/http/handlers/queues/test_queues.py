@@ -5,46 +5,19 @@ from __future__ import annotations
 import time
 from typing import Any
 
-import msgspec
 import pytest
 import trio
 
 from ayder.broker.queues.coordinator import QueueCoordinator
+from tests.http.handlers.queues.queue_requests import QUEUE, keyed, put, receipts, receive, values
 from tests.support.clocks import Clocks
-from tests.support.in_process import Client, running, scoped_tokens
-
-QUEUE = "/broker/queue/t/g"
+from tests.support.in_process import running, scoped_tokens
 
 
 @pytest.fixture(autouse=True)
 def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
     """Freeze log time until the test advances it."""
     return Clocks().use(monkeypatch)
-
-
-async def receive(client: Client, query: str = "", queue: str = QUEUE) -> list[dict[str, Any]]:
-    page = await client.post(f"{queue}/receive?{query}")
-    assert page["count"] == len(page["messages"])
-    return list(page["messages"])
-
-
-def receipts(messages: list[dict[str, Any]], **fields: object) -> dict[str, Any]:
-    return {"receipts": [message["receipt"] for message in messages], **fields}
-
-
-def values(messages: list[dict[str, Any]]) -> list[str]:
-    return [message["value"] for message in messages]
-
-
-async def put(client: Client, ok: int | None = 200, **settings: object) -> Any:
-    return (await client.call("PUT", QUEUE, settings, ok=ok)).json()
-
-
-async def keyed(client: Client, *records: tuple[str, str], topic: str = "t") -> None:
-    """Produce keyed records to partition 0."""
-    lines = b"\n".join(msgspec.json.encode({"key": key, "value": value, "partition": 0}) for key, value in records)
-    headers = {b"content-type": b"application/vnd.ayder.records+ndjson"}
-    await client.call("POST", f"/broker/topics/{topic}/produce-ndjson", lines, headers=headers, ok=200)
 
 
 # -- record life cycle ------------------------------------------------------------------------------------------

@@ -4,42 +4,20 @@ from __future__ import annotations
 
 import random
 
-import msgspec
 import pytest
 import trio
 import trio.testing
 
 from ayder.broker.queues import redrive
 from ayder.broker.state.topics import partition_for_key
-from tests.http.handlers.queues.test_queues import QUEUE, put, receipts, receive, values
+from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
-
-TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 
 
 @pytest.fixture(autouse=True)
 def clocks(monkeypatch):
     return Clocks().use(monkeypatch)
-
-
-async def send(client, *records, topic="t", ok=200):
-    body = b"\n".join(map(msgspec.json.encode, records))
-    return (await client.call("POST", f"/broker/topics/{topic}/produce-ndjson", body, headers=TYPED, ok=ok)).json()
-
-
-async def create(client, partitions=1, **settings):
-    await client.post("/broker/topics", {"name": "t", "partitions": partitions})
-    await put(client, max_attempts=1, dead_letter="dead", **settings)
-
-
-async def finish_all(client, verb, queue=QUEUE, limit=1):
-    """Acknowledge or nack every record, and return the records."""
-    seen = []
-    while held := await receive(client, f"limit={limit}&worker=w", queue):
-        await client.post(f"{queue}/{verb}", receipts(held))
-        seen += held
-    return seen
 
 
 async def redrive_all(client, between=None, **body):

@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from ayder.broker.queues import health, limits
-from tests.http.handlers.queues.test_queues import QUEUE, put, receipts, receive, values
-from tests.http.handlers.queues.test_redrive import create, send
+from tests.http.handlers.queues.queue_requests import QUEUE, create, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens
 

@@ -3,8 +3,7 @@
 import pytest
 
 from ayder.broker.queues import erased_delays
-from tests.http.handlers.queues.test_queues import QUEUE, keyed, put, receipts, receive, values
-from tests.http.handlers.queues.test_redrive import create, send
+from tests.http.handlers.queues.queue_requests import QUEUE, create, keyed, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
 

@@ -1,0 +1,52 @@
+"""Wait for a condition: ``until`` in Trio, and ``wait_for`` in synchronous code.
+
+Both return the condition's first true value. Their time limit only keeps a failing test from hanging.
+"""
+
+import math
+import time
+
+import trio
+import trio.testing
+
+_NEVER_HELD = "the condition never held"
+
+
+async def until(condition, complaint=_NEVER_HELD, seconds=30):
+    """Poll ``condition`` on Trio's clock. ``complaint`` is the message of the ``TimeoutError``, or a function that returns it.
+
+    A ``MockClock`` that only the test advances is left alone: the condition then depends on a thread, which needs real time.
+    """
+    clock = trio.lowlevel.current_clock()
+    is_frozen = isinstance(clock, trio.testing.MockClock) and clock.rate == 0 and clock.autojump_threshold == math.inf
+    now = time.monotonic if is_frozen else trio.current_time
+    deadline = now() + seconds
+    while not (value := condition()):
+        if now() >= deadline:
+            raise _timeout(complaint)
+        if is_frozen:
+            await trio.lowlevel.checkpoint()
+            time.sleep(0.0002)
+        else:
+            await trio.sleep(0.005)
+    return value
+
+
+def wait_for(condition, complaint=_NEVER_HELD, seconds=60):
+    """Poll ``condition`` in real time. The arguments are those of ``until``."""
+    deadline = time.monotonic() + seconds
+    while not (value := condition()):
+        if time.monotonic() >= deadline:
+            raise _timeout(complaint)
+        time.sleep(0.02)
+    return value
+
+
+async def settled():
+    """Wait until the event loop has finished all work that does not need the disk."""
+    for _ in range(20):
+        await trio.lowlevel.checkpoint()
+
+
+def _timeout(complaint):
+    return TimeoutError(complaint() if callable(complaint) else complaint)
