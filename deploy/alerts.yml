@@ -30,6 +30,10 @@ groups:
         expr: ayder_archive_lag_seconds > 60
         for: 1m
         annotations: {summary: "the archive lags by {{ $value }} seconds; see /ready on {{ $labels.instance }}"}
+      - alert: AyderPackingBehind
+        expr: ayder_packing_behind == 1
+        for: 10m
+        annotations: {summary: "the log of {{ $labels.instance }} grows faster than it is packed; its /ready gives the reason"}
       - alert: AyderDiskNearlyFull # needs the node exporter (adapt the mount point) or the kubelet
         expr: >-
           node_filesystem_avail_bytes{mountpoint="/var/lib/ayder"} / node_filesystem_size_bytes < 0.1

@@ -96,7 +96,7 @@ class KvFlusher:
         self._exports = exports
         self._config, self._directory = log.config.kv, f"{log.config.storage.data_dir}/kv"
         self._export_bytes = log.config.kv.export_bytes
-        self._exported_history_bytes = 0
+        self._exported_history_bytes = self._store.backend.history_bytes
         """The size of the history in the last export. With large values, that is most of the file."""
         self._flush_interval_s = log.config.kv.flush_interval_ms / 1000
         self._flushing = trio.Lock()
@@ -332,6 +332,15 @@ class KvFlusher:
         if self._exports is None:
             return 0
         return await trio.to_thread.run_sync(self._exports.newest_intact)
+
+    async def export_cost_bytes(self) -> int:
+        """Estimate how many bytes ``export_changes`` would write, which is 0 if the newest export is still current."""
+        if self._exports is None:
+            return 0
+        *_, state_hash = await trio.to_thread.run_sync(self._exported, self._store.applied_index)
+        if state_hash == self._store.state_hash:
+            return 0
+        return self._store.live_bytes + self._store.backend.history_bytes + self._store.dirty_bytes
 
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Write a KV export file unless the newest one is still current, and return the current export's log index.

@@ -132,6 +132,31 @@ class Mask:
         return _without(run, erased) if erased else data
 
 
+class SearchMask(Mask):
+    """Selects what ``mask`` does, and also the records with an erased key in any deleted topic.
+
+    An erasure has no end offsets for a topic that was deleted before it, and the names of deleted topics are not kept. Use this
+    mask only to find the files to rewrite: any rewrite drops the records of deleted topics.
+    """
+
+    __slots__ = ("_is_deleted",)
+
+    def __init__(self, mask: Mask, is_deleted: Callable[[int], bool]) -> None:
+        self.deleted, self._ends, self._by_salt = mask.deleted, mask._ends, mask._by_salt  # noqa: SLF001  (its base class)
+        self._is_deleted = is_deleted
+
+    def __bool__(self) -> bool:
+        return bool(self._by_salt)
+
+    def covers(self, uid: int, offset: int) -> bool:
+        return self._is_deleted(topic_of(uid)) or super().covers(uid, offset)
+
+    def erased_among(self, uid: int, base_offset: int, keys: Sequence[bytes]) -> list[int]:
+        if self._is_deleted(topic_of(uid)):
+            return self._matching(keys, lambda _ends, _index: True)
+        return super().erased_among(uid, base_offset, keys)
+
+
 def emptied(run: Run, erased: set[int]) -> bytes:
     """Encode the batch ``run`` with the records at the ``erased`` indexes emptied, for a log entry that will be replayed.
 

@@ -121,6 +121,8 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_aof_generation": "Number of the segment that is being written; grows as segments fill",
     "ayder_log_bytes": "Total size of all log segments",
     "ayder_log_packed_bytes": "Total size of the log segments that are packed",
+    "ayder_packing_backlog_bytes": "Total size of the log segments that are old enough to be packed, but are not",
+    "ayder_packing_behind": "1 while the packing backlog keeps growing",
     "ayder_log_payload_bytes": "Total size of the retained keys and values, before compression",
     "ayder_log_segments": "Number of log segment files",
     "ayder_log_first_index": "Index of the oldest log entry",

@@ -25,6 +25,9 @@ class LogDependent(Protocol):
     async def exported_index(self) -> LogIndex:
         """Return the log index of the newest intact export file, or 0 if there is none."""
 
+    async def export_cost_bytes(self) -> int:
+        """Estimate how many bytes ``export_changes`` would write."""
+
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Ensure that an export file includes all changes so far, and return its log index, or 0 if the state is unused.
 

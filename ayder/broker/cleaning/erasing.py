@@ -7,8 +7,9 @@ Every step may be repeated.
 2. A restart replays the log from one of the two newest checkpoints (saved states). New checkpoints are written until both are
    past the erasure, so that no restart needs the original entries.
 3. Lagging followers get a moment to fetch those entries.
-4. The segments are searched for erased records, and those that have any are rewritten. Searching a long log
-   can take a long time, so the results are kept for the next attempt.
+4. The segments are searched for erased records, including those that retention has deleted and those of deleted topics.
+   The segments that have any are rewritten. Searching a long log can take a long time, so the results are kept for the next
+   attempt.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from ayder.broker.cleaning.sealing import Sealer
 from ayder.broker.collection import by_uid
 from ayder.broker.erasure_mask import ErasedRecords
 from ayder.model.entries import LogIndex
-from ayder.model.erasure import Mask
+from ayder.model.erasure import Mask, SearchMask
 from ayder.model.errors import CorruptLog
 from ayder.raft.driver import Driver
 from ayder.storage.capabilities import erases_records
@@ -121,6 +122,8 @@ class SegmentEraser:
         async with self._collecting, self._disk.using_reserve():
             if self._erased.replacements != replacements:
                 return False  # a snapshot was installed, and its segments reuse the same ids
+            if any(map(self._eligibility.is_deleted, self._eligibility.log_starts())):
+                return False  # a backup is starting, and a rewrite would keep the records of a deleted topic for it
             await self._packer.check_level()
             self._packer.prepare_store()
             log_starts, released_ids = by_uid(self._eligibility.log_starts()), {info.segment_id for info in released}
@@ -136,6 +139,7 @@ class SegmentEraser:
 
     async def _search(self, store: ErasingLogStore, mask: Mask, until: LogIndex) -> list[SegmentInfo]:
         """Search the segments up to ``until`` that have not been searched yet, and return all that contain erased records."""
+        mask = SearchMask(mask, self._eligibility.is_deleted)
         for info in self._sealed_until(until):
             if info not in self._holds_erased:
                 with self._isolated(info):

@@ -198,6 +198,8 @@ def _gauges(context: Context) -> dict[str, float]:
         "ayder_log_segments": len(segments),
         "ayder_log_bytes": sum(segment.size_bytes for segment in segments),
         "ayder_log_packed_bytes": sum(segment.size_bytes for segment in segments if segment.packed),
+        "ayder_packing_backlog_bytes": context.cleaner.packer.backlog.size_bytes,
+        "ayder_packing_behind": int(context.cleaner.packer.is_falling_behind),
         "ayder_log_first_index": broker.store.first_index,
         "ayder_log_last_index": broker.store.last_index,
         "ayder_log_collectable_index": context.cleaner.sealer.collectable_index,
