@@ -6,8 +6,8 @@ bytes, re-encoded text, parsed records) counts from the moment it is produced un
 One request may exceed the limit while all others together use at most an eighth of it. Otherwise a request that expands to more
 than the whole budget would get a retryable 503 forever. Other limits bound the size of a single request.
 
-Public endpoints, such as webhooks, read a body before they know its sender. Their bodies get only a quarter of the budget, so
-that unauthenticated clients cannot shut out the others.
+Public endpoints, such as webhooks, read a body before they know its sender. Until then, their bodies get only a quarter of the
+budget, so that unauthenticated clients cannot shut out the others.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class BodyBudget:
 
     def for_request(self, request: Request) -> BodyBudget:
         """Return the budget that a routed request's body counts against."""
-        if not isinstance(request.route, Match) or request.route.route.scope is not None:
+        if not isinstance(request.route, Match) or request.route.route.scope is not None or request.principal.has_token:
             return self
         if self._public is None:
             self._public = _Share(self)

@@ -77,7 +77,7 @@ class Toy:
                 return Response(200, b"x" * 1_000_000)
         return Response(200, request.body or b"ok", headers=((b"x-method", request.method.encode()),))
 
-    def refuse(self, code: ErrorCode, message: str) -> Response:
+    def refuse(self, code: ErrorCode, message: str, request: Request | None = None) -> Response:
         return refusal(code, message)
 
 

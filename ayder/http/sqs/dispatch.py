@@ -14,7 +14,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
-from typing import Any, Final, cast
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -22,17 +22,17 @@ import msgspec
 import trio
 
 from ayder.http.access.audit import audit_request
-from ayder.http.auth import Principal
 from ayder.http.context import Context, reads_are_current, require_ready
 from ayder.http.errors import error_response
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.router import Match, Route
-from ayder.http.sqs import management, moving, query_protocol, receipts, receiving, requests, sending
+from ayder.http.sqs import json_protocol, management, moving, query_protocol, receipts, receiving, requests, sending
 from ayder.http.sqs.catalog import Call
 from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter, render
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
 from ayder.http.sqs.signature import verify
+from ayder.http.threads import parse_body
 from ayder.model.errors import AyderError, ErrorCode
 
 _TARGET_PREFIX: Final = "AmazonSQS."
@@ -41,6 +41,8 @@ _SENDS: Final = ("SendMessage", "SendMessageBatch")
 _MAX_SEND_BODY_BYTES: Final = 4 << 20
 """JSON escapes and percent-encoding can triple the size of a 1 MiB message."""
 _MAX_OTHER_BODY_BYTES: Final = 256 << 10
+_MAX_INLINE_JSON_BYTES: Final = 128 << 10
+_MAX_INLINE_FORM_BYTES: Final = 16 << 10
 _MISSING_FIELD: Final = re.compile(r"Object missing required field `(\w+)`")
 _PERMISSIONS: Final = ("AddPermission", "RemovePermission")
 _ONLY_AT_ROOT: Final = ("CreateQueue", "ListQueues")
@@ -127,38 +129,48 @@ def handle(context: Context, request: Request, queue_name: str) -> HandlerResult
     ``queue_name`` is the queue at whose URL the request arrived, or empty. It is the default of ``QueueUrl``.
     """
     target = request.headers.get(b"x-amz-target")
-    is_query = target is None
-    names_operation = not is_query or b"Action=" in request.body or b"Action=" in request.query
+    names_operation = target is not None or b"Action=" in request.body or b"Action=" in request.query
     if request.method == "HEAD" or not names_operation:
         return _not_an_operation(context, request, queue_name)
-    is_first_call = not request.principal.has_token  # ``_admit`` sets the principal
-    if is_query and is_first_call:
-        _adapt_route(request, is_query=True, is_receive=False)
-    now_s = time.time()
-    principal, region, body_hash = verify(request, context.authenticator, now_s)
-    fields, respond = None, cast("Callable[[object], Response]", response)
+    is_first_call = not request.principal.has_token
+    signed = verify(request, context.authenticator, time.time())
+    if is_first_call:
+        request.principal = signed.principal
+
+    def dispatch(name: str, fields: Any) -> HandlerResult:
+        body_type, operation = OPERATIONS[name]
+        body = fields if type(fields) is body_type else _convert(body_type, fields, queue_name)
+        if not context.broker.driver.ready:
+            request.is_repeatable = _is_repeatable(name, request, body)
+        require_ready(context)
+        respond: Callable[[object], Response] = partial(query_protocol.response, name) if target is None else response
+        return operation(Call(context, request, signed.principal, signed.region, signed.body_hash, name, respond), body)
+
+    def dispatch_form(form: tuple[str, Any]) -> HandlerResult:
+        _admit(context, request, form[0], is_first_call=is_first_call, is_at_queue=bool(queue_name))
+        return dispatch(*form)
+
     if target is None:
         _check_size("SendMessage", request.body)  # the operation is not yet known, so apply the highest limit
-        name, fields = query_protocol.parse_request(request)
-        respond = partial(query_protocol.response, name)
-    else:
-        name = target.decode("latin-1").removeprefix(_TARGET_PREFIX)
+        parse_form = partial(query_protocol.parse_request, request)
+        return parse_body(request, parse_form, dispatch_form, max_inline_bytes=_MAX_INLINE_FORM_BYTES)
+    name = target.decode("latin-1").removeprefix(_TARGET_PREFIX)
+    _admit(context, request, name, is_first_call=is_first_call, is_at_queue=False)
+    parse = partial(json_protocol.parse_request, name, OPERATIONS[name][0], request.body)
+    return parse_body(request, parse, partial(dispatch, name), max_inline_bytes=_MAX_INLINE_JSON_BYTES)
+
+
+def _admit(context: Context, request: Request, name: str, *, is_first_call: bool, is_at_queue: bool) -> None:
+    """Apply the limits of the operation ``name``. ``is_at_queue`` is true for a Query request at a queue's URL."""
     if is_first_call:
         if name == _RECEIVE:
-            _adapt_route(request, is_query=is_query, is_receive=True)
-        _admit(context, request, principal, name, now_s)
+            request.route = Match(_receive_route(request.route.route), request.route.parameters)
+        _apply_rate_limit(context, request, name)
     if name in _PERMISSIONS:
         raise SqsError("UnsupportedOperation", f"{name} is not supported. Access is controlled by the scopes in sqs.credentials.")
-    is_at_wrong_url = is_query and queue_name and name in _ONLY_AT_ROOT
-    if name not in OPERATIONS or is_at_wrong_url:
+    if name not in OPERATIONS or (is_at_queue and name in _ONLY_AT_ROOT):
         raise SqsError("InvalidAction", f"The action {name} is not valid for this endpoint.")
     _check_size(name, request.body)
-    body_type, operation = OPERATIONS[name]
-    body = _decode(body_type, request.body, fields, queue_name)
-    if not context.broker.driver.ready:
-        request.is_repeatable = _is_repeatable(name, request, body)
-    require_ready(context)
-    return operation(Call(context, request, principal, region, body_hash, name, respond), body)
 
 
 def _is_repeatable(name: str, request: Request, body: Any) -> bool:
@@ -173,10 +185,8 @@ def _is_repeatable(name: str, request: Request, body: Any) -> bool:
     return bool(request.headers.get(b"amz-sdk-invocation-id") or body.queue_url.rstrip("/").endswith(".fifo"))
 
 
-def _admit(context: Context, request: Request, principal: Principal, name: str, now_s: float) -> None:
-    """Record ``principal`` as the request's client and apply its rate limit. ``name`` is the SQS operation."""
-    request.principal = principal
-    if usage := context.rate_limiter.usage_of(principal, now_s):
+def _apply_rate_limit(context: Context, request: Request, name: str) -> None:
+    if usage := context.rate_limiter.usage_of(request.principal, now_s := time.time()):
         try:
             request.response_lines = usage.count(now_s)
         except AyderError as error:
@@ -187,21 +197,29 @@ def _admit(context: Context, request: Request, principal: Principal, name: str, 
             raise throttled from None
 
 
-def _adapt_route(request: Request, *, is_query: bool, is_receive: bool) -> None:
-    """Tell the application how to render this request's errors, and whether to forward it as a long poll."""
-    request.route = Match(_route_for(request.route.route, is_query, is_receive), request.route.parameters)
+def render_error(request: Request, error: AyderError) -> Response | None:
+    """Return the response for an error in the request's protocol, or ``None`` if the caller is not an SQS client.
+
+    The body may not have been read yet.
+    """
+    headers = request.headers
+    if b"x-amz-target" in headers:
+        return render(error)
+    is_form = headers.get(b"content-type", b"").lower().startswith(b"application/x-www-form-urlencoded")
+    is_signed = headers.get(b"authorization", b"").startswith(b"AWS4-")
+    is_query = is_form or is_signed or b"Action=" in request.query or b"Action=" in request.body
+    return query_protocol.render_error(error) if is_query else None
 
 
 @lru_cache(16)
-def _route_for(route: Route, is_query: bool, is_receive: bool) -> Route:
-    if not is_receive:
-        return attrs.evolve(route, render_error=query_protocol.render_error if is_query else render)
+def _receive_route(route: Route) -> Route:
+    """Return a copy of ``route`` that the application forwards as a long poll."""
     time_limit_ms = (route.time_limit_ms or 0) + MAX_WAIT_S * 1000
-    return attrs.evolve(route, long_poll=True, time_limit_ms=time_limit_ms, render_error=partial(_render_receive_error, is_query))
+    return attrs.evolve(route, long_poll=True, time_limit_ms=time_limit_ms, render_error=_render_receive_error)
 
 
-def _render_receive_error(is_query: bool, error: AyderError) -> Response:
-    """Render the error of a ``ReceiveMessage`` request, in the Query protocol if ``is_query`` is true and otherwise as JSON.
+def _render_receive_error(request: Request, error: AyderError) -> Response | None:
+    """Render the error of a ``ReceiveMessage`` request.
 
     A receive that a failover or restart interrupted gets an empty result instead, because a 5xx stops some Celery workers.
 
@@ -209,8 +227,8 @@ def _render_receive_error(is_query: bool, error: AyderError) -> Response:
     If the cluster stays without a leader, the next receive fails.
     """
     if error.code in (ErrorCode.COMMIT_TIMEOUT, ErrorCode.SHUTTING_DOWN):
-        return query_protocol.response(_RECEIVE, {}) if is_query else response({})
-    return query_protocol.render_error(error) if is_query else render(error)
+        return response({}) if b"x-amz-target" in request.headers else query_protocol.response(_RECEIVE, {})
+    return render_error(request, error)
 
 
 def _check_size(name: str, body: bytes) -> None:
@@ -220,14 +238,9 @@ def _check_size(name: str, body: bytes) -> None:
         raise SqsError(error_name, f"The request has {len(body)} bytes, but the maximum is {limit}.")
 
 
-def _decode(body_type: type, body: bytes, fields: Any, queue_name: str) -> object:
-    """Validate the ``fields`` of a Query request, or decode ``body`` as JSON if they are ``None``. Raises ``SqsError``."""
+def _convert(body_type: type, fields: Any, queue_name: str) -> object:
+    """Validate a request's plain values, in which numbers may be strings. Raises ``SqsError``."""
     try:
-        if fields is None:
-            try:
-                return msgspec.json.decode(body or b"{}", type=body_type)
-            except msgspec.ValidationError:  # few requests need the slower, lenient conversion
-                fields = _without_nulls(msgspec.json.decode(body or b"{}"))
         if queue_name and isinstance(fields, dict):
             fields.setdefault("QueueUrl", queue_name)
         return msgspec.convert(fields, body_type, strict=False)
@@ -235,16 +248,6 @@ def _decode(body_type: type, body: bytes, fields: Any, queue_name: str) -> objec
         if missing := _MISSING_FIELD.match(str(error)):
             raise missing_parameter(missing[1]) from None
         raise invalid_value(f"{error}.") from None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise SqsError("SerializationException", f"The request body is not valid JSON: {error}.") from None
-
-
-def _without_nulls(value: object) -> object:
-    if isinstance(value, dict):
-        return {name: _without_nulls(member) for name, member in value.items() if member is not None}
-    if isinstance(value, list):
-        return [_without_nulls(element) for element in value if element is not None]
-    return value
 
 
 def _not_an_operation(context: Context, request: Request, queue_name: str) -> Response:

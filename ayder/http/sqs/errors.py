@@ -33,7 +33,8 @@ _NAMES: Final = {
     ErrorCode.TOPIC_EXISTS: "QueueNameExists",
 }
 _NAMES_BY_STATUS: Final = {
-    429: "RequestThrottled", 500: "InternalFailure", 503: "ServiceUnavailable", 504: "RequestTimeout", 507: "OverLimit",
+    408: "RequestTimeout", 429: "RequestThrottled", 500: "InternalFailure", 503: "ServiceUnavailable", 504: "RequestTimeout",
+    507: "OverLimit",
 }  # fmt: skip
 
 

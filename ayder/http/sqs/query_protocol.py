@@ -9,14 +9,16 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 import msgspec
 
 from ayder.http.messages import Request, Response
+from ayder.http.parsing.forms import form_decoded
 from ayder.http.sqs.errors import SqsError, missing_parameter, retry_headers, translated
+from ayder.http.sqs.requests import NOT_UNICODE, SEND_BATCH
 from ayder.http.sqs.responses import request_id
 from ayder.model.errors import AyderError
+from ayder.model.work_meter import WorkMeter
 
 _MAX_PARAMETERS: Final = 2000
 _MAX_DEPTH: Final = 8
@@ -51,29 +53,52 @@ _ESCAPES: Final = (("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ('"', "&quot;")
 
 
 # -- requests -----------------------------------------------------------------------------------------------------
-def parse_request(request: Request) -> tuple[str, dict[str, Any]]:
+def parse_request(request: Request, meter: WorkMeter) -> tuple[str, dict[str, Any]]:
     """Return a request's action and its parameters as a JSON body, in which numbers are still strings. Raises ``SqsError``."""
-    try:
-        text = b"&".join((request.query, request.body)).decode()
-        parameters = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=_MAX_PARAMETERS)
-    except ValueError:
-        message = f"The request must have at most {_MAX_PARAMETERS} parameters, in URL-encoded UTF-8."
-        raise SqsError("MalformedQueryString", message) from None
     tree: dict[str, Any] = {}
-    for name, value in parameters:
+    is_unicode = True
+    for name, value in _parameters(request, meter):
+        is_unicode = is_unicode and value is not None
+        text = NOT_UNICODE if value is None else value
         *parents, leaf = name.split(".", _MAX_DEPTH)
         node: Any = tree
         for parent in parents:
             node = node.setdefault(parent, {}) if isinstance(node, dict) else None
-        if not isinstance(node, dict) or node.setdefault(leaf, value) != value:
+        if not isinstance(node, dict) or node.setdefault(leaf, text) != text:
             raise SqsError("MalformedQueryString", f"The parameter {name} conflicts with an earlier one.")
     action = tree.get("Action")
+    if not is_unicode and action != SEND_BATCH:
+        raise _malformed()
     if not action or not isinstance(action, str):
         raise SqsError("MissingAction", "The request must contain the parameter Action.")
     fields = _structure(tree)
     if action == "CreateQueue" and "Tags" in fields:  # the JSON protocol spells it in lower case for this action
         fields["tags"] = fields.pop("Tags")
     return action, fields
+
+
+def _parameters(request: Request, meter: WorkMeter) -> Iterator[tuple[str, str | None]]:
+    """Yield the name and value of each parameter in the query and the body. A value that is not UTF-8 is ``None``."""
+    parts = [*request.query.split(b"&", _MAX_PARAMETERS), *request.body.split(b"&", _MAX_PARAMETERS)]
+    if len(parts) > _MAX_PARAMETERS:
+        raise _malformed()
+    for part in filter(None, parts):
+        meter.spend(10)
+        raw_name, _, raw_value = part.partition(b"=")
+        if (name := _text(raw_name, meter)) is None:
+            raise _malformed()
+        yield name, _text(raw_value, meter)
+
+
+def _text(field: bytes, meter: WorkMeter) -> str | None:
+    try:
+        return form_decoded(field, meter).decode()
+    except UnicodeDecodeError:
+        return None
+
+
+def _malformed() -> SqsError:
+    return SqsError("MalformedQueryString", f"The request must have at most {_MAX_PARAMETERS} parameters, in URL-encoded UTF-8.")
 
 
 def _structure(node: Any) -> Any:

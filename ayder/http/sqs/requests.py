@@ -14,6 +14,9 @@ import msgspec
 from ayder.http.sqs.errors import SqsError, invalid_parameter
 
 MAX_BATCH_ENTRIES: Final = 10
+SEND_BATCH: Final = "SendMessageBatch"
+NOT_UNICODE: Final = "\0"
+"""Replaces a string of a ``SEND_BATCH`` request that is not valid Unicode. SQS forbids it, so that entry alone fails."""
 _ENTRY_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}")
 _RANGE_REASONS: Final = {
     "MaxNumberOfMessages": "Must be between 1 and 10, if provided.",

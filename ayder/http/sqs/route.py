@@ -29,10 +29,10 @@ def sqs_query(context: Context, request: Request, parameters: tuple[bytes, ...])
     return sqs(context, request, parameters)
 
 
-def _render_error(error: AyderError) -> Response:
-    from ayder.http.sqs.errors import render  # noqa: PLC0415
+def _render_error(request: Request, error: AyderError) -> Response | None:
+    import ayder.http.sqs.dispatch as dispatch  # noqa: PLC0415
 
-    return render(error)
+    return dispatch.render_error(request, error)
 
 
 # The router treats the routes as public. The handler authenticates, because the signature covers the body.
