@@ -76,7 +76,7 @@ class QueueOpKind(enum.IntEnum):
     """End the lease without counting the attempt. With partition ordering, also release all later records."""
     END_DELAY = 9
     """Make the records that are not leased due at once. Used for erased records, so that they can be removed."""
-    # The remaining kinds need feature level 3.
+    # The next four kinds need feature level 3.
     PAUSE = 10
     """Pause the whole queue if ``ms`` is 1, or resume it if ``ms`` is 0. The range of records is ignored."""
     CANCEL = 11
@@ -85,6 +85,11 @@ class QueueOpKind(enum.IntEnum):
     """End the records' delay or backoff. It selects records as ``CANCEL`` does."""
     NOTE_FAILURE = 13
     """Keep ``data`` as the reason why the current attempt of the leased record ``first`` failed. A ``NACK`` follows."""
+    # The remaining kinds need feature level 4.
+    POSTPONE = 14
+    """Release the records as ``RELEASE`` does, but redeliver them only after ``ms`` milliseconds."""
+    MOVE_DELAY = 15
+    """Make the records that are delayed until log time ``lease`` wait until log time ``ms`` instead. Others are unaffected."""
 
 
 class QueueOp(NamedTuple):

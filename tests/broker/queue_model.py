@@ -41,7 +41,7 @@ class ModelQueue:
         if op.is_each:
             return self.take_each(op, end, now)
         offsets = range(op.first, op.first + op.count)
-        if op.kind >= QueueOpKind.PAUSE:
+        if QueueOpKind.PAUSE <= op.kind <= QueueOpKind.NOTE_FAILURE:
             return self.control(op, end, now)
         if op.kind in (QueueOpKind.LEASE, QueueOpKind.PARK, QueueOpKind.SKIP) and op.first == self.frontier:
             if offsets.stop > end or (op.kind != QueueOpKind.SKIP and self.cancelled.intersection(offsets)):
@@ -65,6 +65,10 @@ class ModelQueue:
         if op.kind == QueueOpKind.END_DELAY:
             for record in (self.records[offset] for offset in offsets if offset in self.records):
                 record.until = record.until if record.lease else 0
+            return ()
+        if op.kind == QueueOpKind.MOVE_DELAY:
+            for record in (self.records[offset] for offset in offsets if offset in self.records):
+                record.until = op.ms if (record.until, record.lease) == (op.lease, 0) else record.until
             return ()
         refused = []
         for offset in offsets:
@@ -153,8 +157,9 @@ class ModelQueue:
             record.until, record.lease = now + delay, 0
             if self.by_partition:
                 self.end_behind(offset + 1)
-        elif op.kind == QueueOpKind.RELEASE:
-            record.until, record.lease, record.attempts = 0, 0, record.attempts - 1
+        elif op.kind in (QueueOpKind.RELEASE, QueueOpKind.POSTPONE):
+            until = now + op.ms if op.kind == QueueOpKind.POSTPONE else 0
+            record.until, record.lease, record.attempts = until, 0, record.attempts - 1
             if self.by_partition:
                 self.end_behind(offset + 1)
         else:

@@ -125,6 +125,12 @@ class QueueStateMachine(RuleBasedStateMachine):
     def control(self, kind: QueueOpKind, distance: int, count: int) -> None:
         self.ops(QueueOp(kind, 0, max(0, self.model.frontier + distance), count, 0, 0))
 
+    @rule(data=st.data(), count=counts, ms=times)
+    def move_delay(self, data: st.DataObject, count: int, ms: int) -> None:
+        if self.model.records:
+            first, record = data.draw(st.sampled_from(list(self.model.records.items())))
+            self.ops(QueueOp(QueueOpKind.MOVE_DELAY, 0, first, count, record.until, self.now + ms))
+
     @rule(ms=times)
     def wait(self, ms: int) -> None:
         self.now += ms

@@ -54,6 +54,8 @@ OPERATION_HASHES = {
     "CANCEL": "5c18af3d14865587",
     "RUN_NOW": "450f882037d4110c",
     "NOTE_FAILURE": "2f09ecbca11decd4",
+    "POSTPONE": "65214bfd579e9982",
+    "MOVE_DELAY": "42bf6d685d02864d",
 }
 
 

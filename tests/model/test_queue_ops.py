@@ -9,7 +9,7 @@ from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops, 
 PLACE = "0200 03000000 2900000000000000 0000000000010000"
 """Partition 2, three records from offset 41, and lease 2**40."""
 KINDS = {"LEASE": 1, "PARK": 2, "SKIP": 3, "ACK": 4, "NACK": 5, "EXTEND": 6, "DEAD_LETTER": 7, "RELEASE": 8, "END_DELAY": 9}
-KINDS |= {"PAUSE": 10, "CANCEL": 11, "RUN_NOW": 12, "NOTE_FAILURE": 13}
+KINDS |= {"PAUSE": 10, "CANCEL": 11, "RUN_NOW": 12, "NOTE_FAILURE": 13, "POSTPONE": 14, "MOVE_DELAY": 15}
 GOLDEN = {
     **{name: ({"kind": QueueOpKind[name], "ms": 0}, f"{kind:02x} 00 {PLACE} 0000000000000000") for name, kind in KINDS.items()},
     "backoff": ({"kind": QueueOpKind.NACK, "ms": -1}, f"05 00 {PLACE} ffffffffffffffff"),

@@ -1,10 +1,11 @@
 """List a queue's jobs by state, one page at a time, in the order of partition and offset.
 
-* ``waiting``: never attempted, and not delayed. It may still have to wait for an earlier record of its key or partition.
-* ``delayed``: never attempted, and its delivery time has not come.
+* ``waiting``: no attempt used, and not delayed. It may still have to wait for an earlier record of its key or partition.
+* ``delayed``: no attempt used, and its delivery time has not come.
 * ``leased``: a worker holds an unexpired lease on it.
 * ``retrying``: its last attempt failed or its lease expired, whether or not its backoff is over.
 * ``dead``: it was moved to the dead-letter topic, and is still *pending* there: not redriven, discarded or processed.
+* ``finished``: none of the above. Such jobs are not listed, and can only be looked up one by one.
 
 A request has a *budget* of records to examine, so a page may be short or empty although the list continues.
 
@@ -42,6 +43,7 @@ LEASED: Final = "leased"
 RETRYING: Final = "retrying"
 DEAD: Final = "dead"
 STATES: Final = (WAITING, DELAYED, LEASED, RETRYING, DEAD)
+FINISHED: Final = "finished"
 PREVIEW_BYTES: Final = 256
 
 _MAX_EXAMINED: Final = 20_000
@@ -112,6 +114,16 @@ class UnfinishedJobs:
                 return jobs, Position(number, stopped_at)
         return jobs, None
 
+    async def one(self, position: Position) -> ListedJob | None:
+        """Return the job at an existing position, or ``None`` if it has left the queue. Raises ``AyderError``."""
+        partition, offset = self._topic.partitions[position.partition], position.offset
+        matches = dict[int, RecordState]()
+        if offset >= self._queue.in_flight[partition.uid].frontier:
+            await self._search_unread(partition, offset, 1, matches, max_records=1)
+        if (state := self._queue.in_flight[partition.uid].state_of(offset)) is not None:
+            matches[offset] = state
+        return (await look_up(self._fetcher, partition, list(matches), partial(self._job, partition, matches))).get(offset)
+
     async def _search(self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState]) -> int | None:
         """Add up to ``limit`` records to ``matches``. Return the offset to continue at, or ``None`` at the partition's end."""
         while True:
@@ -155,8 +167,10 @@ class UnfinishedJobs:
                 matches[chunk.offsets[at]] = state
         return chunk.offsets[-1] + 1
 
-    async def _search_unread(self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState]) -> int:
-        page = await self._fetcher.fetch(partition, offset, _PAGE_RECORDS, _PAGE_BYTES)
+    async def _search_unread(
+        self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState], max_records: int = _PAGE_RECORDS
+    ) -> int:
+        page = await self._fetcher.fetch(partition, offset, max_records, _PAGE_BYTES)
         self._budget -= _UNREAD_COST * page.count + page_bytes(page) // _BYTES_PER_UNIT
         records = self._queue.in_flight[partition.uid]
         if records.frontier > offset:
@@ -199,6 +213,23 @@ async def dead_jobs(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topi
     for number, same in groupby(positions[:limit], key=lambda position: position.partition):
         jobs += (await look_up(fetcher, dead.partitions[number], [position.offset for position in same], _dead_job)).values()
     return jobs, positions[limit] if len(positions) > limit else None
+
+
+async def dead_job(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic: Topic, position: Position) -> ListedJob | None:
+    """Return the pending dead letter of the job at ``position``, if it has one. Raises ``AyderError``."""
+    dead = index.topic_of(queue)
+    if dead is None:
+        return None
+
+    def if_own(letter: LeasedRecord, timestamp_ms: int) -> ListedJob | None:
+        is_newer = dead.created_index > topic.created_index  # otherwise it may hold jobs of a deleted topic with the same name
+        is_own = is_newer or letter.number(dead_letters.TOPIC_CREATED) == topic.created_index
+        return _dead_job(letter, timestamp_ms) if is_own else None
+
+    for number, offset in await index.locate(queue, topic, dead, {position}, include_acknowledged=False):
+        if job := (await look_up(fetcher, dead.partitions[number], [offset], if_own)).get(offset):
+            return job
+    return None
 
 
 def _dead_job(letter: LeasedRecord, timestamp_ms: int) -> ListedJob:

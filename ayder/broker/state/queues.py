@@ -44,8 +44,8 @@ _LEASE: Final = int(QueueOpKind.LEASE)
 _ACK: Final = int(QueueOpKind.ACK)
 _READS: Final = (int(QueueOpKind.PARK), int(QueueOpKind.SKIP))
 """Operations that read records without leasing them."""
-_FIRST_CONTROL: Final = int(QueueOpKind.PAUSE)
-"""This kind and all later ones are applied by ``_control``."""
+_CONTROLS: Final = frozenset((QueueOpKind.PAUSE, QueueOpKind.CANCEL, QueueOpKind.RUN_NOW, QueueOpKind.NOTE_FAILURE))
+"""Operations that ``_control`` applies."""
 MAX_FAILURES: Final = 20_000
 """Number of failure reasons that a queue keeps, divided equally among its partitions."""
 
@@ -209,7 +209,7 @@ class QueueTable:
                 outcomes.append(0 if records is None else _park_or_skip(queue, records, op, catalogue))
             elif is_each:  # each record has its own lease, numbered upwards from ``lease``
                 outcomes.append(_settle_each(queue, records, op, now_ms))
-            elif kind >= _FIRST_CONTROL:
+            elif kind in _CONTROLS:
                 outcomes.append(_control(queue, records, op, now_ms, catalogue))
             elif records is None:
                 outcomes.append(tuple(_rejections(None, first, count, lease)))
@@ -459,6 +459,12 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
             if not records.lease_of(offset):
                 records.release(offset, 0)
         return ()
+    if op.kind == QueueOpKind.MOVE_DELAY:
+        for offset in range(op.first, op.first + op.count):
+            state = records.state_of(offset)
+            if state is not None and not state.lease and state.until_ms == op.lease:
+                records.release(offset, op.ms)
+        return ()
     must_be_oldest = in_order and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER)
     if records.held(op.first, op.count, op.lease) and not (must_be_oldest and records.floor < op.first):
         _settle_held(queue, records, op, op.first, op.count, now_ms)
@@ -511,8 +517,8 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
             records.release(offset, now_ms + delay_ms)
         if queue.settings.order == BY_PARTITION:
             records.end_leases(first + count)
-    elif op.kind == QueueOpKind.RELEASE:
-        records.revoke(first, count)
+    elif op.kind in (QueueOpKind.RELEASE, QueueOpKind.POSTPONE):
+        records.revoke(first, count, now_ms + op.ms if op.kind == QueueOpKind.POSTPONE else 0)
         if queue.settings.order == BY_PARTITION:
             records.end_leases(first + count)
     else:

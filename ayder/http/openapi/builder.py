@@ -67,7 +67,7 @@ def _bodies(entry: OperationSpec) -> tuple[Any, ...]:
 
 def _operation(route: Route, entry: OperationSpec, body_schemas: list[Schema]) -> Schema:
     names = re.findall(r"\{([a-z_]+)\*?\}", route.template)
-    kinds = {name: "integer" if name == "partition" else "string" for name in names}
+    kinds = {name: "integer" if name in ("partition", "offset") else "string" for name in names}
     path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": kinds[name]}} for name in names]
     operation: Schema = {
         "operationId": route.handler.__name__,

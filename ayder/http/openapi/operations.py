@@ -349,6 +349,13 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("cursor", text("The `next_cursor` of the previous page")),
         ),
     ),
+    ("GET", "/broker/queue/{topic}/{group}/jobs/{partition}/{offset}"): OperationSpec(
+        response="Job",
+        errors=(
+            _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.JOB_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM,
+            _E.STORAGE_DAMAGED,
+        ),
+    ),
     ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(response="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(
         response="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,

@@ -101,6 +101,13 @@ _QUEUE_COUNTS: Final = {
     "dead_letters": nullable(integer("Dead letters that can still be redriven; null while they are being counted", minimum=0)),
 }  # fmt: skip
 _JOB: Final = {"partition": integer(minimum=0), "offset": _OFFSET}
+_JOB_STATES: Final = ("waiting", "delayed", "leased", "retrying", "dead")
+_JOB_DETAILS: Final = {
+    "attempt": integer("Deliveries so far", minimum=0), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
+    "reason": nullable(text("Why the last attempt failed")), "timestamp_ms": integer(), "key": text(),
+    "preview": text("The first 256 bytes of the value, as text"), "value_bytes": integer(minimum=0),
+}  # fmt: skip
+_DEAD_LETTER: Final = {"dead_letter": described("The position of a dead job in the dead-letter topic", fields(_JOB))}
 _REJECTED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
 _DEAD_LETTER_SCAN: Final = {
     "looked_at": integer("Number of dead letters examined", minimum=0),
@@ -327,11 +334,9 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
         **OK, "dead": integer(minimum=1), "refused": array(fields({"reason": text()}, {"receipt": text(), **_JOB})),
     }),
     "JobList": fields({**OK, "next_cursor": nullable(text("Null on the last page")), "jobs": array(fields({
-        **_JOB, "state": text(choices=("waiting", "delayed", "leased", "retrying", "dead")),
-        "attempt": integer("Deliveries so far", minimum=0), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
-        "reason": nullable(text("Why the last attempt failed")), "timestamp_ms": integer(), "key": text(),
-        "preview": text("The first 256 bytes of the value, as text"), "value_bytes": integer(minimum=0),
-    }, {"dead_letter": described("The position of a dead job in the dead-letter topic", fields(_JOB))}))}),
+        **_JOB, "state": text(choices=_JOB_STATES), **_JOB_DETAILS,
+    }, _DEAD_LETTER))}),
+    "Job": fields({**OK, **_JOB, "state": text(choices=(*_JOB_STATES, "finished"))}, {**_JOB_DETAILS, **_DEAD_LETTER}),
     "Purged": fields({**OK, "purged": integer("Records", minimum=0)}),
     "QueryResponse": {"anyOf": [reference(name) for name in ("QueryResult", "JoinResult", "TranslatedQuery")]},
     "TranslatedQuery": fields({**OK, "request": {"type": "object"}, "limit": nullable(integer()), "warnings": array(text())}),

@@ -1,4 +1,4 @@
-"""Endpoints that pause a queue, list its jobs, and cancel, run or dead-letter single jobs.
+"""Endpoints that pause a queue, list and look up its jobs, and cancel, run or dead-letter single jobs.
 
 A job is a record as one queue sees it, and is identified by the record's partition and offset. A request for several jobs takes
 effect for those that are in the right state and lists the others in ``refused``. It fails if no job is in the right state.
@@ -15,7 +15,7 @@ import msgspec
 
 from ayder.broker.queues.dead_letter_index import Position
 from ayder.broker.queues.dead_letters import can_dead_letter
-from ayder.broker.queues.job_list import DEAD, STATES, ListedJob, UnfinishedJobs, dead_jobs
+from ayder.broker.queues.job_list import DEAD, FINISHED, STATES, ListedJob, UnfinishedJobs, dead_job, dead_jobs
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.access.audit import audit_request
@@ -32,6 +32,7 @@ from ayder.model.records import partition_uid
 
 MAX_JOBS: Final = 1000
 _DEFAULT_LIMIT: Final = 100
+_MAX_DIGITS: Final = 19
 _NOT_LEASED: Final = "not_leased"
 
 
@@ -194,15 +195,42 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
             start = _parse_cursor(cursor, listed)
             jobs, following = await dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)
         else:
-            listed, broker = topic, context.broker
-            unfinished = UnfinishedJobs(
-                context.fetcher, queue, topic, state, broker.driver.clock_ms(), broker.state.timestamps.correction_ms
-            )
-            jobs, following = await unfinished.page(_parse_cursor(cursor, listed), limit)
+            listed = topic
+            jobs, following = await _unfinished(context, queue, topic, state).page(_parse_cursor(cursor, listed), limit)
         next_cursor = None if following is None else _cursor(listed, following)
         return json_response({"ok": True, "jobs": list(map(_job_fields, jobs)), "next_cursor": next_cursor})
 
     return linearizable(context, lambda: Work(read))
+
+
+def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
+    """Handle ``GET /broker/queue/{topic}/{group}/jobs/{partition}/{offset}``."""
+    position = Position(_path_number("partition", parameters[2]), _path_number("offset", parameters[3]))
+
+    async def read() -> Response:
+        topic, queue = queue_in_path(context, parameters)
+        if position.offset >= topic.require_partition(position.partition).next_offset:
+            message = f"topic {topic.name!r} has no record {position.partition}:{position.offset}"
+            raise AyderError(ErrorCode.JOB_NOT_FOUND, message, topic=topic.name, **position._asdict())
+        # A job only moves from the queue to the dead letters, so searching in this order cannot miss it.
+        job = await _unfinished(context, queue, topic, "").one(position)
+        job = job or await dead_job(context.fetcher, context.queues.dead_letters, queue, topic, position)
+        if job is None or (job.state == DEAD and not request.principal.allows("read", queue.settings.dead_letter)):
+            return json_response({"ok": True, **position._asdict(), "state": FINISHED if job is None else DEAD})
+        return json_response({"ok": True, **_job_fields(job)})
+
+    return linearizable(context, lambda: Work(read))
+
+
+def _path_number(name: str, text: bytes) -> int:
+    if not text.isdigit() or len(text) > _MAX_DIGITS:
+        raise invalid(name, f"must be a whole number of at most {_MAX_DIGITS} digits")
+    return int(text)
+
+
+def _unfinished(context: Context, queue: Queue, topic: Topic, state: str) -> UnfinishedJobs:
+    broker = context.broker
+    return UnfinishedJobs(context.fetcher, queue, topic, state, broker.driver.clock_ms(), broker.state.timestamps.correction_ms)
 
 
 def _cursor(listed: Topic, position: Position) -> str:
@@ -245,6 +273,7 @@ ROUTES = (
     Route("POST", f"{_QUEUE}/pause", pause, _CONSUME, summary="Stop delivering a queue's records"),
     Route("POST", f"{_QUEUE}/resume", resume, _CONSUME, summary="Deliver a paused queue's records again"),
     Route("GET", f"{_QUEUE}/jobs", list_jobs, Scope("read", 0), summary="List a queue's jobs by state"),
+    Route("GET", f"{_QUEUE}/jobs/{{partition}}/{{offset}}", get_job, Scope("read", 0), summary="Get the state of one job"),
     Route("POST", f"{_QUEUE}/cancel", cancel, _CONSUME, summary="Cancel jobs that no worker is processing"),
     Route("POST", f"{_QUEUE}/run-now", run_now, _CONSUME, summary="End the delay or backoff of jobs"),
     Route(

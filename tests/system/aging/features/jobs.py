@@ -206,7 +206,11 @@ class Jobs(Feature):
 
     async def run_worker(self, queue, is_reliable):
         batch = self.random.choice([1, 3, 10])
-        outcomes = {"ack": 1} if is_reliable else {"ack": 4, "transaction": 2, "retry": 5, "later": 1, "raise": 1, "break": 1}
+        outcomes = (
+            {"ack": 1}
+            if is_reliable
+            else {"ack": 4, "transaction": 2, "retry": 5, "later": 1, "postpone": 1, "raise": 1, "break": 1}
+        )
         erased = {one for one in self.topic.entries if one.is_erased}  # the others may be erased after they were received
         async with self.connect() as client, contextlib.AsyncExitStack() as stack:
             source = client.queue(TOPIC, queue.group)
@@ -238,6 +242,11 @@ class Jobs(Feature):
             if outcome == "raise":
                 raise HandlerError
             job.retry(after=delay_s)
+            return
+        if outcome == "postpone":
+            queue.attempts[entry] -= 1
+            queue.hidden_until[entry] = self.now + 1000 * DELAY_S
+            job.release(after=DELAY_S)
             return
         if outcome == "transaction":
             result = f"{queue.group} {entry.number}"
@@ -306,9 +315,11 @@ class Jobs(Feature):
         await queue.resume()
         (message,) = (await self.api("POST", f"{queue.path}/receive", limit=1))["messages"]
         await queue.dead_letter((message["partition"], message["offset"]))
+        assert (await queue.get_job((message["partition"], message["offset"]))).state == "dead"
         assert await queue.discard(all=True) == 1
         await self.expect_sent(entry := Entry(next(self.numbers), ""))
-        await queue.cancel((entry.partition, entry.offset))
+        await queue.cancel(entry)
+        assert (await queue.get_job(entry)).state == "finished"
 
     async def expect_sent(self, entry):
         await self.client.topic(TOPIC).send_batch([Message(entry.value, partition=0, timestamp_ms=entry.timestamp_ms)])
