@@ -6,7 +6,7 @@ after that for as long as the limits allow, so that its status can be queried. `
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from ayder.broker.state.topics import TopicCatalogue
@@ -14,6 +14,7 @@ from ayder.model.commands import Erase
 from ayder.model.entries import LogEntry
 from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import partition_uid
 
 MAX_ERASURES: Final = 1000
 _MAX_PARTITIONS: Final = 200_000
@@ -34,8 +35,13 @@ class Erasures:
     def __init__(self, known: Sequence[Erasure] = ()) -> None:
         self.known: tuple[Erasure, ...] = tuple(known)
 
-    def begin(self, command: Erase, catalogue: TopicCatalogue, entry: LogEntry) -> ErasureBegun | AyderError:
-        """Apply an ``Erase`` command, evicting the oldest completed erasures if necessary."""
+    def begin(
+        self, command: Erase, catalogue: TopicCatalogue, entry: LogEntry, read_by_queries: Collection[int] = ()
+    ) -> ErasureBegun | AyderError:
+        """Apply an ``Erase`` command, evicting the oldest completed erasures if necessary.
+
+        A deleted topic in ``read_by_queries`` gets an empty range, so that the queries that have read it apply the erasure.
+        """
         ends = {
             partition.uid: partition.next_offset
             for topic_id in command.topic_ids
@@ -43,6 +49,9 @@ class Erasures:
             for partition in topic.partitions
             if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
         }
+        for topic_id in command.topic_ids:
+            if topic_id in read_by_queries and topic_id not in catalogue.by_id:
+                ends[partition_uid(topic_id, 0)] = 0
         kept = self.known
         partitions = len(ends) + sum(len(erasure.ends) for erasure in self.known)
         while kept and (len(kept) >= MAX_ERASURES or partitions > _MAX_PARTITIONS):
