@@ -12,7 +12,6 @@ from tests.support.in_process import BELOW_LEVEL_3
 from tests.support.lives import living
 from tests.support.packed_logs import cover
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
 LARGE_SEGMENTS = {"storage__segment_blocks": 1000, "storage__segment_bytes": 1 << 20}
 
 
@@ -31,7 +30,7 @@ async def ballast(client):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
-async def test_only_the_retained_records_of_other_topics_keep_the_key(tmp_path, seed):
+async def test_only_the_retained_records_of_other_topics_keep_the_key(virtual_time, tmp_path, seed):
     choose, retained, written = random.Random(seed), {name: [] for name in "abc"}, {name: [] for name in "abc"}
     async with living(tmp_path, **LARGE_SEGMENTS, storage__pack=seed % 2 == 0) as client:
         for step in range(18):
@@ -61,7 +60,7 @@ async def test_only_the_retained_records_of_other_topics_keep_the_key(tmp_path, 
         assert holding(tmp_path, KEY, b"secret") == []
 
 
-async def test_an_erasure_waits_while_a_backup_keeps_the_records_of_a_deleted_topic(tmp_path):
+async def test_an_erasure_waits_while_a_backup_keeps_the_records_of_a_deleted_topic(virtual_time, tmp_path):
     async with living(tmp_path, **LARGE_SEGMENTS) as client:
         await ballast(client)
         await produce(client, "t")
@@ -76,7 +75,7 @@ async def test_an_erasure_waits_while_a_backup_keeps_the_records_of_a_deleted_to
 
 
 @pytest.mark.parametrize("topics", ["*", ["clicks"]])
-async def test_a_query_drops_what_it_read_from_a_topic_that_was_recreated(tmp_path, topics):
+async def test_a_query_drops_what_it_read_from_a_topic_that_was_recreated(virtual_time, tmp_path, topics):
     async with living(tmp_path, **LARGE_SEGMENTS) as client:
         await produce(client, "clicks", {"user": KEY.decode(), "at": 10})
         await client.post("/broker/topics/clicks/produce?partition=0&key=bob", {"user": "bob", "at": 10})
@@ -90,7 +89,7 @@ async def test_a_query_drops_what_it_read_from_a_topic_that_was_recreated(tmp_pa
         assert holding(tmp_path, KEY) == [] and list(await table(client, "counts")) == ["user=bob@0"]
 
 
-async def test_deleted_topics_are_not_in_the_state_below_level_4(tmp_path):
+async def test_deleted_topics_are_not_in_the_state_below_level_4(virtual_time, tmp_path):
     async with living(tmp_path, **BELOW_LEVEL_3) as client:
         await produce(client, "t")
         await client.call("DELETE", "/broker/topics/t", ok=200)

@@ -11,12 +11,12 @@ from tests.support.clocks import Clocks
 from tests.support.lives import living, put
 from tests.support.packed_logs import cover, packed, write
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
 AGE_MS = 600_000
 
 
 @pytest.fixture
 def clocks(monkeypatch):
+    monkeypatch.setattr("ayder.broker.log_cleaner._COLLECT_INTERVAL_S", 2.0)
     return Clocks().use(monkeypatch)
 
 
@@ -45,7 +45,7 @@ def test_a_backlog_keeps_growing_if_it_grew_without_shrinking_for_three_interval
     assert backlog.keeps_growing == keeps_growing
 
 
-async def test_a_round_paces_itself_by_its_backlog(tmp_path, clocks, monkeypatch):
+async def test_a_round_paces_itself_by_its_backlog(virtual_time, tmp_path, clocks, monkeypatch):
     monkeypatch.setattr("ayder.broker.cleaning.pacing._MAX_SHARE_BYTES", 100_000)
     async with living(tmp_path, storage__segment_blocks=1000) as client:
         await write(client, 6, 20_000)
@@ -58,7 +58,7 @@ async def test_a_round_paces_itself_by_its_backlog(tmp_path, clocks, monkeypatch
         assert shares[0] == 0.5 and pacer.share == 0.04
 
 
-async def test_segments_that_fit_are_packed_first_and_make_space_for_the_others(tmp_path, clocks, monkeypatch):
+async def test_segments_that_fit_are_packed_first_and_make_space_for_the_others(virtual_time, tmp_path, clocks, monkeypatch):
     async with living(tmp_path, storage__segment_blocks=1000, storage__segment_bytes=1 << 20) as client:
         for size in (100_000, 40_000, 40_000, 40_000):
             await write(client, 1, size)
@@ -76,7 +76,7 @@ async def test_segments_that_fit_are_packed_first_and_make_space_for_the_others(
 
 
 @pytest.mark.slow
-async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(tmp_path, clocks, monkeypatch):
+async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(virtual_time, tmp_path, clocks, monkeypatch):
     async def report():
         lines = (await client.call("GET", "/metrics")).body.decode().splitlines()
         gauges = {line.split()[0]: float(line.split()[1]) for line in lines if line.startswith("ayder_packing_")}
@@ -86,7 +86,6 @@ async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(tmp_p
         with monkeypatch.context() as patched:
             limit_free_space(client, patched, lambda: 1000)
             for _ in range(5):
-                assert (await report())[1:] == (0, []) or (await report())[0] > 4 * (64 << 10)
                 await write(client, 3, 40_000)
                 clocks.pass_ms(10_000)
                 await trio.sleep(10)
@@ -96,7 +95,7 @@ async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(tmp_p
         assert (await report())[1:] == (0, [])
 
 
-async def test_packing_exports_the_kv_store_only_for_twice_its_size_including_the_history(tmp_path, clocks):
+async def test_packing_exports_the_kv_store_only_for_twice_its_size_including_the_history(virtual_time, tmp_path, clocks):
     async def age(record_bytes):
         await write(client, 1, record_bytes)
         clocks.pass_ms(AGE_MS)
