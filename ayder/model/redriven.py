@@ -12,6 +12,10 @@ from ayder.model.runs import HEADERS, Run, decode_headers
 
 ONLY_FOR: Final = "ayder-only-for"
 """Header that marks a redriven copy and names the group that it is for. Only a redrive can set it."""
+DEAD_PREFIX: Final = "ayder-dead-"
+"""The prefix of the headers that say where a dead letter came from."""
+FROM_PRODUCER: Final = "ayder-dead-from-producer"
+"""Header that the node adds if a producer supplies such headers. The record is then not a dead letter, whatever they say."""
 _ENCODED_NAME: Final = bytes((len(ONLY_FOR),)) + ONLY_FOR.encode()
 _SMALL_RUN_BYTES: Final = 2048
 """Size up to which searching a whole batch of records is faster than locating its headers."""

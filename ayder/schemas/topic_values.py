@@ -23,7 +23,6 @@ from ayder.schemas.confluent import encode_message_indexes, header_for, schema_i
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
 from ayder.schemas.protobuf import ProtobufCodec
-from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import Schemas, codec_of
 from ayder.schemas.subjects import Registered
 
@@ -34,7 +33,7 @@ _validate = msgspec.json.Decoder(msgspec.Raw).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 
 
-def registered_for(registry: SchemaRegistry, schema: TopicSchema) -> Registered:
+def registered_for(registry: Schemas, schema: TopicSchema) -> Registered:
     """Return the version that a topic's schema setting refers to. Raises ``AyderError`` (schema_not_found)."""
     registered = registry.find(schema.name, schema.version or None)
     if registered is None:
@@ -106,7 +105,7 @@ def is_single_line_json(values: list[bytes]) -> bool:
 class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
-    def __init__(self, registry: SchemaRegistry, schema: TopicSchema | None) -> None:
+    def __init__(self, registry: Schemas, schema: TopicSchema | None) -> None:
         """Look up the topic's schema, if it has one. Raises ``AyderError`` (schema_not_found)."""
         self._registry = registry
         self._schema = schema

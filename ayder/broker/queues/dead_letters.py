@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import attrs
 
@@ -24,10 +24,11 @@ from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
 from ayder.broker.state.topics import Topic, TopicCatalogue, murmur2, partition_for_key
 from ayder.broker.time_slices import TimeSlice
 from ayder.config.settings import TopicsConfig
-from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
+from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of, partition_uid
+from ayder.model.redriven import FROM_PRODUCER
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 from ayder.storage.interface import LogStore
 
@@ -55,7 +56,7 @@ redriven message gets an id of its own. Release 0.3.0 does not know the header a
 _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
-_NOT_COPIED: Final = _DELIVERY | _ORIGIN
+_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER}
 _MAX_DIGITS: Final = 18
 _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
@@ -63,6 +64,12 @@ EXPIRED_REASON: Final = "the lease ended without an answer"
 
 _Addressed = Sequence[tuple[int, Record]]
 """Records to append, each with its partition number."""
+
+
+class ValueCheck(Protocol):
+    """Validates values against a topic's schema. ``schemas.value_check.SchemaCheck`` implements it."""
+
+    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> None: ...
 
 
 class FirstPosition(NamedTuple):
@@ -100,7 +107,14 @@ class LeasedRecord:
     @property
     def origin(self) -> Mapping[str, str]:
         """The ``ayder-dead-*`` headers, which say where a dead letter came from. Empty for any other record."""
-        return {name: value.decode("utf-8", "replace") for name, value in self.headers if name in _ORIGIN}
+        origin = {name: value.decode("utf-8", "replace") for name, value in self.headers if name in _ORIGIN}
+        return {} if origin and any(name == FROM_PRODUCER for name, _ in self.headers) else origin
+
+    def came_from(self, topic: Topic, dead: Topic) -> bool:
+        """Return whether this record of ``dead`` is a dead letter of ``topic``, and not of a deleted topic with its name."""
+        if self.origin.get(TOPIC) != topic.name:
+            return False
+        return dead.created_index > topic.created_index or self.number(TOPIC_CREATED) == topic.created_index
 
     def number(self, name: str) -> int:
         """Return the origin header ``name`` as an integer, or 0 if it is missing or malformed."""
@@ -193,6 +207,7 @@ class DeadLetterWriter:
     _state: StateMachine
     _store: LogStore
     _proposer: Proposer
+    _schema_check: ValueCheck
 
     def can_dead_letter(self, queue: Queue) -> bool:
         return can_dead_letter(queue, self._state.catalogue, self._settings)
@@ -243,7 +258,8 @@ class DeadLetterWriter:
         """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many moved.
 
         ``queue`` is the queue on the dead-letter topic that holds their leases. If ``target`` is not the original topic, which
-        SQS allows, the records are appended as ordinary records that every group receives.
+        SQS allows, the records are appended as ordinary records that every group receives. The move stops at a record that
+        the schema of ``target`` rejects.
         """
         records, time_slice = [], TimeSlice()
         receiver = self._state.queues.by_name.get((target.topic_id, group))
@@ -265,7 +281,26 @@ class DeadLetterWriter:
             records.append((number, Record(letter.value, letter.key, headers, letter.timestamp_ms)))
             if time_slice.is_over:
                 await time_slice.next()
-        return await self._move(queue, chosen, QueueOpKind.ACK, target, records)
+        count = await self.count_accepted(queue, chosen, target)
+        return await self._move(queue, chosen[:count], QueueOpKind.ACK, target, records[:count]) if count else 0
+
+    async def count_accepted(self, queue: Queue, letters: Sequence[LeasedRecord], target: Topic) -> int:
+        """Return how many of the leading ``letters``, which ``queue`` holds, the schema of ``target`` lets into that topic.
+
+        Its own dead letters always pass, because the topic has accepted them before, perhaps under an earlier schema.
+        """
+        dead, checked_by = self._state.catalogue.by_id.get(queue.topic_id), None
+        count = len(letters)
+        while target.schema is not None and target.schema != checked_by:  # it may change during a check
+            checked_by = target.schema
+            foreign = [at for at in range(count) if dead is None or not letters[at].came_from(target, dead)]
+            try:
+                await self._schema_check.check_all(checked_by, [letters[at].value for at in foreign])
+            except AyderError as error:
+                if error.code is not ErrorCode.SCHEMA_MISMATCH:
+                    raise
+                count = foreign[error.details["record"]]
+        return count
 
     async def _move(
         self, queue: Queue, held: Sequence[LeasedRecord], kind: QueueOpKind, target: Topic, records: _Addressed

@@ -13,7 +13,7 @@ from typing import Final
 
 from ayder.formats.rfc3339 import parse_time
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.redriven import ONLY_FOR
+from ayder.model.redriven import DEAD_PREFIX, FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers
 
 __all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MAX_DELAY_MS", "ONLY_FOR", "Delivery", "accepted_headers", "delivery_of"]
@@ -34,7 +34,8 @@ def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, by
     """Return a producer's headers as they are stored. Raises ``AyderError`` (invalid_request) for an unreadable delay.
 
     Delays are rewritten in the form that ``delivery_of`` reads. The header ``ONLY_FOR``, which restricts a record to one
-    group, is removed: a worker may forward a record with all its headers, and every group must receive the new record.
+    group, is removed: a worker may forward a record with all its headers, and every group must receive the new record. A
+    forwarded dead letter keeps its headers, but is marked with ``FROM_PRODUCER``, so that no redrive trusts them.
     """
     accepted = []
     for name, value in headers:
@@ -43,8 +44,10 @@ def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, by
             accepted.append((lower, _checked_delay(value.strip())))
         elif lower == DELIVER_AT:
             accepted.append((lower, _checked_time(value.strip())))
-        elif name != ONLY_FOR:
+        elif name not in (ONLY_FOR, FROM_PRODUCER):
             accepted.append((name, value))
+    if any(name.startswith(DEAD_PREFIX) for name, _ in accepted):
+        accepted.append((FROM_PRODUCER, b""))
     return accepted
 
 

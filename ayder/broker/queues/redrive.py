@@ -103,6 +103,8 @@ class _Selected(NamedTuple):
     partition: int
     offset: int
     size: int
+    is_rejected: bool
+    """Whether the topic's schema rejects it."""
 
 
 async def redrive(
@@ -173,7 +175,12 @@ class _Redrive:
     async def run(self, limit: int) -> RedriveResult:
         result = self._result
         while await self._read_ahead() and result.redriven + result.failed < limit and any(self._selected):
-            await self._move(self._next_batch(min(_BATCH_RECORDS, limit - result.redriven - result.failed)))
+            if batch := self._next_batch(min(_BATCH_RECORDS, limit - result.redriven - result.failed)):
+                await self._move(batch)
+            else:
+                self._selected[min(selected[0] for selected in self._selected if selected).partition].popleft()
+                result.failed += 1
+                await trio.lowlevel.checkpoint()
         starts = [selected[0].offset if selected else at for selected, at in zip(self._selected, self._read_to, strict=True)]
         if starts != self._ends:
             result.cursor = RedriveCursor(self._dead.topic_id, list(zip(starts, self._ends, strict=True)))
@@ -212,7 +219,12 @@ class _Redrive:
             is_own = (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group)
             if is_own and self._is_available(number, letter.offset) and self._chosen(letter):
                 size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
-                self._selected[number].append(_Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size))
+                is_rejected = not (
+                    self._options.discard or await self._writer.count_accepted(self._progress, [letter], self._topic)
+                )
+                self._selected[number].append(
+                    _Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size, is_rejected)
+                )
         if not self._selected[number]:
             self._skipped += page.count
         await self._track(number, unread)
@@ -251,9 +263,14 @@ class _Redrive:
         raise AssertionError("nothing cancels the shielded scope")
 
     def _next_batch(self, limit: int) -> list[_Selected]:
-        """Return the oldest dead letters read so far. Stop when a partition runs out, as its unread ones may be next oldest."""
+        """Return the oldest dead letters read so far, up to the first that the topic's schema rejects.
+
+        Also stop when a partition runs out, as its unread ones may be next oldest.
+        """
         batch, size = list[_Selected](), 0
         for selected in heapq.merge(*filter(None, self._selected)):
+            if selected.is_rejected:
+                break
             batch.append(selected)
             size += selected.size
             number = selected.partition

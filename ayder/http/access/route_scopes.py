@@ -22,6 +22,7 @@ from ayder.http.messages import HandlerResult, Request
 from ayder.http.parsing.params import Query
 from ayder.http.router import Body, Match
 from ayder.model.errors import AyderError
+from ayder.schemas.subjects import Registered
 
 _NAMED_IN_BODY: Final = ("consume", "read", "produce", "transact")
 """Actions whose routes name a topic or namespace in the body if they name none in the path."""
@@ -98,7 +99,32 @@ def reads_topic_schema(context: Context, principal: Principal, match: Match) -> 
     route = match.route
     if not (route.method == "GET" and route.template.startswith("/schemas/") and principal.allows("read")):
         return False
-    name = _schema_name(context, match)
+    return _is_of_readable_topic(context, principal, _schema_name(context, match))
+
+
+@attrs.define(eq=False)
+class ReadableSchemas:
+    """A view of the registry for one request, which has only the schemas that the client may fetch."""
+
+    _context: Context
+    _principal: Principal
+    _is_readable: dict[str, bool] = attrs.field(factory=dict)
+
+    def find(self, name: str, version: int | None) -> Registered | None:
+        return self._visible(self._context.schemas.find(name, version))
+
+    def with_id(self, number: int) -> Registered | None:
+        return self._visible(self._context.schemas.with_id(number))
+
+    def _visible(self, registered: Registered | None) -> Registered | None:
+        if registered is None or self._principal.allows("schemas", "read"):
+            return registered
+        if registered.name not in self._is_readable:
+            self._is_readable[registered.name] = _is_of_readable_topic(self._context, self._principal, registered.name)
+        return registered if self._is_readable[registered.name] else None
+
+
+def _is_of_readable_topic(context: Context, principal: Principal, name: str | None) -> bool:
     return any(
         topic.schema is not None and topic.schema.name == name and principal.allows("read", topic.name)
         for topic in context.broker.state.catalogue.by_id.values()

@@ -93,8 +93,9 @@ def _write(operation: Callable[[Call, Any], Awaitable[object]]) -> Operation:
 
 
 def _audit_details(body: object) -> dict[str, str]:
-    """Return the fields that name the queues of a management write, in either protocol."""
-    return {name: value for name, attribute in _AUDITED_FIELDS.items() if (value := getattr(body, attribute, ""))}
+    """Return the fields that name the queues of a management write, in either protocol. Credentials in a URL are left out."""
+    details = {name: value for name, attribute in _AUDITED_FIELDS.items() if (value := getattr(body, attribute, ""))}
+    return {name: value.rpartition("@")[2] for name, value in details.items()}
 
 
 OPERATIONS: Final[dict[str, tuple[type, Operation]]] = {

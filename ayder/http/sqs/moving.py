@@ -60,10 +60,10 @@ async def start_move_task(call: Call, body: requests.StartMoveTask) -> Result:
         raise invalid_value("Source queue must be configured as a Dead Letter Queue.")
     task = MoveTask(str(uuid.uuid4()), clocks.wall_clock_ms(), per_second=per_second)
     if body.destination_arn:
-        task.destination = _destination(call, source, body.destination_arn, origins)
+        task.destination = _destination(call, source, body.destination_arn)
     else:
         for name in origins:
-            call.principal.require("produce", name)
+            call.principal.require_on_stored("produce", name)
         task.origins = origins
     context.kv.check_capacity()
     task.to_move = (await context.queues.visibility.count(source.queue)).visible
@@ -73,12 +73,10 @@ async def start_move_task(call: Call, body: requests.StartMoveTask) -> Result:
     return {"TaskHandle": _handle(task, call.arn_of(source.topic.name))}
 
 
-def _destination(call: Call, source: SqsQueue, arn: str, origins: list[str]) -> str:
+def _destination(call: Call, source: SqsQueue, arn: str) -> str:
     destination = _queue_at(call, "DestinationArn", arn, "produce")
     if destination.topic is source.topic or destination.is_fifo != source.is_fifo:
         raise invalid_value("The destination must be another queue of the same type as the source.")
-    if destination.topic.schema is not None and origins != [destination.topic.name]:
-        raise SqsError("UnsupportedOperation", "The destination's topic has a schema, which moved messages might not match.")
     return destination.topic.name
 
 

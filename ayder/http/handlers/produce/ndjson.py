@@ -33,6 +33,7 @@ from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, Record
+from ayder.model.redriven import FROM_PRODUCER
 from ayder.model.runs import encode_headers
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
@@ -343,8 +344,8 @@ def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
 def checked_headers(headers: Iterable[tuple[str, bytes]], max_headers: int) -> tuple[tuple[str, bytes], ...]:
     """Return the headers to store. Raise ``AyderError`` if there are too many, or a name, value or delay is invalid."""
     checked = tuple(accepted_headers(headers))
-    if len(checked) > max_headers:
-        raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {len(checked)} headers; the maximum is {max_headers}")
+    if len(checked) > max_headers and (count := sum(name != FROM_PRODUCER for name, _ in checked)) > max_headers:
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {count} headers; the maximum is {max_headers}")
     for name, value in checked:
         if not 1 <= len(name.encode()) <= 255 or len(value) > 0xFFFF:
             raise AyderError(
