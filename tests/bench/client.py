@@ -25,6 +25,7 @@ import anyio
 from ayder.client import AsyncClient, Client
 from tests.bench import baselines
 from tests.bench.node import Node, fresh_directory, interpreter_line
+from tests.bench.requirements import require
 
 VALUE = b"x" * 64
 Workload = Callable[[int], object]
@@ -94,26 +95,27 @@ def main() -> None:
     parser.add_argument("--only", default="", help="run only the workloads whose name contains this text")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
-    importlib.import_module("hiredis")  # without it, redis-py would silently use its slower parser
+    require("redis-server", "redis-benchmark", packages=("redis", "hiredis"))  # redis-py is slower without hiredis
     print(interpreter_line(), flush=True)
-    with fresh_directory(options.data_root) as directory, Node(directory) as node, baselines.redis(directory) as server:
-        assert server is not None, "redis-server and redis-benchmark are needed"
-        with (
-            Client(node.url, token="dev") as client,
-            importlib.import_module("redis").Redis("127.0.0.1", server._port, protocol=2) as redis,
-        ):
-            client.topic("jobs").send_batch([VALUE] * options.records, partition=0)
-            xadd(redis, "jobs", options.records)
-            workloads: dict[str, tuple[Workload, Workload]] = {"send": (partial(send, client), partial(xadd, redis, "sent"))}
-            for backend in ("asyncio", "trio"):
-                run = partial(anyio.run, send_async, node.url, backend=backend)
-                workloads[f"send, {backend}"] = run, partial(xadd, redis, "sent")
-            for loop in (jobs, worker):
-                for batch in (1, 50):
-                    workloads[f"{loop.__name__}, batch {batch}"] = partial(loop, client, batch), partial(xreadgroup, redis, batch)
-            for name, (ours, theirs) in workloads.items():
-                if options.only in name:
-                    compare(name, ours, theirs, options.records, options.rounds)
+    with (
+        fresh_directory(options.data_root) as directory,
+        Node(directory) as node,
+        baselines.redis(directory) as server,
+        Client(node.url, token="dev") as client,
+        importlib.import_module("redis").Redis("127.0.0.1", server._port, protocol=2) as redis,
+    ):
+        client.topic("jobs").send_batch([VALUE] * options.records, partition=0)
+        xadd(redis, "jobs", options.records)
+        workloads: dict[str, tuple[Workload, Workload]] = {"send": (partial(send, client), partial(xadd, redis, "sent"))}
+        for backend in ("asyncio", "trio"):
+            run = partial(anyio.run, send_async, node.url, backend=backend)
+            workloads[f"send, {backend}"] = run, partial(xadd, redis, "sent")
+        for loop in (jobs, worker):
+            for batch in (1, 50):
+                workloads[f"{loop.__name__}, batch {batch}"] = partial(loop, client, batch), partial(xreadgroup, redis, batch)
+        for name, (ours, theirs) in workloads.items():
+            if options.only in name:
+                compare(name, ours, theirs, options.records, options.rounds)
 
 
 if __name__ == "__main__":

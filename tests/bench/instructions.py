@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from tests.bench import wrk
 from tests.bench.node import AUTH, REPOSITORY, Node, checkout, fresh_directory, running
+from tests.bench.requirements import require
 
 Request = tuple[str, str, str | None, dict[str, str]]
 """The method, target, body and headers."""
@@ -110,6 +111,7 @@ def main() -> None:
     parser.add_argument("--commits", default="0195812f")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
+    require("wrk", "valgrind")
     root = options.data_root.resolve()
     current = measure(root, REPOSITORY)
     for commit in options.commits.split(","):

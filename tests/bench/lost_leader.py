@@ -32,6 +32,7 @@ import trustme
 from ayder.client import Client
 from ayder.config.loading import token_hash
 from tests.bench.node import interpreter_line
+from tests.bench.requirements import require
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
 from tests.support.sqs import signed_headers
 from tests.support.waiting import wait_for
@@ -280,6 +281,7 @@ def main() -> int:
     parser.add_argument("--limit", type=float, default=30.0, help="seconds to wait for the clients to resume")
     parser.add_argument("--inside", nargs=2, metavar=("PREFIX", "ROUND"), help=argparse.SUPPRESS)
     options = parser.parse_args()
+    require("ip")
     if options.inside:
         return 0 if measure(*options.inside, options.limit) else 1
     print(interpreter_line())

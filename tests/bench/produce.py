@@ -25,6 +25,7 @@ from typing import NamedTuple
 from tests.bench import wrk
 from tests.bench.baselines import Redis, redis
 from tests.bench.node import REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
+from tests.bench.requirements import require
 
 TOPICS = 20
 UNLIMITED, LIMITED = "unlimited-0123456789abcdef", "limited-0123456789abcdef"
@@ -128,6 +129,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=1)
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
+    require("wrk", "redis-server", "redis-benchmark")
     root = options.data_root.resolve()
     print(interpreter_line(), flush=True)
     with ExitStack() as stack:
@@ -137,8 +139,6 @@ def main() -> None:
         if options.compiled:
             builds["compiled"] = options.compiled.resolve(), sys.executable
         peer = stack.enter_context(redis(stack.enter_context(fresh_directory(root))))
-        if peer is None:
-            sys.exit("this benchmark needs redis-server and redis-benchmark")
         for name in options.only.split(","):
             with ExitStack() as fresh:
                 tls = WORKLOADS[name].tls

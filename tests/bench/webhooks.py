@@ -17,6 +17,7 @@ from pathlib import Path
 from tests.bench import wrk
 from tests.bench.node import Node, free_port, fresh_directory, interpreter_line
 from tests.bench.records import Loader
+from tests.bench.requirements import require
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
 from tests.support.nginx import running_nginx
 
@@ -87,6 +88,7 @@ def main() -> None:
     parser.add_argument("--backlog", type=int, default=1_000_000)
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
+    require("wrk", "nginx")
     print(interpreter_line(), flush=True)
     with fresh_directory(options.data_root.resolve()) as directory:
         inbound(directory, options.seconds, options.rounds)

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import attrs
 
+from tests.bench.requirements import require
+
 __all__ = ["Seen", "consume", "fire", "ndjson", "produce", "produce_app", "queue", "start"]
 
 LUA = Path(__file__).with_name("load.lua")
@@ -54,6 +56,7 @@ class Run:
     def __init__(
         self, url: str, targets: Sequence[str], connections: int, seconds: float, environment: dict[str, str], script: Path = LUA
     ) -> None:
+        require("wrk")
         with tempfile.NamedTemporaryFile("w", suffix=".targets", delete=False) as file:
             file.write("\n".join(targets) + "\n")
         self._targets = Path(file.name)
