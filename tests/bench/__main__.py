@@ -31,6 +31,7 @@ PUBLISHED = {
     "whole_topic": "whole_topic",
     "whole_topics": "whole_topics",
     "packing": "packing",
+    "packing_backlog": "packing_backlog",
     "start_up": "start_up",
 }
 DIAGNOSTIC = {
