@@ -95,9 +95,11 @@ class Progress:
     sent_commit_index: LogIndex = 0
     """The commit index that the follower has learned from an append."""
     last_activity: int = 0
-    """The last tick at which an append was sent or got a reply. A long silence after it means that a message was lost."""
+    """The last tick at which an append was sent or got a reply. After a long silence, a message may have been lost."""
     waiting: bool = False
     """Whether a probe or a snapshot is in flight."""
+    is_overdue: bool = False
+    """Whether the reply to an append is overdue. The next append is then empty, and only asks whether the entries arrived."""
     inflight: deque[tuple[LogIndex, int]] = attrs.field(factory=deque)
     """Last index and payload bytes of each append in flight."""
     inflight_bytes: int = 0
@@ -120,7 +122,7 @@ class Progress:
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
-        self.waiting = self.has_sent_barrier = False
+        self.waiting = self.is_overdue = self.has_sent_barrier = False
         self.inflight.clear()
         self.inflight_bytes = 0
         self.snapshot_index = 0
@@ -151,7 +153,7 @@ class Progress:
 
     def accepted(self, index: LogIndex, now: int) -> None:
         """Record that the follower has synced the leader's log up to ``index``."""
-        self.last_activity = now
+        self.last_activity, self.is_overdue = now, False
         self.match_index = max(self.match_index, index)
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]
@@ -163,6 +165,8 @@ class Progress:
     # -- flow control ---------------------------------------------------------------------------------------------
     def may_send(self, limits: Limits) -> bool:
         """Return whether another append may be sent now."""
+        if self.is_overdue:
+            return True
         if self.state is ProgressState.REPLICATE:
             return len(self.inflight) < limits.max_inflight_appends and self.inflight_bytes < limits.max_inflight_bytes
         return not self.waiting
@@ -170,7 +174,9 @@ class Progress:
     def sent(self, last_index: LogIndex, size: int, now: int) -> None:
         """Record that an append up to ``last_index`` was sent."""
         self.last_activity = now
-        if self.state is ProgressState.REPLICATE:
+        if self.is_overdue:
+            self.is_overdue = False
+        elif self.state is ProgressState.REPLICATE:
             self.next_index = last_index + 1
             self.inflight.append((last_index, size))
             self.inflight_bytes += size

@@ -76,20 +76,42 @@ def test_an_entry_may_be_compacted_while_an_append_is_built(monkeypatch: pytest.
     assert append is not None and (append.prev_index, append.prev_term) == (plan.first - 1, term_at(plan.first - 1))
 
 
-def test_an_append_counts_as_lost_after_a_timeout_or_a_broken_stream() -> None:
-    group = Group(*THREE)
+def overdue_append(group):
+    """Propose an entry, and let an election timeout pass without a reply. Return the append to ``b``, and the next one."""
     group.elect("a")
     group["a"].propose(EntryKind.BLOCK, b"x", 0)
-    group.work("a")
-    progress = group["a"].leadership.progress["b"]  # type: ignore[union-attr]
-    assert progress.state is ProgressState.REPLICATE and progress.inflight
+    (append,) = [out.message for out in group.work("a") if out.to == "b"]
+    sent = []
     for _ in range(11):
         group["a"].tick()
         for name in ("b", "c"):
-            group.step("a", HeartbeatReply(1, name, 0, 1))
-    assert progress.match_index == 1 and progress.next_index == 2 and not progress.inflight
+            sent += group.step("a", HeartbeatReply(1, name, 0, 1))
+    (query,) = [out.message for out in sent if out.to == "b" and isinstance(out.message, AppendEntries)]
+    assert (query.prev_index, query.entries) == (2, ())
+    return append, query
+
+
+def test_a_delayed_append_is_not_sent_again():
+    group = Group(*THREE)
+    for message in overdue_append(group):
+        (reply,) = group.step("b", message)
+        assert not any(getattr(out.message, "entries", ()) for out in group.step("a", reply.message) if out.to == "b")
+    assert group["a"].leadership.progress["b"].match_index == 2
+
+
+def test_a_lost_append_is_sent_again_once_the_follower_says_that_it_lacks_it():
+    group = Group(*THREE)
+    append, query = overdue_append(group)
+    (rejection,) = group.step("b", query)
+    assert [out.message.entries for out in group.step("a", rejection.message) if out.to == "b"] == [append.entries]
+
+
+def test_an_append_is_sent_again_after_a_broken_stream():
+    group = Group(*THREE)
+    append, _ = overdue_append(group)
     group["a"].peer_reset("b")
-    assert progress.state is ProgressState.PROBE and not progress.waiting
+    assert group["a"].leadership.progress["b"].state is ProgressState.PROBE
+    assert group["a"].next_append("b").entries == append.entries
 
 
 # -- a full disk -------------------------------------------------------------------------------------------------------
