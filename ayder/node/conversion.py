@@ -18,6 +18,7 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import attrs
@@ -26,6 +27,7 @@ import trio
 
 from ayder.config.settings import Config
 from ayder.model.errors import AyderError, ErrorCode, LostBytes
+from ayder.node.catch_up_space import CatchUpSpace
 from ayder.node.joining import ClusterIdLearner
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.members import PeerEndpoint, with_known_addresses
@@ -99,6 +101,10 @@ class ClusterConversion:
             Task("member_directory", Policy.RESTART, self._members.run),
             Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, self._store)),
         )
+        if self._snapshots is not None:
+            space = CatchUpSpace(Path(self._config.storage.data_dir), self._driver, self._store, self._members.peer_status)
+            self._snapshots.space = space
+            self._supervisor.start_soon(nursery, Task("catch_up_space", Policy.RESTART, space.run))
         if self._member_file is not None:
             self._driver.membership_listeners.append(self._members_changed)
             self._supervisor.start_soon(nursery, Task("member_file", Policy.RESTART, self._maintain_member_file))

@@ -253,15 +253,16 @@ class MemberDirectory:
         """
         network, consensus = self.network, self._driver.consensus
         assert network is not None
-        report_at = 0.0
+        report_at, reported_index = 0.0, 0
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _QUERY_INTERVAL_S))
             self._detect_duplicates()
             self._log_findings()
             if self._knows_leaving:
                 self.renew()
-            if trio.current_time() >= report_at:
-                report_at = next_wake(trio.current_time(), _REPORT_INTERVAL_S)
+            # The peers keep the entries that this node has not confirmed, so they are told of progress promptly.
+            if trio.current_time() >= report_at or consensus.confirmed_index != reported_index:
+                report_at, reported_index = next_wake(trio.current_time(), _REPORT_INTERVAL_S), consensus.confirmed_index
                 for name in network.peers:
                     network.send(name, consensus.report_to(name))
             knows_all_addresses = {consensus.node_id, *network.peers}.issuperset(consensus.membership.members)

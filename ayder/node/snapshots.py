@@ -22,8 +22,10 @@ from ayder.broker.state.checkpoint import decode_image
 from ayder.broker.state.machine import StateMachine
 from ayder.model.entries import LogIndex, Term
 from ayder.model.errors import CorruptLog
+from ayder.node.catch_up_space import CatchUpSpace
 from ayder.raft.driver import Network
 from ayder.raft.membership import Membership
+from ayder.raft.messages import InstallSnapshot
 from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.storage.capabilities import has_segment_files
 from ayder.storage.interface import CheckpointStore, SnapshotLogStore
@@ -70,6 +72,8 @@ class NodeSnapshots:
     """The initial members, who vote until the log has a membership entry."""
     companions: list[SnapshotCompanion] = attrs.field(factory=list)
     """The parts of the state that add their own files to every snapshot."""
+    space: CatchUpSpace | None = None
+    """Frees disk space for a snapshot, once this node is a running cluster member."""
     _sets: SnapshotSets = attrs.field(init=False)
     _prepared: StateMachine | None = attrs.field(default=None, init=False)
     """The decoded state of the snapshot that is being installed."""
@@ -84,16 +88,26 @@ class NodeSnapshots:
         driver.exchange_snapshots(streams)
         return streams
 
-    def pin(self) -> PinnedSet:
+    @property
+    def damage_found(self) -> int:
+        return self._broker.known_damage.found
+
+    async def make_space(self, offer: InstallSnapshot, wanted_bytes: int) -> str:
+        if self.space is None or self._broker.shutting_down:
+            return "it is starting or stopping"
+        async with self.exclusive():
+            return await self.space.for_snapshot(offer, wanted_bytes)
+
+    def pin(self, *, reread: bool = False) -> PinnedSet:
         """Return a snapshot of the newest valid checkpoint and its sealed segments, whose files are kept until released.
 
-        Runs in a worker thread, and reads every file that no earlier call has read. Raises ``LookupError`` if there is no
-        checkpoint, ``CorruptLog`` or ``OSError``.
+        Runs in a worker thread, and verifies every file that no earlier call has read, or all with ``reread``. Raises
+        ``LookupError`` if there is no checkpoint, ``CorruptLog`` or ``OSError``.
         """
         index, data = self._newest_checkpoint()
         term, log_time_ms, membership = self._known_position(index) or _decoded_position(data)
         membership = membership or Membership(voters=self._founders).encode()
-        return self._sets.pin(self._store, index, term, log_time_ms, membership, self._companion_files(index))
+        return self._sets.pin(self._store, index, term, log_time_ms, membership, self._companion_files(index), reread=reread)
 
     def _newest_checkpoint(self) -> tuple[LogIndex, bytes]:
         newest = self._checkpoints.newest()

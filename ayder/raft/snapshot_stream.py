@@ -3,7 +3,7 @@
 A snapshot is a *set* of files, called *parts*. The leader *pins* the set, which keeps its files available during the
 transfer.
 
-1. The leader sends an *offer*: an ``InstallSnapshot`` message that carries only the list of parts (the *manifest*).
+1. The leader verifies the files and sends an *offer*: an ``InstallSnapshot`` message with the list of parts (the *manifest*).
 2. The follower requests the parts in *chunks* of 256 KiB. The leader reads a chunk only when the connection is ready to send it,
    so heartbeats are not held up.
 3. Once all parts are on disk and verified, the follower passes the offer to ``Consensus``, which has the log replaced.
@@ -22,6 +22,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from typing import Protocol
 
 import attrs
@@ -36,8 +37,8 @@ from ayder.raft.membership import Membership
 from ayder.raft.messages import InstallSnapshot, Message, Snapshot, SnapshotChunk, SnapshotMeta, SnapshotRequest
 from ayder.raft.progress import SendSnapshot
 from ayder.storage.interface import StorageFull
-from ayder.storage.snapshots.install import IncomingSet
-from ayder.storage.snapshots.snapshot_set import Manifest, Part, PinnedSet
+from ayder.storage.snapshots.install import DamagedParts, IncomingSet
+from ayder.storage.snapshots.snapshot_set import Manifest, Part, PinnedSet, is_segment
 
 logger = logging.getLogger("ayder.raft.snapshot_stream")
 
@@ -47,22 +48,34 @@ WINDOW = 4
 PIN_IDLE_S = 60.0
 """Seconds after which a leader releases the files of a snapshot that no follower is reading."""
 CHUNK_TIMEOUT_S = 2.0
-"""Seconds after which a missing chunk is requested again, on the assumption that its connection broke."""
+"""Seconds without data after which a chunk is requested again, on the assumption that its connection broke."""
 KEEP_S = 600.0
 """Seconds for which a follower keeps the files of an interrupted transfer, so that it can be resumed."""
 _MAX_TIMEOUTS = 5
 """Number of consecutive timeouts after which a transfer is abandoned."""
 _PIN_RETRY_S = 5.0
+_SPARE_BYTES = 256 << 10
+"""Disk space for the small files that an installation writes."""
+_STATE_COPIES = 2
+"""Installing a snapshot takes about this multiple of the size of its checkpoint and KV export, to build the KV store."""
 
 
 class SnapshotHolder(Protocol):
     """Provides the snapshots of this node, and installs received ones. ``pin`` and ``prepare`` run in worker threads."""
 
-    def pin(self) -> PinnedSet:
+    @property
+    def damage_found(self) -> int:
+        """How many times this node has found one of its files damaged."""
+
+    def pin(self, *, reread: bool = False) -> PinnedSet:
         """Return the snapshot at the newest checkpoint, with its files pinned (kept available until released).
 
-        Raises ``LookupError`` if there is no checkpoint, ``CorruptLog`` or ``OSError``.
+        With ``reread``, every file is verified now. Raises ``LookupError`` if there is no checkpoint, ``CorruptLog`` or
+        ``OSError``.
         """
+
+    async def make_space(self, offer: InstallSnapshot, wanted_bytes: int) -> str:
+        """Try to free disk space for a snapshot, and return the obstacle, if any. Raises ``StartAgain`` or ``OSError``."""
 
     async def catch_up(self) -> None:
         """Write a checkpoint if ``pin`` may have failed for lack of a recent one. The caller must set a timeout."""
@@ -114,6 +127,8 @@ class SnapshotSender:
         self._checksums: dict[int, tuple[int, int]] = {}
         """For each part of the pinned snapshot, how many bytes have been read in sequence from its start, and their CRC-32C."""
         self._is_pinned_damaged = False
+        self._damage_found = 0
+        """The holder's ``damage_found`` before the pinned snapshot was verified."""
 
     @property
     def pinned_index(self) -> LogIndex | None:
@@ -125,7 +140,9 @@ class SnapshotSender:
 
     def offer(self, plan: SendSnapshot) -> InstallSnapshot | None:
         """Return the offer for a follower that needs a snapshot, or ``None`` if the snapshot is still being prepared."""
-        pinned = self._pinned
+        if self._holder.damage_found != self._damage_found:  # a follower may delete its own files on the strength of an offer
+            self._is_pinned_damaged = True
+        pinned = None if self._is_pinned_damaged else self._pinned
         # The snapshot must be committed, and recent enough that the log still has the entries after it.
         if pinned is None or not plan.first_index - 1 <= pinned.manifest.index <= self._consensus.commit_index:
             self._pin_wanted.set()
@@ -172,6 +189,7 @@ class SnapshotSender:
             data = await trio.to_thread.run_sync(pinned.read, request.part, request.offset, request.length)
         except (LookupError, OSError) as error:
             logger.error("cannot read a snapshot part", extra={"index": request.index, "reason": str(error)})
+            self._is_pinned_damaged |= pinned is self._pinned and isinstance(error, OSError)
             return b""
         if pinned is self._pinned:
             self._verify(pinned.manifest.parts[request.part], request, data)
@@ -225,11 +243,13 @@ class SnapshotSender:
                 logger.warning("transferring leadership to a node that may be able to send a snapshot", extra={"peer": successor})
 
     async def _pin(self) -> bool:
+        damage_found = self._holder.damage_found
         try:
-            pinned = await trio.to_thread.run_sync(self._holder.pin)
+            pinned = await trio.to_thread.run_sync(partial(self._holder.pin, reread=True))
         except (LookupError, CorruptLog, OSError) as error:
             logger.error("a follower needs compacted entries, but no snapshot is available", extra={"reason": str(error)})
             return False
+        self._damage_found = damage_found
         self._counts.pinned += 1
         self._used_at = trio.current_time()
         await self._replace(pinned)
@@ -274,12 +294,21 @@ class SnapshotReceiver:
         self._offered = trio.Event()
         self._transfer = trio.CancelScope()
         self._idle = trio.CancelScope()
+        self._chunk_wait = trio.CancelScope()
         self._installed = trio.Event()
         self._passed_to_consensus = False
         """Whether the offer has been passed to consensus and the log is being replaced."""
         self._arriving, self._chunks = trio.open_memory_channel[SnapshotChunk](WINDOW)
         self.installing = False
         """Whether a snapshot is currently being received or installed."""
+        self._lacks_space_at: tuple[LogIndex, str] = (0, "")
+        """The index of the last snapshot that did not fit on the disk, and an explanation for the operator."""
+
+    @property
+    def lack_of_space(self) -> str:
+        """Why the snapshot that this node needs does not fit on its disk, or an empty string."""
+        index, explanation = self._lacks_space_at
+        return explanation if index > self._consensus.commit_index else ""
 
     def offered(self, message: InstallSnapshot) -> bool:
         """Handle a snapshot offer. Return ``True`` if it is held until its files arrive, ``False`` if they are not needed."""
@@ -297,6 +326,11 @@ class SnapshotReceiver:
             self._arriving.send_nowait(message)
         except trio.WouldBlock:
             logger.debug("dropped a snapshot chunk that was not requested", extra={"peer": message.sender})
+
+    def receiving(self, peer: NodeId) -> None:
+        """Note that part of a long message has arrived. On a slow link, a chunk takes longer than its timeout but is not lost."""
+        if self._offer is not None and peer == self._offer.sender:
+            self._chunk_wait.deadline = trio.current_time() + CHUNK_TIMEOUT_S
 
     def discard_partial(self) -> None:
         """Delete the files of an interrupted snapshot transfer now, unless a transfer is in progress."""
@@ -345,14 +379,30 @@ class SnapshotReceiver:
         if _meta_of(manifest) != meta:
             raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
         received = await trio.to_thread.run_sync(self._incoming.begin, manifest)
+        await self._require_space(self._offer, manifest, manifest.size_bytes - sum(received))
         logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(received)})
         for number, part in enumerate(manifest.parts):
             await self._receive_part(manifest, number, part, received[number])
         error = await trio.to_thread.run_sync(self._try_prepare, manifest)
         if error is not None:
-            await trio.to_thread.run_sync(self._incoming.discard)
+            if not isinstance(error, DamagedParts):
+                await trio.to_thread.run_sync(self._incoming.discard)
             raise error
         await self._pass_to_consensus(data)
+
+    async def _require_space(self, offer: InstallSnapshot, manifest: Manifest, missing_bytes: int) -> None:
+        """Free disk space if the snapshot needs it. Raises ``StorageFull`` if its files would only fill the disk."""
+        self._lacks_space_at = (0, "")
+        state_bytes = sum(part.size for part in manifest.parts if not is_segment(part.name))
+        wanted_bytes = missing_bytes + _STATE_COPIES * state_bytes + _SPARE_BYTES
+        free_bytes = await trio.to_thread.run_sync(self._incoming.free_bytes)
+        if free_bytes >= wanted_bytes:
+            return
+        obstacle = await self._holder.make_space(offer, wanted_bytes)
+        if obstacle and free_bytes < missing_bytes:
+            text = f"this node needs {wanted_bytes} bytes of disk space for a snapshot, but has {free_bytes}; {obstacle}"
+            self._lacks_space_at = (manifest.index, text)
+            raise StorageFull(text)
 
     def _try_prepare(self, manifest: Manifest) -> CorruptLog | None:
         """Verify and decode a fully received snapshot, in a worker thread. Return the error if it is invalid."""
@@ -426,7 +476,7 @@ class SnapshotReceiver:
         self._network.send(self._offer.sender, request)
 
     async def _next_chunk(self) -> SnapshotChunk | None:
-        with trio.move_on_after(CHUNK_TIMEOUT_S):
+        with trio.move_on_after(CHUNK_TIMEOUT_S) as self._chunk_wait:
             return await self._chunks.receive()
         return None
 

@@ -176,6 +176,16 @@ class DroppedSegments:
                 ranges[-1] = (ranges[-1][0], last)
             else:
                 ranges.append((first, last))
+        self._save(ranges)
+
+    def rewrite_if_damaged(self) -> None:
+        """Write the file again from memory if it fails its checksum. Raises ``OSError``."""
+        try:
+            self.load(self._files, self._directory, [DROPPED_FILE])
+        except LostBytes:
+            self._save(self._ranges)
+
+    def _save(self, ranges: list[tuple[int, int]]) -> None:
         header = _DROPPED_HEADER.pack(FORMAT_VERSION, 0, len(ranges))
         data = with_checksum(_DROPPED_MAGIC, header, *(_DROPPED_RANGE.pack(*item) for item in ranges))
         replace_file(self._files, self._directory, DROPPED_FILE, data)

@@ -213,6 +213,7 @@ class SegmentChanges:
                     link(segment.name, segment.generation)
                     last = max(last, segment.trailer.last_index)
             if last and len(self._dropped):
+                self._dropped.rewrite_if_damaged()
                 link(DROPPED_FILE, 0)
             return last
 

@@ -39,6 +39,7 @@ DIAGNOSTIC = {
     "slow_disk": "best_case --no-peers --only produce,batch --seconds 4",
     "archive": "archive",
     "lost_leader": "lost_leader",
+    "catch_up": "catch_up",
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
     "wide_topics": "wide_topics",

@@ -83,7 +83,25 @@ def verify_unsealed(files: Files, path: str, tail: int) -> list[str]:
 
 def scrub_segment(reads: FreshReads, segment: SealedSegment, path: str) -> Iterator[int]:
     """Verify a sealed segment in steps, yielding the bytes read in each. Raises ``CorruptLog`` at the first corruption."""
-    trailer = segment.trailer
+    return _scrub_sealed(reads, segment.trailer, segment.size_bytes, path)
+
+
+def verify_segment_file(files: Files, path: str, shown_path: str = "") -> None:
+    """Verify a sealed segment file that no store has open, reading it from the disk. Raises ``CorruptLog`` or ``OSError``.
+
+    ``shown_path`` replaces ``path`` in error messages.
+    """
+    shown_path = shown_path or path
+    with open_file(files, path, write=False) as fd:
+        reads, size = FreshReads(files, shown_path, fd), files.size(fd)
+        trailer = Trailer.decode(reads.read(TRAILER_BYTES, size - TRAILER_BYTES)) if size >= TRAILER_BYTES else None
+        if trailer is None:
+            raise CorruptLog(f"{shown_path}: the trailer fails its checksum")
+        for _ in _scrub_sealed(reads, trailer, size, shown_path):
+            pass
+
+
+def _scrub_sealed(reads: FreshReads, trailer: Trailer, size_bytes: int, path: str) -> Iterator[int]:
     yield from _scrub_frames(reads, trailer, path)
     for number, where in enumerate(trailer.parts):
         crc = 0
@@ -92,7 +110,7 @@ def scrub_segment(reads: FreshReads, segment: SealedSegment, path: str) -> Itera
             yield reads.taken()
         if crc != where.crc:
             raise CorruptLog(f"{path}, byte {where.position}: footer part {number} fails its checksum")
-    at = segment.size_bytes - TRAILER_BYTES
+    at = size_bytes - TRAILER_BYTES
     if Trailer.decode(reads.read(TRAILER_BYTES, at)) != trailer:
         raise CorruptLog(f"{path}, byte {at}: the trailer has changed since the store was opened")
     yield reads.taken()

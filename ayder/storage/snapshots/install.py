@@ -56,6 +56,7 @@ from ayder.storage.segments.footer import Trailer, read_trailer
 from ayder.storage.segments.frame import encode_hard_state
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.segment import SegmentHeader, segment_id_of, segment_name
+from ayder.storage.segments.verification import verify_segment_file
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, crc_of_file
 
 INCOMING = "incoming"
@@ -74,6 +75,10 @@ def has_received(data_directory: str, files: Files = REAL_FILES) -> bool:
 def is_installing(data_directory: str) -> bool:
     """Return whether a switch to a snapshot is unfinished. If so, the log directory is unusable until ``finish_switch``."""
     return os.path.exists(f"{data_directory}/{INCOMING}/{_INSTALL}")
+
+
+class DamagedParts(CorruptLog):
+    """Some received files of a snapshot were damaged and have been removed. The others need not be received again."""
 
 
 class IncomingSet:
@@ -138,6 +143,10 @@ class IncomingSet:
             return min(size, part.size)
         return 0
 
+    def free_bytes(self) -> int:
+        """Return the disk space that is available for further files. Raises ``OSError``."""
+        return self._files.free_bytes(self._directory)
+
     def is_complete(self, part: Part) -> bool:
         """Return whether a snapshot file has been fully received, verified and synced."""
         where, name = part.name.split("/")
@@ -173,12 +182,27 @@ class IncomingSet:
         return f"{self._directory}/{name}"
 
     def check(self, manifest: Manifest) -> None:
-        """Raise ``CorruptLog`` unless all snapshot files have arrived and form one unbroken log. May raise ``OSError``."""
+        """Raise ``CorruptLog`` unless all snapshot files have arrived intact and form one unbroken log.
+
+        The segments are read in full, because the sender may not have verified them, and a transfer can take days. May raise
+        ``OSError``.
+        """
         missing = [part.name for part in manifest.parts if not self.is_complete(part)]
         if missing:
             raise CorruptLog(f"parts of the snapshot at {manifest.index} are missing: {missing[:3]}")
+        if findings := [finding for name in manifest.segments if (finding := self._remove_if_damaged(f"{LOG}/{name}"))]:
+            raise DamagedParts(f"{len(findings)} received segments are damaged: {findings[0]}")
         _last_trailer(self._files, self._directory, manifest)
         _check_is_one_log(self._files, self._directory, manifest)
+
+    def _remove_if_damaged(self, name: str) -> str:
+        """Verify a received segment. If it is damaged, remove it and return the finding."""
+        try:
+            verify_segment_file(self._files, self.path(name))
+        except CorruptLog as damage:
+            self._files.unlink(self.path(name))
+            return str(damage)
+        return ""
 
     def discard(self) -> None:
         """Remove everything that was received. Raises ``OSError``."""

@@ -10,6 +10,9 @@ segments, checkpoints and the list of removed segments are only ever replaced by
 segment's *generation* is a number that changes whenever its file is replaced. Other files have generation 0, which means
 unknown.
 
+A manifest's checksums are computed from the files as they are, so they would vouch for any damage. Each segment is therefore
+also verified against its own checksums, and no set is made from a log with known damage.
+
 Manifest layout, little-endian::
 
     u32 magic "AYSS" | u32 crc32c of all that follows | u16 version | u16 0 | u32 parts | u64 index
@@ -19,6 +22,7 @@ Manifest layout, little-endian::
 
 from __future__ import annotations
 
+import errno
 import re
 import struct
 from collections.abc import Iterable
@@ -32,6 +36,8 @@ from ayder.model.errors import CorruptLog
 from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 from ayder.storage.files import REAL_FILES, Files, link_or_copy, list_if_exists, open_file, pread_exactly, remove_if_exists
 from ayder.storage.interface import Pinnable
+from ayder.storage.known_damage import KnownDamage, known_damage_of
+from ayder.storage.segments.verification import verify_segment_file
 from ayder.storage.snapshots.checkpoints import checkpoint_name
 
 LOG, CHECKPOINTS = "log", "checkpoints"
@@ -190,22 +196,28 @@ class SnapshotSets:
             remove_if_exists(files, f"{self._directory}/{name}")
 
     def pin(
-        self, store: Pinnable, index: LogIndex, term: Term, log_time_ms: int, membership: bytes, extra: Iterable[str] = ()
-    ) -> PinnedSet:
+        self, store: Pinnable, index: LogIndex, term: Term, log_time_ms: int, membership: bytes, extra: Iterable[str] = (),
+        *, reread: bool = False,
+    ) -> PinnedSet:  # fmt: skip
         """Hard-link the files of the snapshot at checkpoint ``index`` so that they cannot change, and return the snapshot.
 
         ``term``, ``log_time_ms`` and ``membership`` go into the manifest. ``extra`` names other files in ``checkpoints/`` to
-        include. Every file that was not in the previous snapshot is read to compute its checksum. Calls are serialised.
+        include. Every file that was not in the previous snapshot is read and verified, and with ``reread`` so are the others.
+        Calls are serialised.
 
         Raises ``LookupError`` if the sealed segments do not end at ``index``, or ``OSError`` (``FileNotFoundError`` if a file
-        has already been removed).
+        has already been removed). Raises ``CorruptLog`` if a segment is damaged, which is then in the store's known damage.
         """
+        known_damage = known_damage_of(store)
         with self._lock:
+            if reread:
+                self._known = {}
             self._files.mkdir(self._directory)
             paths: list[str] = []
             try:
                 names = self._link_all(store, index, extra, paths)
-                parts = tuple(self._part(*name, path) for name, path in zip(names, paths, strict=True))
+                _require_intact(names, known_damage)
+                parts = tuple(self._part(*name, path, known_damage) for name, path in zip(names, paths, strict=True))
             except BaseException:
                 for path in paths:
                     remove_if_exists(self._files, path)
@@ -236,9 +248,28 @@ class SnapshotSets:
             raise LookupError(f"the sealed segments end with entry {last}, but the checkpoint is at {index}")
         return names
 
-    def _part(self, name: str, generation: int, path: str) -> Part:
+    def _part(self, name: str, generation: int, path: str, known_damage: KnownDamage) -> Part:
         known = self._known.get((name, generation)) if generation else None
-        return known or Part(name, *crc_of_file(self._files, path))
+        if known is not None:
+            return known
+        if not is_segment(name):
+            return Part(name, *crc_of_file(self._files, path))
+        try:
+            part = Part(name, *crc_of_file(self._files, path))
+            verify_segment_file(self._files, path, f"{self._data}/{name}")  # comes second, so that it vouches for the checksum
+        except (CorruptLog, OSError) as error:
+            if isinstance(error, OSError) and error.errno != errno.EIO:
+                raise
+            known_damage.note(name.removeprefix(f"{LOG}/"), str(error))
+            raise CorruptLog(f"{name} is damaged: {error}") from error
+        return part
+
+
+def _require_intact(names: Iterable[tuple[str, int]], known_damage: KnownDamage) -> None:
+    """Raise ``CorruptLog`` if one of a snapshot's segments is known to be damaged."""
+    for name, _ in names:
+        if is_segment(name) and (damage := known_damage.files.get(name.removeprefix(f"{LOG}/"))):
+            raise CorruptLog(f"{name} is damaged: {damage}")
 
 
 def crc_of_file(files: Files, path: str) -> tuple[int, int]:

@@ -42,6 +42,7 @@ ENDPOINTS_LEFT_OUT = {}
 
 _ONLY_AFTER_DAMAGE = "acts only on damaged or missing files, which the chaos tests cause"
 TASKS_WITHOUT_CHECKED_WORK = {
+    "catch_up_space": "acts only on a disk that cannot hold two copies of the log",
     "corruption_watch": _ONLY_AFTER_DAMAGE,
     "directory_watch": _ONLY_AFTER_DAMAGE,
     "kv_export": _ONLY_AFTER_DAMAGE,
