@@ -1,4 +1,4 @@
-"""Operations on whole segments while the log is open: sealing, removal, compaction and merging.
+"""Operations on whole segments while the log is open: sealing, removal, compaction, merging and repair.
 
 A *segment* is one file of the log. *Sealing* a full segment adds an index and makes it immutable. *Compacting* rewrites it
 without its deleted records, and *merging* rewrites several segments as one.
@@ -29,16 +29,21 @@ from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
 from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, open_file, remove_if_exists
 from ayder.storage.interface import Packing, StorageFull
+from ayder.storage.known_damage import RecordRange
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
 from ayder.storage.reserve import Reserve
-from ayder.storage.segments import compaction, sealing
+from ayder.storage.segments import compaction, salvage, sealing
+from ayder.storage.segments.footer import Trailer
 from ayder.storage.segments.lookup import View, Views
+from ayder.storage.segments.record_copy import RecordCopy
 from ayder.storage.segments.retained import count_retained
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed, verify_view
 
 _Result = TypeVar("_Result")
+_WriteFile = Callable[[str, int], tuple[Trailer, int]]
+"""Writes a segment to a path, preallocating the given number of bytes, and returns its trailer and size."""
 _NO_MASK = Mask()
 _CHEAP_COPY_RATIO = 8
 """A compacted copy at least this many times smaller than its segment may always use the reserved disk space.
@@ -145,43 +150,87 @@ class SegmentChanges:
             if not is_adjacent or (others and first.segment_id in view.copied):
                 raise ValueError(f"cannot merge segments {list(segment_ids)}: they are not adjacent, or are awaiting removal")
             sources = [first, *(segment for segment in others if segment.segment_id not in view.copied)]
-            path = f"{self._directory}/{first.name}"
             # Merges and optional rewrites are not urgent, so they write without access to the reserve.
             files = self._reserve.without if others or is_optional else self._reserve.for_copies
-            # Check for space first. If the copy failed halfway, other programs could take what it had drawn from the reserve.
             needed = sum(
                 compaction.compacted_bytes(source, count_retained(source, log_starts), len(log_starts)) for source in sources
             )
-            if needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1) > files.free_bytes(self._directory):
-                raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
-            # If the copy needs the reserve, take all of its space at once, before another program can.
-            preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
-            if preallocate > first.size_bytes // _CHEAP_COPY_RATIO:
-                self._reserve.require_uncontested()
-            change = partial(
-                self._change, f"rewriting {path}", undo=partial(remove_if_exists, self._files, path + TEMPORARY_SUFFIX)
-            )
-            new = change(partial(self._write_copy, files, sources, log_starts, mask, preallocate))
-            with self._lock:
-                self._poison.check()
-                change(partial(self._rename_copy, first))
-                self._views.swap(lambda view: view.replacing(first, new))
-                self._reader.handles.forget(first.name, first.generation)
-                self._reserve.refill()
-                for segment in others:
-                    self._drop(segment)
-            return sum(segment.size_bytes for segment in group) - new.size_bytes
 
-    def _write_copy(
-        self, files: Files, sources: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask, preallocate: int
-    ) -> SealedSegment:
+            def write(path: str, preallocate: int) -> tuple[Trailer, int]:
+                return compaction.rewrite_into(files, path, sources, log_starts, mask, preallocate, self.packing)
+
+            self._require_space(files, first, needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1))
+            return self._replace(group, write, needed)
+
+    def survey(self, segment_id: int, log_starts: Mapping[int, int]) -> list[RecordRange]:
+        """Return the retained records of a sealed segment that cannot be read. Raises ``LookupError`` or ``CorruptLog``."""
+        with self._sources_lock:
+            self._poison.check()
+            return self._survey(segment_id, log_starts).lost
+
+    def _survey(self, segment_id: int, log_starts: Mapping[int, int]) -> salvage.Survey:
+        view = self._views.current
+        return salvage.survey(view.sealed_segment(segment_id), {} if segment_id in view.copied else log_starts, view)
+
+    def salvage(
+        self, segment_id: int, log_starts: Mapping[int, int], mask: Mask, copies: Mapping[RecordRange, Sequence[RecordCopy]]
+    ) -> list[RecordRange]:
+        """Rewrite a damaged segment, replacing lost records with their ``copies``. Returns the records that are still lost.
+
+        The segment is removed if it retains nothing. Raises like ``rewrite``.
+        """
+        with self._sources_lock:
+            self._poison.check()
+            survey = self._survey(segment_id, log_starts).with_copies(copies)
+            segment, files, packing = survey.segment, self._reserve.for_copies, self.packing
+            if not survey.pieces:
+                with self._lock:
+                    self._drop(segment)
+                return []
+            is_packed = compaction.packs([segment], packing)
+            write_body = partial(survey.write_body, is_packed=is_packed, mask=mask, packing=packing)
+
+            def write(path: str, preallocate: int) -> tuple[Trailer, int]:
+                return compaction.write_segment(
+                    files, path, [segment], survey.ends, write_body, is_packed=is_packed, preallocate=preallocate
+                )
+
+            self._require_space(files, segment, survey.size_bytes)
+            self._replace([segment], write, survey.size_bytes, has_holes=bool(survey.lost))
+            return survey.lost
+
+    def _require_space(self, files: Files, segment: SealedSegment, needed: int) -> None:
+        """Check for space in advance. If a copy failed halfway, other programs could take what it had drawn from the reserve."""
+        if needed > files.free_bytes(self._directory):
+            raise StorageFull(f"rewriting {self._directory}/{segment.name} needs about {needed} bytes of free space")
+
+    def _replace(self, group: Sequence[SealedSegment], write: _WriteFile, needed: int, *, has_holes: bool = False) -> int:
+        """Replace adjacent segments with a new file of about ``needed`` bytes, and return the bytes freed."""
+        first, *others = group
+        path = f"{self._directory}/{first.name}"
+        # If the copy needs the reserve, take all of its space at once, before another program can.
+        preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
+        if preallocate > first.size_bytes // _CHEAP_COPY_RATIO:
+            self._reserve.require_uncontested()
+        change = partial(self._change, f"rewriting {path}", undo=partial(remove_if_exists, self._files, path + TEMPORARY_SUFFIX))
+        new = change(partial(self._write_copy, first.name, write, preallocate, has_holes=has_holes))
+        with self._lock:
+            self._poison.check()
+            change(partial(self._rename_copy, first))
+            self._views.swap(lambda view: view.replacing(first, new))
+            self._reader.handles.forget(first.name, first.generation)
+            self._reserve.refill()
+            for segment in others:
+                self._drop(segment)
+        return sum(segment.size_bytes for segment in group) - new.size_bytes
+
+    def _write_copy(self, name: str, write: _WriteFile, preallocate: int, *, has_holes: bool) -> SealedSegment:
         """Write the new segment under a temporary name, and return it as it will be once it is renamed."""
-        name = sources[0].name
         path = f"{self._directory}/{name}{TEMPORARY_SUFFIX}"
         remove_if_exists(self._files, path)
         try:
-            trailer, size = compaction.rewrite_into(files, path, sources, log_starts, mask, preallocate, self.packing)
-            if trailer.packed:
+            trailer, size = write(path, preallocate)
+            if trailer.packed and not has_holes:
                 self._read_back(SealedSegment(self._reader, name + TEMPORARY_SUFFIX, trailer, size))
         except OSError:
             raise  # ``_change`` either removes the copy or poisons the store

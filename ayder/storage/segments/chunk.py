@@ -29,7 +29,7 @@ from typing import Final
 
 from crc32c import crc32c
 
-from ayder.model.errors import CorruptLog
+from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.model.joined_runs import JoinedRecords
 from ayder.model.records import partition_of, topic_of
 from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, Run, encode_run, with_erased_sizes
@@ -209,6 +209,6 @@ def scan_chunks(pread: Callable[[int, int], bytes], position: int, end: int, nam
         try:
             chunk = Chunk(read(length) if position + length <= end else b"")
         except CorruptLog as error:
-            raise CorruptLog(f"{name}, byte {position}: {error}") from error
+            raise DamagedSegment(name, f"{name}, byte {position}: {error}") from error
         yield chunk
         position += length

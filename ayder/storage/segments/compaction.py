@@ -22,7 +22,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
-from typing import NamedTuple
 
 import attrs
 
@@ -30,6 +29,7 @@ from ayder.model.commands import (
     BLOCK_HEADER_BYTES,
     BLOCK_VERSION,
     COMMAND_HEADER_BYTES,
+    COMMAND_VERSION,
     KV_CLOCK_TICK,
     KV_TAGS,
     RUN,
@@ -37,7 +37,7 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind
 from ayder.model.erasure import Mask
-from ayder.model.errors import CorruptLog
+from ayder.model.errors import DamagedSegment
 from ayder.model.runs import Run
 from ayder.storage.files import Files, open_file, write_exactly
 from ayder.storage.interface import Packing
@@ -53,7 +53,7 @@ from ayder.storage.segments.footer import (
     Trailer,
 )
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
-from ayder.storage.segments.packing import ChunkWriter, pack_records
+from ayder.storage.segments.packing import Body, ChunkWriter, pack_records
 from ayder.storage.segments.retained import Retained, count_retained
 from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
@@ -157,8 +157,12 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
     return False
 
 
+def encode_command(tag: int, body: bytes) -> bytes:
+    return _COMMAND_HEADER.pack(tag, COMMAND_VERSION, 0, len(body)) + body
+
+
 @attrs.define
-class _NewFrames:
+class NewFrames:
     """The frames written to the compacted segment so far, with the position and term indexes for its footer."""
 
     seed: int
@@ -207,7 +211,7 @@ class _LiveRuns:
         lengths = array("q", words[LENGTH::_STEP].tobytes())
         return cls(segment, words, live, array("q", [0]) * len(lengths), lengths, mask)
 
-    def copy_frames(self, new: _NewFrames) -> Iterator[tuple[bytes, int]]:
+    def copy_frames(self, new: NewFrames) -> Iterator[tuple[bytes, int]]:
         """Yield each new frame with its position, holding one in memory at a time. Raises ``CorruptLog`` for a corrupt run."""
         runs = self.runs
         # Merge instead of sorting: a large sort would hold the GIL and block the event loop.
@@ -240,9 +244,8 @@ class _LiveRuns:
         start = at - _COMMAND_HEADER.size
         # The first and last fields of a command's header are its tag and its length.
         if start < FRAME_HEADER_BYTES or _COMMAND_HEADER.unpack_from(data, start)[::3] != (RUN, length):
-            raise CorruptLog(
-                f"{self.segment.name}: the index lists a run of {length} bytes at byte {position}, but no such run is there"
-            )
+            name = self.segment.name
+            raise DamagedSegment(name, f"{name}: the index lists a run of {length} bytes at byte {position}, but none is there")
         run = data[at : at + length]
         Run(run).verify()
         if self.mask:
@@ -262,17 +265,6 @@ class _LiveRuns:
         return entries
 
 
-class _Body(NamedTuple):
-    """The end position, last checksum and indexes of the data in a new segment, from which its footer is written."""
-
-    end: int
-    chain: int
-    entries: Callable[[int], bytes]
-    """A function that takes a partition's ID and returns its encoded offset index."""
-    blocks: bytes = b""
-    terms: bytes = b""
-
-
 def rewrite_into(
     files: Files, path: str, segments: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask = _NO_MASK,
     preallocate: int = 0, packing: Packing = _NO_PACKING,
@@ -283,23 +275,41 @@ def rewrite_into(
     that other programs cannot take the space on a nearly full disk in the meantime. Raises ``OSError``, or
     ``CorruptLog`` if a retained record is corrupt.
     """
+    is_packed = packs(segments, packing)
+    ends = [end for end in segments[-1].directory() if end.uid in log_starts]
+
+    def write_body(write: Callable[[bytes, int], None], seed: int) -> Body:
+        if not is_packed:
+            return _copy_frames(write, seed, [_LiveRuns.of(segment, log_starts, mask) for segment in segments], packing.pause)
+        packed = ChunkWriter(write, seed, segments)
+        pack_records(packed, segments, [end.uid for end in ends], log_starts, {mask, packing.mask}, packing.pause)
+        return packed.finished()
+
+    return write_segment(files, path, segments, ends, write_body, is_packed=is_packed, preallocate=preallocate)
+
+
+def packs(segments: Sequence[SealedSegment], packing: Packing) -> bool:
+    """Return whether a rewrite of these segments is packed."""
+    return packing.is_on or any(segment.trailer.packed for segment in segments)
+
+
+def write_segment(
+    files: Files, path: str, segments: Sequence[SealedSegment], ends: Sequence[PartitionEnd],
+    write_body: Callable[[Callable[[bytes, int], None], int], Body], *, is_packed: bool, preallocate: int,
+) -> tuple[Trailer, int]:  # fmt: skip
+    """Write and sync the file that replaces ``segments``, with ``ends`` as its directory. Returns its trailer and size.
+
+    ``write_body(write, seed)`` writes the records after the header, whose checksum is ``seed``.
+    """
     old = segments[0].trailer
-    is_packed = packing.is_on or any(segment.trailer.packed for segment in segments)
     flags = COMPACTED | PACKED if is_packed else COMPACTED
     header = SegmentHeader(old.segment_id, old.first_index, old.chain_in, old.cluster_id, old.first_time_ms, flags)
-    ends = [end for end in segments[-1].directory() if end.uid in log_starts]
     with open_file(files, path, create=True) as fd:
         write = partial(write_exactly, files, fd)
         if preallocate:
             files.fallocate(fd, 0, preallocate)
         write(header.encode(), 0)
-        if is_packed:
-            packed = ChunkWriter(write, header.seed, segments)
-            pack_records(packed, segments, [end.uid for end in ends], log_starts, {mask, packing.mask}, packing.pause)
-            body = _Body(packed.position, packed.chain, lambda uid: bytes(packed.entries.get(uid, b"")))
-        else:
-            sources = [_LiveRuns.of(segment, log_starts, mask) for segment in segments]
-            body = _copy_frames(write, header.seed, sources, packing.pause)
+        body = write_body(write, header.seed)
         footer = _write_indexes(write, body, ends)
         trailer = attrs.evolve(
             _span([segment.trailer for segment in segments]),
@@ -314,8 +324,8 @@ def rewrite_into(
 
 def _copy_frames(
     write: Callable[[bytes, int], None], seed: int, sources: Sequence[_LiveRuns], pause: Callable[[], None]
-) -> _Body:
-    frames = _NewFrames(seed)
+) -> Body:
+    frames = NewFrames(seed)
     for source in sources:
         for data, position in source.copy_frames(frames):
             write(data, position)
@@ -324,10 +334,10 @@ def _copy_frames(
     def entries(uid: int) -> bytes:
         return b"".join([source.entries(uid) for source in sources])
 
-    return _Body(frames.position, frames.seed, entries, frames.blocks.tobytes(), frames.terms.tobytes())
+    return Body(frames.position, frames.seed, entries, frames.blocks.tobytes(), frames.terms.tobytes())
 
 
-def _write_indexes(write: Callable[[bytes, int], None], body: _Body, ends: Sequence[PartitionEnd]) -> FooterWriter:
+def _write_indexes(write: Callable[[bytes, int], None], body: Body, ends: Sequence[PartitionEnd]) -> FooterWriter:
     """Write the footer's four indexes. ``ends`` has each remaining partition's state at the end of the newest source segment."""
     directory = array("q")
 

@@ -71,6 +71,12 @@ def segment_id_of(name: str) -> int | None:
     return int(match[1], 16) if match else None
 
 
+def segment_id_in(text: str) -> int | None:
+    """Return the ID of the segment that a description of damage names, or ``None`` if it names none."""
+    match = _NAME.search(text)
+    return int(match[1], 16) if match else None
+
+
 @attrs.frozen
 class SegmentHeader:
     """The first 64 bytes of a segment."""

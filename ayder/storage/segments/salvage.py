@@ -1,0 +1,285 @@
+"""Finds the intact records of a damaged sealed segment, and writes them to a new one along with copies of the lost records.
+
+Every *run* (a batch of records) and every *chunk* (compressed records, in a packed segment) has its own checksum and names its
+partition. A ``survey`` reads each one that the offset index lists, so damage elsewhere in the file loses nothing:
+
+* A damaged run or chunk loses its records.
+* A damaged page of the offset index loses the records that it lists. Their offsets follow from the entries around them.
+* A damaged page of the directory loses nothing. It is derived from the directories of the neighbouring segments.
+* The header, the trailer, the frames' headers and all other commands are not needed.
+
+A damaged run or chunk that no copy replaces becomes a *hole* in the new segment: it keeps its index entry and its invalid
+bytes, so it is still reported as damaged and can be repaired later. If an erasure may apply to it, its bytes become zeros.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import attrs
+
+from ayder.model.commands import RUN
+from ayder.model.entries import EntryKind
+from ayder.model.erasure import Mask
+from ayder.model.errors import CorruptLog, DamagedSegment
+from ayder.model.runs import Run
+from ayder.storage.interface import Packing, RunEntry, RunRead
+from ayder.storage.known_damage import RecordRange
+from ayder.storage.segments.chunk import Chunk
+from ayder.storage.segments.compaction import NewFrames, encode_command
+from ayder.storage.segments.footer import RUNS, page_of, page_span
+from ayder.storage.segments.frame import Frame
+from ayder.storage.segments.lookup import View
+from ayder.storage.segments.packing import Body, ChunkWriter, oldest_entry, partition_packers
+from ayder.storage.segments.record_copy import RecordCopy
+from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, RUN_ENTRY_WORDS, PackedRuns, pack_entry
+from ayder.storage.segments.sealed import PagedRuns, PartitionEnd, SealedSegment
+
+_MAX_INTACT_WORDS: Final = 128 * RUN_ENTRY_WORDS
+_Write = Callable[[bytes, int], None]
+
+
+class _Lost(NamedTuple):
+    """Retained records that cannot be read. ``entry`` is their index entry, or ``None`` if that is lost too."""
+
+    first: int
+    stop: int
+    entry: RunEntry | None
+
+
+class _Intact(NamedTuple):
+    """The index entries of consecutive intact runs or chunks, as a flat array of their fields."""
+
+    words: array[int]
+
+    @property
+    def stop(self) -> int:
+        return self.words[BASE_OFFSET - RUN_ENTRY_WORDS] + self.words[COUNT - RUN_ENTRY_WORDS]
+
+
+@attrs.frozen
+class Survey:
+    """The retained contents of a damaged segment."""
+
+    segment: SealedSegment
+    log_starts: Mapping[int, int]
+    ends: list[PartitionEnd]
+    """The directory, without deleted partitions."""
+    pieces: dict[int, list[_Intact | _Lost | RecordCopy]]
+    """Each partition's records in offset order. Partitions without any are left out."""
+
+    @property
+    def lost(self) -> list[RecordRange]:
+        """The retained records that cannot be read: one range for each damaged run, chunk or stretch of the index."""
+        pieces = ((uid, piece) for uid, pieces in self.pieces.items() for piece in pieces)
+        return [RecordRange(uid, piece.first, piece.stop) for uid, piece in pieces if isinstance(piece, _Lost)]
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the new segment's size."""
+        return sum(_size_bytes(piece) for pieces in self.pieces.values() for piece in pieces)
+
+    def with_copies(self, copies: Mapping[RecordRange, Sequence[RecordCopy]]) -> Survey:
+        """Replace lost records with complete copies of them. Raises ``DamagedSegment`` if some lack both a copy and an entry."""
+        by_end = {(uid, stop): found for (uid, _, stop), found in copies.items()}  # the first offset rises with the log start
+        pieces: dict[int, list[_Intact | _Lost | RecordCopy]] = defaultdict(list)
+        for uid, old in self.pieces.items():
+            for piece in old:
+                found = by_end.get((uid, piece.stop), ())
+                if isinstance(piece, _Lost) and found and self._begins_with(uid, piece, found[0]):
+                    pieces[uid] += [copy for copy in found if copy.stop > piece.first]
+                elif isinstance(piece, _Lost) and piece.entry is None:
+                    lost = RecordRange(uid, piece.first, piece.stop)
+                    raise DamagedSegment(self.segment.name, f"{self.segment.name}: the index of {lost} is damaged")
+                else:
+                    pieces[uid].append(piece)
+        return attrs.evolve(self, pieces=dict(pieces))
+
+    def _begins_with(self, uid: int, lost: _Lost, copy: RecordCopy) -> bool:
+        first = copy.chunk.base_offset
+        return first == lost.first or first < lost.first == self.log_starts[uid]
+
+    def write_body(self, write: _Write, seed: int, *, is_packed: bool, mask: Mask, packing: Packing) -> Body:
+        """Write the records of a new segment, after a header whose checksum is ``seed``. Raises ``CorruptLog`` or ``OSError``."""
+        masks = {mask, packing.mask}
+        if is_packed:
+            return self._write_chunks(ChunkWriter(write, seed, [self.segment]), masks, packing.pause)
+        return self._write_frames(write, seed, masks)
+
+    def _write_chunks(self, body: ChunkWriter, masks: set[Mask], pause: Callable[[], None]) -> Body:
+        for uid, packer in partition_packers(body, [end.uid for end in self.ends], self.log_starts, masks):
+            for piece in self.pieces.get(uid, ()):
+                if isinstance(piece, _Intact):
+                    packer.add_from(self.segment, iter([memoryview(piece.words)]), pause)
+                elif isinstance(piece, RecordCopy):
+                    packer.add_records(piece.entry, piece.chunk, pause)
+                else:
+                    packer.flush()
+                    body.add_stored(uid, *self._hole(uid, piece, masks))
+            packer.flush()
+        return body.finished()
+
+    def _write_frames(self, write: _Write, seed: int, masks: set[Mask]) -> Body:
+        """Write each run in a frame of its own.
+
+        The runs' log indexes are unknown, so all get the segment's last. Only the archive uses them, to tell which erasures
+        follow a record, and every earlier erasure has been applied.
+        """
+        frames, trailer = NewFrames(seed), self.segment.trailer
+        entries: dict[int, bytearray] = defaultdict(bytearray)
+
+        def add_frame(index: int, term: int, log_time_ms: int, commands: list[bytes]) -> None:
+            position = frames.position
+            write(frames.add(Frame(0, EntryKind.BLOCK, index, term, log_time_ms, 0, 0), commands), position)
+
+        add_frame(*oldest_entry([self.segment]), [])
+        for uid, pieces in self.pieces.items():
+            for piece in pieces:
+                for entry, stored in self._runs(uid, piece, masks):
+                    data = stored
+                    if isinstance(piece, _Lost):  # outside any frame, so that verification still fails
+                        write(data, frames.position)
+                        frames.position += len(data)
+                    else:
+                        for mask in masks:
+                            data = mask.applied(uid, entry.base_offset, data)
+                        add_frame(trailer.last_index, trailer.last_term, entry.log_time_ms, [encode_command(RUN, data)])
+                    entries[uid] += pack_entry(entry._replace(position=frames.position - len(data), length=len(data)))
+        return Body(frames.position, frames.seed, lambda uid: bytes(entries[uid]), b"", frames.terms.tobytes())
+
+    def _runs(self, uid: int, piece: _Intact | _Lost | RecordCopy, masks: set[Mask]) -> Iterator[RunRead]:
+        if isinstance(piece, _Lost):
+            yield self._hole(uid, piece, masks)
+        elif isinstance(piece, RecordCopy):
+            yield from (run for run in piece.runs() if run.entry.base_offset + run.entry.count > self.log_starts[uid])
+        else:
+            table = PackedRuns(piece.words.tobytes())
+            for entry in map(table.entry, range(table.count)):
+                yield RunRead(entry, self.segment.run(uid, entry, self.segment.read(entry.length, entry.position)).data)
+
+    def _hole(self, uid: int, lost: _Lost, masks: set[Mask]) -> RunRead:
+        entry = lost.entry
+        assert entry is not None, "with_copies checks this"
+        if not any(mask.covers(uid, entry.base_offset) for mask in masks):
+            with suppress(CorruptLog):
+                return RunRead(entry, self.segment.read(entry.length, entry.position))
+        return RunRead(entry, bytes(entry.length))
+
+
+def _size_bytes(piece: _Intact | _Lost | RecordCopy) -> int:
+    if isinstance(piece, _Intact):
+        return sum(piece.words[LENGTH::RUN_ENTRY_WORDS]) + piece.words.itemsize * len(piece.words)
+    return 0 if piece.entry is None else piece.entry.length
+
+
+def survey(segment: SealedSegment, log_starts: Mapping[int, int], view: View | None = None) -> Survey:
+    """Read a segment's retained records, and note which are lost.
+
+    ``view`` supplies the neighbouring segments, without which a damaged directory cannot be derived. Raises ``CorruptLog`` if
+    a directory that is needed cannot be read.
+    """
+    others = [] if view is None else [other for other in view.sealed if other.segment_id not in view.copied]
+    previous = next((other for other in reversed(others) if other.segment_id < segment.segment_id), None)
+    following = next((other for other in others if other.segment_id > segment.segment_id), None)
+    known, damage = segment.readable_directory()
+    if damage and following is None:
+        raise DamagedSegment(segment.name, damage)
+    pieces: dict[int, list[_Intact | _Lost | RecordCopy]] = defaultdict(list)
+    newest: dict[int, RunEntry] = {}
+    unplaced = False
+    """Whether any records were skipped because their index entry or their partition is unknown."""
+
+    def add_gap(uid: int, stop: int) -> None:
+        if uid in pieces:
+            first = pieces[uid][-1].stop
+        else:
+            before = None if previous is None else previous.partition(uid)
+            first = max(log_starts[uid], 0 if before is None else before.end_offset)
+        if first < stop:
+            pieces[uid].append(_Lost(first, stop, None))
+
+    for uid, entry, is_intact in _read_entries(segment, known, log_starts):
+        if uid is None or entry is None:
+            unplaced = True
+            continue
+        if unplaced:
+            add_gap(uid, entry.base_offset)
+        newest[uid] = entry
+        _add_entry(pieces[uid], entry, log_starts[uid], is_intact=is_intact)
+    if damage and following is not None:
+        known = _derived_directory(known, newest, previous, following)
+    ends = [end for end in known if end.uid in log_starts]
+    for end in ends if unplaced else ():
+        add_gap(end.uid, end.end_offset)
+    return Survey(segment, log_starts, ends, {end.uid: pieces[end.uid] for end in ends if end.uid in pieces})
+
+
+def _add_entry(pieces: list[_Intact | _Lost | RecordCopy], entry: RunEntry, log_start: int, *, is_intact: bool) -> None:
+    last = pieces[-1] if pieces else None
+    if not is_intact:
+        pieces.append(_Lost(max(entry.base_offset, log_start), entry.base_offset + entry.count, entry))
+    elif isinstance(last, _Intact) and len(last.words) < _MAX_INTACT_WORDS:
+        last.words.extend(entry)
+    else:
+        pieces.append(_Intact(array("q", entry)))
+
+
+def _read_entries(
+    segment: SealedSegment, directory: Sequence[PartitionEnd], log_starts: Mapping[int, int]
+) -> Iterator[tuple[int | None, RunEntry | None, bool]]:
+    """Yield each retained index entry as (partition, entry, whether its records are intact), with ``None`` for an unknown."""
+    owners = [end for end in directory if end.runs]
+    first_runs = [end.first_run for end in owners]
+    where = segment.trailer.parts[RUNS]
+    for page in range(page_of(RUNS, where.count - 1) + 1):
+        try:
+            words, first = segment.page(RUNS, page_span(where, RUNS, page)[2])
+        except CorruptLog:
+            yield None, None, False
+            continue
+        table = PackedRuns(words.tobytes())
+        for number, entry in enumerate(map(table.entry, range(table.count)), first):
+            at = bisect_right(first_runs, number) - 1
+            owner = owners[at].uid if at >= 0 and number < owners[at].first_run + owners[at].runs else None
+            stop = entry.base_offset + entry.count
+            if owner is None or log_starts.get(owner, stop) < stop:
+                uid, is_intact = _check(segment, entry, owner)
+                if uid is None or log_starts.get(uid, stop) < stop:
+                    yield uid, entry, is_intact
+
+
+def _check(segment: SealedSegment, entry: RunEntry, owner: int | None) -> tuple[int | None, bool]:
+    """Return the partition of an index entry, and whether its records are intact. ``owner`` is the partition, if it is known."""
+    try:
+        data = segment.read(entry.length, entry.position)
+        if segment.trailer.packed:
+            return segment.chunk(Chunk(data).uid if owner is None else owner, entry, data).uid, True
+        return segment.run(Run(data).uid if owner is None else owner, entry, data).uid, True
+    except CorruptLog:
+        return owner, False
+
+
+def _derived_directory(
+    known: Sequence[PartitionEnd], newest: Mapping[int, RunEntry], previous: SealedSegment | None, following: SealedSegment
+) -> list[PartitionEnd]:
+    """Complete the directory ``known``. A partition ends where the following segment continues it.
+
+    ``newest`` has each partition's last entry in the segment.
+    """
+    ends = {end.uid: end for end in known}
+    for after in following.directory():
+        if after.uid not in ends:
+            table = PagedRuns(following, after.first_run, after.runs)
+            end_offset = table.word(0, BASE_OFFSET) if after.runs else after.end_offset
+            last_bytes, last_time_ms = -1, -1
+            if (entry := newest.get(after.uid)) is not None:
+                last_bytes, last_time_ms = entry.bytes_before, entry.log_time_ms
+            elif previous is not None and (before := previous.partition(after.uid)) is not None:
+                last_bytes, last_time_ms = before.last_bytes_before, before.last_time_ms
+            ends[after.uid] = PartitionEnd(after.uid, end_offset, 0, 0, last_bytes, last_time_ms)
+    return sorted(ends.values())
