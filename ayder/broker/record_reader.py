@@ -40,7 +40,7 @@ from ayder.broker.state.timestamps import Stretch, correction_at, log_times_from
 from ayder.broker.wakeups import Wakeups
 from ayder.config.settings import Config
 from ayder.model.erasure import Mask
-from ayder.model.errors import AyderError, CorruptLog, ErrorCode
+from ayder.model.errors import AyderError, CorruptLog, DamagedSegment, ErrorCode
 from ayder.model.joined_runs import with_timestamps
 from ayder.model.records import topic_of
 from ayder.model.runs import Run, merge_runs
@@ -439,8 +439,13 @@ def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tu
 
 
 def _damaged(partition: Partition, offset: int, damage: CorruptLog) -> AyderError:
-    """Log the damage and return the error for the client."""
-    logger.error("cannot read a record from the log", extra={"partition": partition.uid, "offset": offset, "reason": str(damage)})
+    """Return the error for the client, and log the damage unless the log store has."""
+    if not isinstance(damage, DamagedSegment):
+        extra = {"partition": partition.uid, "offset": offset, "reason": str(damage)}
+        logger.error("cannot read a record from the log", extra=extra)
+    elif damage.awaits_repair:
+        text = f"offset {offset} is damaged on this node and is being fetched from another; retry, or use another node"
+        return AyderError(ErrorCode.RECORDS_DAMAGED, text, offset=offset)
     return _lost(offset)
 
 

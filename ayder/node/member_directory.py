@@ -36,7 +36,7 @@ from ayder.node.members import (
 from ayder.node.missing_quorum import missing_quorum
 from ayder.raft.driver import Driver
 from ayder.raft.membership import MemberAddress, Membership
-from ayder.raft.messages import InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport
+from ayder.raft.messages import EntryRequest, InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport, RecordsReply, RecordsRequest
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import FIRST_WITH_REPORTS
 from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerStatus, PeerTls
@@ -76,6 +76,8 @@ class MemberDirectory:
         """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
         self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
         """Called when a peer addresses this node by its id but has a different cluster id."""
+        self.repair_message: Callable[[RecordsRequest | RecordsReply | EntryRequest], None] = lambda _message: None
+        """Called with the messages by which members repair damaged records."""
         self._saved_addresses = saved_addresses
         self._takes_snapshots = has_segment_files(store)
         self._rejected_snapshot_at: LogIndex | None = None
@@ -123,6 +125,10 @@ class MemberDirectory:
     def erased_by_peers(self) -> dict[NodeId, LogIndex]:
         """Return the log index up to which each peer reports that it has completed erasures."""
         return {name: status.erased_index for name, status in self.peer_status().items()}
+
+    def connected_versions(self) -> dict[NodeId, int]:
+        """Return the newest protocol version of each peer to which this node is connected."""
+        return {name: status.newest_version for name, status in self.peer_status().items() if status.connected}
 
     def peer_status(self) -> Mapping[NodeId, PeerStatus]:
         """Return the status of each peer connection. Empty for a standalone node."""
@@ -212,6 +218,8 @@ class MemberDirectory:
             self._reply(peer)
         elif isinstance(message, MembersReply):
             self._learn(message)
+        elif isinstance(message, RecordsRequest | RecordsReply | EntryRequest):
+            self.repair_message(message)
         elif not self._takes_snapshots and isinstance(message, InstallSnapshot):
             self._rejected_snapshot_at = self._driver.consensus.last_index
         elif isinstance(message, PeerReport):

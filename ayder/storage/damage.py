@@ -1,5 +1,6 @@
 """Truncation of a cluster member's damaged log to its longest valid prefix, and the marker files that request it.
 
+This is the fallback for damage that cannot be repaired in place (``broker/cleaning/repairing.py``), such as at the end of the log.
 The other members hold every entry, so nothing has to be guessed: the longest prefix with a valid checksum chain is kept.
 Segments after it are renamed to ``*.lost`` and deleted once the node has been repaired (``raft/repair.py``). If the log
 cannot be truncated, all of it is moved aside and the node starts with an empty log. That happens when the first segment has
@@ -17,6 +18,7 @@ crash changes only the incarnation. See guarantee R-16 and ADR 0019.
 from __future__ import annotations
 
 import errno
+import math
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -24,7 +26,7 @@ from typing import NamedTuple
 import attrs
 
 from ayder.model.entries import LogIndex
-from ayder.storage.files import Files, open_file, remove_if_exists, replace_file
+from ayder.storage.files import Files, open_file, read_file, remove_if_exists, replace_file
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
     DROPPED_FILE,
@@ -39,7 +41,7 @@ from ayder.storage.segments.footer import COMPACTED, read_trailer
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
-from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, segment_id_of, segment_name
+from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, segment_id_in, segment_id_of, segment_name
 from ayder.storage.segments.verification import verify_sealed
 
 
@@ -71,13 +73,23 @@ class _ValidPart(NamedTuple):
 
 # -- marker files -----------------------------------------------------------------------------------------------------
 def mark_corrupt(files: Files, directory: str, reason: str) -> None:
-    """Request a full verification of the log at the next start. Thread-safe; does nothing if the disk is full."""
+    """Request that the next start verify the log from the damage on. Thread-safe; does nothing if the disk is full."""
     with suppress(OSError):
         replace_file(files, directory, CORRUPTION_MARKER, reason.encode())
 
 
 def is_marked_corrupt(names: list[str]) -> bool:
     return CORRUPTION_MARKER in names
+
+
+def _first_suspect(files: Files, directory: str) -> int:
+    """Return the ID of the segment that the corruption marker names, or 0 if it names none.
+
+    Older segments are not verified, because damage in them can be repaired without truncating the log.
+    """
+    with suppress(OSError):
+        return segment_id_in(read_file(files, f"{directory}/{CORRUPTION_MARKER}").decode(errors="replace")) or 0
+    return 0
 
 
 def mark_unusable(files: Files, directory: str, reason: str) -> bool:
@@ -98,9 +110,11 @@ def truncate_to_valid_prefix(
 
     If it was not, the caller must call ``start_over``. ``ids`` are the segments on disk, and ``dropped`` those that were deleted
     on purpose. The log is marked as damaged in ``meta``, with at least this ``incarnation``. With ``thorough``, sealed segments
-    are read in full instead of only their trailers. Raises ``OSError`` or ``StoragePoisoned``.
+    from the one that the corruption marker names are read in full, instead of only their trailers.
+    Raises ``OSError`` or ``StoragePoisoned``.
     """
-    end = _valid_end(reader, ids, dropped, meta.state.cluster_id, thorough=thorough)
+    verified_from = _first_suspect(reader.files, reader.directory) if thorough else math.inf
+    end = _valid_end(reader, ids, dropped, meta.state.cluster_id, verified_from)
     if not end.segment_id or end.compacted:
         return False
     files, directory = reader.files, reader.directory
@@ -172,7 +186,7 @@ def _shorten(reader: SegmentReader, end: _ValidEnd) -> None:
 
 
 # -- finding the end of the valid prefix --------------------------------------------------------------------------------
-def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, cluster_id: str, *, thorough: bool) -> _ValidEnd:
+def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, cluster_id: str, verified_from: float) -> _ValidEnd:
     """Follow the checksum chain through the segments, oldest first, and return where it first breaks."""
     end = _ValidEnd()
     for segment_id in ids:
@@ -182,7 +196,7 @@ def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, 
         try:
             part = None
             if segment_id != ids[-1]:  # the newest segment is never sealed
-                part = _check_sealed(reader, segment_id, cluster_id, thorough=thorough)
+                part = _check_sealed(reader, segment_id, cluster_id, thorough=segment_id >= verified_from)
             if part is None:
                 part = _scan(reader, segment_id, cluster_id)
         except OSError as error:

@@ -53,6 +53,9 @@ class FrameType(enum.IntEnum):
     MEMBERS_QUERY = 28
     MEMBERS_REPLY = 29
     PEER_REPORT = 30
+    RECORDS_REQUEST = 31
+    RECORDS_REPLY = 32
+    ENTRY_REQUEST = 33
 
 
 class ProtocolError(Exception):
