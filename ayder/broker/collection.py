@@ -18,7 +18,7 @@ from types import MappingProxyType
 
 import attrs
 
-from ayder.model.errors import CorruptLog
+from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.model.records import partition_uid
 from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import CompactingLogStore, LogStore, SegmentInfo, StorageFull
@@ -46,11 +46,12 @@ def _subject(segment_id: int) -> str:
     return f"segment {segment_id}"
 
 
-def _log_damage(info: SegmentInfo, damage: CorruptLog) -> None:
-    logger.error(
-        "cannot garbage-collect a damaged segment; leaving it unchanged",
-        extra={"segment": info.segment_id, "damage": str(damage)},
-    )
+def _log_damage(segment_ids: Sequence[int], damage: CorruptLog) -> None:
+    if not isinstance(damage, DamagedSegment):  # which the store has logged
+        logger.error(
+            "cannot garbage-collect damaged segments; leaving them unchanged",
+            extra={"segments": list(segment_ids), "damage": str(damage)},
+        )
 
 
 @attrs.frozen(slots=False)
@@ -88,7 +89,7 @@ class SegmentCollector:
         try:
             return measure(info.segment_id, self.log_starts)
         except CorruptLog as damage:
-            _log_damage(info, damage)
+            _log_damage([info.segment_id], damage)
         except Exception as error:
             is_gone = isinstance(error, LookupError) and info not in self.store.segments()
             if not is_gone:
@@ -128,7 +129,7 @@ class SegmentCollector:
                 extra={"segment": info.segment_id, "reason": str(full)},
             )
         except CorruptLog as damage:  # the old file is kept, and reads from it fail
-            _log_damage(info, damage)
+            _log_damage([info.segment_id], damage)
         except Exception as error:
             self.supervisor.report(TASK, _subject(info.segment_id), error)
         return 0
@@ -145,10 +146,7 @@ class SegmentCollector:
                 "not enough disk space to merge segments; will retry", extra={"segments": list(segment_ids), "reason": str(full)}
             )
         except CorruptLog as damage:
-            logger.error(
-                "cannot merge damaged segments; leaving them unchanged",
-                extra={"segments": list(segment_ids), "damage": str(damage)},
-            )
+            _log_damage(segment_ids, damage)
         except Exception as error:
             self.supervisor.report(TASK, subject, error)
         return 0
