@@ -24,8 +24,12 @@ groups:
         for: 10m
         annotations: {summary: "replication lag of {{ $labels.peer }} is growing"}
       - alert: AyderDiskDamaged
-        expr: ayder_raft_damaged == 1 or ayder_scrub_damaged_files > 0
-        annotations: {summary: "the disk of {{ $labels.instance }} has corrupt data; replace it"}
+        expr: ayder_raft_damaged == 1 or ayder_scrub_damaged_files > 0 or increase(ayder_scrub_damages_total[1h]) > 0
+        annotations: {summary: "the disk of {{ $labels.instance }} has corrupted data; replace it"}
+      - alert: AyderRecordsUnreadable
+        expr: ayder_damaged_records > 0
+        for: 5m
+        annotations: {summary: "{{ $labels.instance }} has found no intact copy of {{ $value }} records; see its /ready"}
       - alert: AyderArchiveBehind
         expr: ayder_archive_lag_seconds > 60
         for: 1m

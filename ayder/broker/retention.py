@@ -29,11 +29,12 @@ from ayder.broker.state.topics import merge_retention
 from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.commands import Retention, TrimPartition, TrimPartitions
-from ayder.model.errors import AyderError, CorruptLog
+from ayder.model.errors import AyderError, CorruptLog, DamagedSegment
 from ayder.model.records import partition_of, topic_of
 from ayder.model.runs import Run
 from ayder.model.sizes import RunSizes
 from ayder.storage.interface import LogStore, RunEntry
+from ayder.storage.segments.sealed import DamagedRecords
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.log_cleaner")
@@ -260,6 +261,8 @@ class RetentionEnforcer:
         """Return the trim that one partition needs, if any."""
         try:
             offset, bytes_before = self._new_log_start(excess)
+        except DamagedSegment:  # in the offset index; the store has logged it
+            return []
         except CorruptLog as damage:  # reads of those records fail, but other partitions are still trimmed
             logger.error(
                 "cannot enforce retention on a damaged partition; skipping it", extra={"uid": excess.uid, "damage": str(damage)}
@@ -279,7 +282,7 @@ class RetentionEnforcer:
         before_start = excess.bytes_taken - excess.retained_bytes
         if not excess.horizon_ms:
             return excess.log_start_offset, before_start
-        entry = self._store.find_time(excess.uid, excess.horizon_ms)
+        entry = _located(self._store.find_time, excess.uid, excess.horizon_ms)
         if entry is None or entry.base_offset >= excess.next_offset:
             return excess.next_offset, excess.bytes_taken
         if entry.base_offset > excess.log_start_offset:
@@ -290,13 +293,16 @@ class RetentionEnforcer:
     def _within_size(self, excess: _Excess) -> tuple[int, int] | None:
         """Return the first offset to keep under the size limit and the bytes before it, or ``None`` to delete nothing."""
         target = excess.bytes_taken - excess.max_bytes
-        entry = self._store.find_bytes(excess.uid, target - 1)  # the run with the last byte that does not fit
+        entry = _located(self._store.find_bytes, excess.uid, target - 1)  # the run with the last byte that does not fit
         if entry is None or entry.base_offset + entry.count <= excess.log_start_offset:
             return None
         end = self._position_after(excess, entry)
         if entry.count == 1:
             return None if end is None else (entry.base_offset + 1, end)
-        sizes = self._sizes(excess.uid, entry, end)
+        try:
+            sizes = self._sizes(excess.uid, entry, end)
+        except DamagedRecords:  # they are kept until all of them exceed the limit
+            return entry.base_offset, entry.bytes_before
         if sizes is None:
             return None
         count = sizes.count_reaching(target - entry.bytes_before)
@@ -306,12 +312,15 @@ class RetentionEnforcer:
         """Return the byte position of ``offset``, or ``None`` if its record has been deleted in the meantime."""
         if offset >= extent.next_offset:
             return extent.bytes_taken
-        entry = self._store.find_run(extent.uid, offset)
+        entry = _located(self._store.find_run, extent.uid, offset)
         if entry is None or entry.base_offset > offset:
             return None
         if entry.base_offset == offset:
             return entry.bytes_before
-        sizes = self._sizes(extent.uid, entry, self._position_after(extent, entry))
+        try:
+            sizes = self._sizes(extent.uid, entry, self._position_after(extent, entry))
+        except DamagedRecords:  # their sizes are unknown, so they count as retained until the last one is deleted
+            return entry.bytes_before
         if sizes is None:
             was_rewritten = self._store.find_run(extent.uid, offset) != entry
             return self._position(extent, offset) if was_rewritten else None
@@ -331,9 +340,19 @@ class RetentionEnforcer:
         """Return the total size of the partition's records before ``offset``, which a trim command must include."""
         if offset <= partition.log_start_offset:
             return partition.bytes_before_start
-        position = await self._read_position(partition, offset)
-        return partition.bytes_before_start if position is None else position
+        with suppress(DamagedSegment):  # damage must not prevent its own deletion; the next trim corrects the size
+            if (position := await self._read_position(partition, offset)) is not None:
+                return position
+        return partition.bytes_before_start
 
     async def _read_position(self, partition: Partition, offset: int) -> int | None:
         extent = _Extent(uid=partition.uid, next_offset=partition.next_offset, bytes_taken=partition.bytes_taken)
         return await trio.to_thread.run_sync(self._position, extent, offset)
+
+
+def _located(find: Callable[[int, int], RunEntry | None], uid: int, target: int) -> RunEntry | None:
+    """Call one of the store's ``find`` methods. If the target is among damaged records, return the entry for all of them."""
+    try:
+        return find(uid, target)
+    except DamagedRecords as damage:
+        return damage.entry

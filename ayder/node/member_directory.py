@@ -36,7 +36,16 @@ from ayder.node.members import (
 from ayder.node.missing_quorum import missing_quorum
 from ayder.raft.driver import Driver
 from ayder.raft.membership import MemberAddress, Membership
-from ayder.raft.messages import EntryRequest, InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport, RecordsReply, RecordsRequest
+from ayder.raft.messages import (
+    EntryRequest,
+    InstallSnapshot,
+    MembersQuery,
+    MembersReply,
+    Message,
+    PeerReport,
+    RecordsReply,
+    RecordsRequest,
+)
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import FIRST_WITH_REPORTS
 from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerStatus, PeerTls

@@ -162,7 +162,8 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_archive_lag_entries": "Entries applied but not yet archived (leader only)",
     "ayder_archive_lag_seconds": "Seconds since the archive was last up to date (leader only)",
     "ayder_scrub_last_pass_seconds": "Unix time at which the last full scrub of the disk finished; 0 if none has",
-    "ayder_scrub_damaged_files": "Files in which the scrubber found corruption",
+    "ayder_scrub_damaged_files": "Files that are known to be damaged",
+    "ayder_damaged_records": "Retained records that this node cannot read",
     "ayder_raft_role": "0 leader, 1 follower, 2 candidate, 3 learner",
     "ayder_raft_term": "Current term",
     "ayder_raft_commit_index": "Newest committed log index",
@@ -205,7 +206,9 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_schedule_failures": "Failed attempts to fire a schedule",
     "ayder_schema_mismatches": "Produce requests rejected because a value did not match the topic's schema",
     "ayder_scrub_bytes": "Bytes verified by the scrubber",
-    "ayder_scrub_damages": "Corrupt files found by the scrubber",
+    "ayder_scrub_damages": "Damaged files found by reads and by the scrubber",
+    "ayder_repaired_segments": "Damaged segments that were repaired",
+    "ayder_repair_fetched_bytes": "Bytes fetched from peers to replace damaged records",
     "ayder_kv_changes_sent": "KV changes sent to watchers, counted once per watcher",
 }
 """Help text for each unlabelled counter. The exported name ends in ``_total``.

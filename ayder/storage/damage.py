@@ -186,7 +186,9 @@ def _shorten(reader: SegmentReader, end: _ValidEnd) -> None:
 
 
 # -- finding the end of the valid prefix --------------------------------------------------------------------------------
-def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, cluster_id: str, verified_from: float) -> _ValidEnd:
+def _valid_end(
+    reader: SegmentReader, ids: list[int], dropped: DroppedSegments, cluster_id: str, verified_from: float
+) -> _ValidEnd:
     """Follow the checksum chain through the segments, oldest first, and return where it first breaks."""
     end = _ValidEnd()
     for segment_id in ids:

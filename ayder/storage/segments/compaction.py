@@ -322,9 +322,7 @@ def write_segment(
     return trailer, footer.position + TRAILER_BYTES
 
 
-def _copy_frames(
-    write: Callable[[bytes, int], None], seed: int, sources: Sequence[_LiveRuns], pause: Callable[[], None]
-) -> Body:
+def _copy_frames(write: Callable[[bytes, int], None], seed: int, sources: Sequence[_LiveRuns], pause: Callable[[], None]) -> Body:
     frames = NewFrames(seed)
     for source in sources:
         for data, position in source.copy_frames(frames):

@@ -209,7 +209,8 @@ def _gauges(context: Context) -> dict[str, float]:
         "ayder_rocket_memory_bytes": context.rocket.memory.used_bytes,
         "ayder_rocket_memory_limit_bytes": context.rocket.memory.limit_bytes,
         "ayder_scrub_last_pass_seconds": scrubber.last_pass_ms / 1000,
-        "ayder_scrub_damaged_files": len(scrubber.damages),
+        "ayder_scrub_damaged_files": len(broker.known_damage.files),
+        "ayder_damaged_records": broker.known_damage.lost_records,
         "ayder_kv_watchers": context.watchers.subscribers,
     }
 
@@ -229,7 +230,9 @@ def _counters(context: Context) -> dict[str, float]:
         "ayder_raft_snapshots_sent_bytes": counts.sent_bytes,
         "ayder_raft_snapshots_received_bytes": counts.received_bytes,
         "ayder_scrub_bytes": scrubber.bytes_read,
-        "ayder_scrub_damages": scrubber.damages_found,
+        "ayder_scrub_damages": context.broker.known_damage.found,
+        "ayder_repaired_segments": context.cleaner.repairer.repaired,
+        "ayder_repair_fetched_bytes": context.cleaner.repairer.peers.fetched_bytes,
         "ayder_schema_mismatches": context.schema_check.mismatches,
         "ayder_kv_changes_sent": context.watchers.changes_sent,
     }
