@@ -1,6 +1,6 @@
 """Truncation of a cluster member's damaged log to its longest valid prefix, and the marker files that request it.
 
-This is the fallback for damage that cannot be repaired in place (``broker/cleaning/repairing.py``), such as at the end of the log.
+This is the fallback for damage that ``broker/cleaning/repairing.py`` cannot repair, such as at the end of the log.
 The other members hold every entry, so nothing has to be guessed: the longest prefix with a valid checksum chain is kept.
 Segments after it are renamed to ``*.lost`` and deleted once the node has been repaired (``raft/repair.py``). If the log
 cannot be truncated, all of it is moved aside and the node starts with an empty log. That happens when the first segment has
