@@ -42,7 +42,7 @@ _MAX_SEND_BODY_BYTES: Final = 4 << 20
 """JSON escapes and percent-encoding can triple the size of a 1 MiB message."""
 _MAX_OTHER_BODY_BYTES: Final = 256 << 10
 _MAX_INLINE_JSON_BYTES: Final = 128 << 10
-_MAX_INLINE_FORM_BYTES: Final = 16 << 10
+_MAX_INLINE_FORM_BYTES: Final = 4 << 10
 _MISSING_FIELD: Final = re.compile(r"Object missing required field `(\w+)`")
 _PERMISSIONS: Final = ("AddPermission", "RemovePermission")
 _ONLY_AT_ROOT: Final = ("CreateQueue", "ListQueues")

@@ -126,3 +126,29 @@ async def test_scopes_and_bad_requests():
         await client.call("POST", "/broker/topics/missing/decode", body, ok=404)
         for values in (["not base64"], ["MQ=="] * 1001):
             await client.call("POST", "/broker/topics/t/decode", {"values_b64": values}, ok=400)
+
+
+@pytest.mark.parametrize("setting", [None, {"name": "news", "encoding": "binary", "framing": "confluent"}])
+async def test_decode_uses_only_the_schemas_that_the_token_may_fetch(setting, virtual_time):
+    scopes = {"reader": "read:news", "insider": "read:news,read:pay", "registry": "read:news,schemas:read"}
+    async with running(scoped_tokens(**scopes)) as client:
+        for name, schema in {"pay": record("Pay", severance="int"), "news": record("News", title="string")}.items():
+            await client.call("PUT", f"/schemas/{name}", {"type": "avro", "schema": json.dumps(schema)}, ok=200)
+        await client.post("/broker/topics", {"name": "pay", "schema": {"name": "pay"}})
+        await client.post("/broker/topics", {"name": "news", "schema": setting})
+        body = {"values_b64": [base64.b64encode(b"\0\0\0\0%c\0" % number).decode() for number in (1, 9)]}
+        results = {name: (await client.holding(name).post("/broker/topics/news/decode", body))["values"] for name in scopes}
+    hidden, missing = results.pop("reader")
+    assert hidden["error"].replace(r"\x01", r"\t") == missing["error"].replace("9", "1")
+    assert all(values[0] == {"json": '{"severance":0}'} for values in results.values())
+
+
+async def test_decoded_values_count_against_the_body_budget(virtual_time):
+    async with running(http__max_bodies_in_flight_bytes="8388608") as client:
+        await client.produce("t", b"1")
+        body, budget = {"values_b64": [base64.b64encode(b"1" * 1000).decode()] * 100}, client.application.bodies
+        budget.add(taken := budget.limit - 300_000)
+        assert (await client.post("/broker/topics/t/decode", body, ok=503))["error"] == "overloaded"
+        budget.add(-taken)
+        await client.post("/broker/topics/t/decode", body)
+        assert budget.held == 0

@@ -123,3 +123,17 @@ async def test_tasks_and_query_requests_are_audited_with_their_queues(sqs, clock
         ("SQS PurgeQueue", {"QueueUrl": "a"}),
         ("SQS DeleteQueue", {"QueueUrl": "a"}),
     ]
+
+
+async def test_a_task_stops_at_a_message_from_elsewhere_that_the_schema_rejects(sqs, clocks):
+    await dead_letters(sqs, clocks, "q", ["its own"])
+    await dead_letters(sqs, clocks, "other", ["1"])
+    for body in ("2", "not a number", "3"):
+        await sqs.send("dead", body)
+    await sqs.client.call("PUT", "/schemas/int", {"type": "avro", "schema": '"int"'}, ok=200)
+    await sqs.client.call("PUT", "/broker/topics/q/schema", {"name": "int"}, ok=200)
+    await sqs.ok("StartMessageMoveTask", SourceArn=arn("dead"), DestinationArn=arn("q"))
+    task = await newest(sqs)
+    assert (task["Status"], task["ApproximateNumberOfMessagesMoved"]) == ("FAILED", 3) and "schema" in task["FailureReason"]
+    assert await sqs.bodies("q") == ["its own", "1", "2"]
+    assert await sqs.bodies("dead") == ["not a number", "3"]

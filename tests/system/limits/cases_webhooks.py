@@ -16,6 +16,7 @@ def settings(directory: Path) -> dict[str, str]:
     file = directory / "webhook-secret"
     file.write_text(SECRET)
     hooks = [{"name": scheme, "topic": "hooks", "scheme": scheme, "secret_files": [str(file)]} for scheme in ("github", "url")]
+    hooks.append(hooks[0] | {"name": "form", "form_as_json": True})
     return {"webhooks__in": json.dumps(hooks)}
 
 
