@@ -176,6 +176,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_raft_snapshots_pinned_index": "Log index of the snapshot pinned for followers; 0 if there is none",
     "ayder_background_tasks_failing": "Background tasks that raised an unexpected exception in the last two minutes",
     "ayder_renewals_failing": "Token and certificate files that failed to reload; the previous ones remain in use",
+    "ayder_http_frontend_memory_bytes": "Resident memory of the frontend processes",
     "ayder_http_certificate_expires_seconds": "Unix time at which the HTTP certificate expires",
     "ayder_peer_certificate_expires_seconds": "Unix time at which the peer certificate expires",
     "ayder_ready": "1 when the node is ready for reads and writes",
@@ -191,6 +192,8 @@ GAUGES: Final[dict[str, str]] = {
 
 COUNTERS: Final[dict[str, str]] = {
     "ayder_http_frontend_exits": "Frontend processes that exited or hung, and whose clients were disconnected",
+    "ayder_http_frontend_relayed_produces": "Produce requests that frontends passed to the node instead of handling them",
+    "ayder_http_frontend_cpu_seconds": "CPU time used by frontend processes",
     "ayder_cold_reads": "Reads served from disk",
     "ayder_rocket_epochs": "Rocket topic epochs started by this process",
     "ayder_rocket_refused": "Produce requests rejected because rocket topics were at their memory limit",

@@ -13,7 +13,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import attrs
 import trio
@@ -25,7 +25,6 @@ from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
 from ayder.schemas.errors import SchemaRefused, Undecodable
 from ayder.schemas.protobuf import with_path
-from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import codec_of, is_slow
 from ayder.schemas.subjects import Registered
 
@@ -62,10 +61,20 @@ class _Checker:
         self.workers_codec.decode(value)
 
 
+class SchemaSource(Protocol):
+    """The part of ``SchemaRegistry`` that validation needs. A frontend process has its own implementation."""
+
+    version: int
+
+    def directory(self) -> object: ...
+    def find(self, name: str, version: int | None, /) -> Registered | None: ...
+    def with_id(self, number: int, /) -> Registered | None: ...
+
+
 class SchemaCheck:
     """Validates values against topic schemas. Each node has one instance."""
 
-    def __init__(self, registry: SchemaRegistry) -> None:
+    def __init__(self, registry: SchemaSource) -> None:
         self._registry = registry
         self._checkers: OrderedDict[tuple[int, str, str], _Checker] = OrderedDict()
         """Checkers by schema id, encoding and framing. Versions are immutable, so these survive registry changes."""

@@ -57,17 +57,16 @@ class Replayer:
 
     def _handle(self, message: object) -> None:
         match message:
-            case wire.Result():
-                assert message.appended, message
+            case wire.Appended():
                 self._latencies_ms.append(1000 * (time.monotonic() - self._due_at.pop(message.number)))
-            case wire.Verdict():
-                assert message.allowances is not None, "the node rejected a block"
+            case wire.Failed() | wire.Rejected():
+                raise AssertionError(message)
             case wire.View():
                 self._version = message.version
             case wire.TopicUpdate():
                 self._summary = message.summary
             case wire.Ping():
-                self._send(message)
+                self._send(wire.Pong())
 
     def _commands(self, count: int) -> list[wire.Command]:
         assert self._summary is not None
@@ -77,7 +76,7 @@ class Replayer:
             headers = encode_headers((("traceparent", b"00-%032x-%016x-01" % (random.getrandbits(128), random.getrandbits(64))),))
             uid = self._summary.topic_id << 16 | partition_for_key(key, self._summary.served_partitions)
             runs.setdefault(uid, []).extend((b"x" * random.randrange(40, 240), key, headers))
-        return [wire.Command("values", [uid], fields, 1 << 62) for uid, fields in runs.items()]
+        return [wire.Values(uid, fields, 1 << 62) for uid, fields in runs.items()]
 
     def _replay(self, rate: float, seconds: float) -> None:
         self._summary, self._latencies_ms = None, []

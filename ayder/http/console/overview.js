@@ -133,6 +133,7 @@ function statistics(reading) {
   const value = (name) => reading.value(name) ?? 0;
   const failed = value("ayder_streams_failed");
   const cpu = reading.rate("process_cpu_seconds_total");
+  const frontendCpu = reading.rate("ayder_http_frontend_cpu_seconds_total") ?? 0;
   const [payload, disk] = [value("ayder_log_payload_bytes"), value("ayder_log_bytes")];
   const { ready } = reading;
   const linked = (view, name) => h("a", { href: `#/${view}` }, count(value(name)));
@@ -157,8 +158,8 @@ function statistics(reading) {
       ["Entries applied", `${count(ready.applied_index)} of ${count(ready.commit_index)}`],
       ["Pending writes", bytes(value("ayder_queue_bytes"))],
       ["Connections", count(value("ayder_http_active_connections"))],
-      ["Memory", bytes(value("process_resident_memory_bytes"))],
-      cpu !== null && ["CPU", `${Number((cpu * 100).toPrecision(2))}% of a core`],
+      ["Memory", bytes(value("process_resident_memory_bytes") + value("ayder_http_frontend_memory_bytes"))],
+      cpu !== null && ["CPU", `${Number(((cpu + frontendCpu) * 100).toPrecision(2))}% of a core`],
       ["Started", dateTime(value("process_start_time_seconds") * 1000).slice(0, 19)],
     ]),
   ];

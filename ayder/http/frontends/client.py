@@ -3,21 +3,23 @@
 The frontend either *takes* a request (parses it here and submits its records to the node) or *relays* it (passes its raw bytes
 to the node, which has a ``Connection`` object for each client). A connection starts in the first of these states:
 
-* **Local.** The frontend takes the produce requests at the start of the input, and waits for their responses before it takes
-  more. It also enforces the idle timeout.
+* **Local.** The frontend takes the produce requests at the start of the input. Any other input waits for their responses. An
+  empty line after a request stays in the input until the next request arrives. The frontend also enforces the idle timeout.
 * **Relaying.** Begins with any other input, or when the node rejects a taken request and may want to redirect or forward it. All
   input goes to the node unparsed. The state is *local* again once the node has consumed it all and has no request in progress.
 * **Closing.** Begins when the node closes its ``Connection``, or at the idle timeout. Nothing more is read, and the socket is
   closed once the output is written. After a socket error or a write stall it is closed at once.
 
-Invariant: requests take effect, and responses are written, in the order of the input. To ensure this, the requests that are taken
-together are submitted in one batch, so that the node cannot store a later one while an earlier one is being relayed.
+Invariant: requests take effect, and responses are written, in the order of the input. To ensure this, nothing is taken after a
+request that must be relayed, and the node's rejection of a block also applies to all later ones that have been begun.
 """
 
+import logging
 import socket
 import ssl
 from collections import deque
 from contextlib import suppress
+from typing import Final
 
 import attrs
 import trio
@@ -25,7 +27,7 @@ import trio
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.head_templates import HeadTemplate
 from ayder.http.connection.head_writer import HeadWriter
-from ayder.http.connection.http1 import DRAIN_QUIET_SECONDS, MAX_BUFFERED_BYTES, MAX_READ_BYTES
+from ayder.http.connection.http1 import DRAIN_QUIET_SECONDS, LINGER_SECONDS, MAX_BUFFERED_BYTES, MAX_READ_BYTES
 from ayder.http.connection.listener import accept_tls
 from ayder.http.connection.server_state import TICK_SECONDS
 from ayder.http.connection.undeclared_body import ALLOWED_AFTER_BODY
@@ -36,6 +38,9 @@ from ayder.http.frontends.producer import Producer
 from ayder.http.messages import Deferred, Request, Response
 from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsSocket
+
+_BLANK_LINE: Final = b"\r\n"
+logger = logging.getLogger("ayder.http.fronts")
 
 
 @attrs.define(eq=False)
@@ -70,6 +75,7 @@ class Client:
         self._is_relaying = False
         self._relayed_bytes = self._consumed_bytes = self._unreported_bytes = 0
         self._ending: wire.Ending = ""
+        self._must_linger = False
 
     async def run(self, tls: ssl.SSLContext | None) -> None:
         """Perform the TLS handshake, then write what did not fit into the socket until the connection ends."""
@@ -88,7 +94,7 @@ class Client:
         finally:
             self._close()
             self._tcp.close()
-            self._services.channel.send(wire.Input(self._number, is_closed=True))
+            self._services.channel.send(wire.Closed(self._number))
 
     async def _write_unsent(self) -> bool:
         """Write the buffered output, then close the sending side if ``_ending`` is set. Return whether to close the socket."""
@@ -97,7 +103,7 @@ class Client:
             with suppress(BlockingIOError):
                 del self.unsent[: self._socket.send(bytes(self.unsent[:MAX_READ_BYTES]))]
                 self._active_at = self._services.now
-        self._report_written()
+                self._report_written(1)  # the node also has a write stall timeout, so it must see all progress of a slow reader
         ending, self._ending = self._ending, ""
         if not ending:
             self._advance()
@@ -107,6 +113,9 @@ class Client:
             with trio.move_on_after(TICK_SECONDS):
                 while not self._socket.shutdown_writing():
                     await trio.lowlevel.wait_writable(self._tcp)
+        if self._must_linger:
+            await trio.sleep(LINGER_SECONDS)
+            return True
         return ending in ("close", "abort")
 
     def _close(self) -> None:
@@ -161,12 +170,18 @@ class Client:
             self._respond()
         if not self._is_open:
             return
-        if self._input and not (self._pending or self._is_relaying or self.unsent):
-            self._awaits_body = self._take() and may_wait and not self._has_eof
+        # A last pending request that already has its response may have been rejected, and is then about to be relayed.
+        if self._input and not (self._is_relaying or self.unsent or (self._pending and self._pending[-1].response is not None)):
+            try:
+                self._awaits_body = self._take() and may_wait and not self._has_eof
+            except Exception:
+                logger.exception("a frontend process is closing a connection after an unexpected error")
+                self._close()
+                return
         # Relay the remaining input, unless earlier requests must finish first or too many relayed bytes are still unread.
         is_blocked = self._pending or self._awaits_body or (self.unsent and not self._is_relaying)
         if not is_blocked and self._relayed_bytes - self._consumed_bytes < wire.WINDOW_BYTES:
-            if self._input:
+            if self._input and (self._is_relaying or self._input != _BLANK_LINE):
                 self._relay(self._input)
                 self._input = b""
             if self._has_eof and not self._has_relayed_eof:
@@ -183,8 +198,11 @@ class Client:
         while start < len(data) and len(pending) < self._services.config.max_pipelined_requests:
             template, limit = self._template, start + producer.max_head_bytes
             if template is None or (head := template.match(data, start, limit)) is None:
-                template = self._template = producer.template_for(data, start)
-                if template is None or (head := template.match(data, start, limit)) is None:
+                at = start + len(_BLANK_LINE) if data.startswith(_BLANK_LINE, start) else start
+                if (template := producer.template_for(data, at)) is None:
+                    break
+                self._template = template
+                if (head := template.match(data, at, at + producer.max_head_bytes)) is None:
                     break
             length = int(head[template.length_group] or 0)
             if (admitted := producer.admit(template, head, length)) is None:
@@ -206,9 +224,9 @@ class Client:
         return False
 
     def _relay(self, data: bytes) -> None:
+        self._services.channel.send(wire.Input(self._number, data, starts_relay=not self._is_relaying))
         self._is_relaying = True
         self._relayed_bytes += len(data)
-        self._services.channel.send(wire.Input(self._number, data))
 
     # -- output ---------------------------------------------------------------------------------------------------
     def send_success(self, deferred: Deferred, body: bytes) -> bool:
@@ -248,11 +266,13 @@ class Client:
         """Write the node's bytes, and continue with the input if the node is ready for that."""
         self._consumed_bytes = message.consumed
         if message.is_between_requests and message.consumed == self._relayed_bytes and not self._has_relayed_eof:
+            if self._is_relaying and message.after_blank_line:
+                self._input = _BLANK_LINE + self._input
             self._is_relaying = False
         if message.data and self._is_open:
             self._unreported_bytes += len(message.data)
             self._write(message.data)
-            self._report_written()
+            self._report_written(wire.WINDOW_BYTES // 2)
         if message.ending:
             self._end_output(message.ending)
         if self._input or self._pending or self._has_eof:
@@ -260,6 +280,9 @@ class Client:
 
     def _end_output(self, ending: wire.Ending) -> None:
         """End the output once everything before it is written."""
+        if ending == "close" and self._ending == "shutdown" and self.unsent and not self._has_eof:
+            self._must_linger = True  # the node's time for lingering has passed while a slow client was still reading
+            return
         self._ending = ending
         self._must_write.set()
         if ending != "shutdown":  # "shutdown" closes only the sending side, so reading continues
@@ -280,7 +303,8 @@ class Client:
             self.unsent += memoryview(data)[sent:]
             self._must_write.set()
 
-    def _report_written(self) -> None:
-        if self._unreported_bytes >= wire.WINDOW_BYTES // 2 and not self.unsent:
-            self._services.channel.send(wire.Input(self._number, written=self._unreported_bytes))
-            self._unreported_bytes = 0
+    def _report_written(self, min_bytes: int) -> None:
+        """Tell the node how much more of its output has been written, if that is at least ``min_bytes``."""
+        if (written := self._unreported_bytes - len(self.unsent)) >= min_bytes:
+            self._services.channel.send(wire.Written(self._number, written))
+            self._unreported_bytes -= written

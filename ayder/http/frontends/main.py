@@ -20,6 +20,7 @@ from ayder.http.frontends.client import Client, Services
 from ayder.http.frontends.producer import Producer
 from ayder.http.frontends.view import Shared
 from ayder.runtime.gc_freeze import freeze_survivors
+from ayder.runtime.platform import resident_bytes
 from ayder.runtime.poller import Poller
 from ayder.runtime.process import raise_limit, share_heaps, tune_process
 
@@ -38,8 +39,8 @@ class _Frontend:
         self._tls_files: tuple[bytes, bytes] | None = None
         channel.handlers |= {
             wire.Progress: self._progress, wire.View: self._view, wire.Ping: self._tick, wire.Open: self._open,
-            wire.Output: self._output, wire.TopicUpdate: producer.use_topic, wire.Verdict: producer.use_verdict,
-            wire.Result: producer.use_result,
+            wire.Output: self._output, wire.TopicUpdate: producer.use_topic, wire.Accepted: producer.accepted,
+            wire.Rejected: producer.rejected, wire.Appended: producer.appended, wire.Failed: producer.failed,
         }  # fmt: skip
         self._view(view)
 
@@ -60,7 +61,8 @@ class _Frontend:
         services.producer.tick()
         for client in self._clients.values():
             client.tick()
-        services.channel.send(wire.Ping(sum(len(client.unsent) for client in self._clients.values())))
+        held_bytes = sum(len(client.unsent) for client in self._clients.values())
+        services.channel.send(wire.Pong(time.process_time(), resident_bytes(), held_bytes))
 
     def _open(self, message: wire.Open) -> None:
         sock = socket.socket(fileno=self._services.channel.descriptors.popleft())

@@ -20,7 +20,7 @@ from ayder.http.connection.head_reader import HeadReader, RequestError
 from ayder.http.connection.head_templates import HeadTemplate, HeadTemplates, signature_of
 from ayder.http.frontends import wire
 from ayder.http.frontends.channel import Channel
-from ayder.http.frontends.view import OpenBlock, Shared, TopicView
+from ayder.http.frontends.view import NeedsNode, OpenBlock, Shared, TopicView
 from ayder.http.handlers.produce.routes import ROUTES
 from ayder.http.messages import Deferred, Request
 from ayder.http.middleware.rate_limits import RateLimiter
@@ -33,7 +33,6 @@ _BLOCK_INTERVAL_S: Final = 0.0005
 _FULL_BLOCK_BYTES: Final = 256 << 10
 _MAX_PARTITIONS: Final = 20_000
 """A frontend forgets its topics, which may have been deleted, when they have more partitions than this."""
-_REJECTED: Final = (ErrorCode.NO_QUORUM.name, "the node rejected the block", dict[str, Any]())  # makes requests get relayed
 
 
 class Producer:
@@ -54,7 +53,7 @@ class Producer:
         """Topics that the node has been asked to describe since the last tick, so that it is not asked for every request."""
         self._throttled_tokens: set[str] = set()
         """Tokens over their rate limits. Their requests are relayed until the next tick, so that no more blocks are rejected."""
-        self._next_number = 0
+        self._next_number = self._rejections = 0
         self._unanswered: dict[int, OpenBlock] = {}  # the blocks that have no verdict yet, by number
         self._waiters: dict[int, list[Any]] = {}  # by the number of the result that they wait for
         self._sent_at = 0.0
@@ -138,7 +137,7 @@ class Producer:
         match, block = request.route, self._shared.block
         try:
             result = match.route.handler(topic.context, request, match.parameters)
-        except Exception:  # the node raises it again, and knows how to respond
+        except (NeedsNode, AyderError):  # the node runs the handler again, and knows how to respond to an error
             return None
         if not isinstance(result, Deferred):
             return None
@@ -151,7 +150,7 @@ class Producer:
 
     # -- blocks ---------------------------------------------------------------------------------------------------
     def send_if_full(self) -> None:
-        """Send the collected records to the node if they are large. Never call this between one client's pipelined requests."""
+        """Send the collected records to the node if they are large."""
         if self._shared.block.size_bytes >= _FULL_BLOCK_BYTES:
             self._send_block()
 
@@ -175,28 +174,33 @@ class Producer:
         tokens = dict(Counter([request.principal.name for request in block.requests]))
         received_ns = (block.requests[0].received_ns + block.requests[-1].received_ns) // 2
         topics = list(block.topics.values())
-        self._channel.send(wire.Block(first, self._view_version, topics, tokens, block.size_bytes, received_ns, block.commands))
+        self._channel.send(
+            wire.Block(first, self._view_version, topics, tokens, block.size_bytes, received_ns, block.commands, self._rejections)
+        )
 
-    def use_verdict(self, verdict: wire.Verdict) -> None:
-        """Handle the node's decision on a batch: set its requests' rate limit headers or, if rejected, pass them to the node."""
+    def rejected(self, verdict: wire.Rejected) -> None:
+        """Have the requests of all unanswered blocks relayed, so that none overtakes an earlier one of its connection."""
+        self._send_block()
+        self._rejections += 1
+        self._throttled_tokens.update(verdict.throttled_tokens)
+        blocks, self._unanswered = self._unanswered, {}
+        for first, block in blocks.items():
+            for number in range(first, first + len(block.waiters)):
+                self.failed(wire.Failed(number, ErrorCode.NO_QUORUM.name, "the node rejected the block", {}))
+
+    def accepted(self, verdict: wire.Accepted) -> None:
+        """Set the rate limit headers of a block's requests."""
         block = self._unanswered.pop(verdict.number)
-        if verdict.allowances is None:
-            self._throttled_tokens.update(verdict.throttled_tokens)
-            for number, _ in enumerate(block.waiters, verdict.number):
-                self.use_result(wire.Result(number, None, _REJECTED))
-            return
         for token, (lines, remaining) in verdict.allowances.items():
             requests = [request for request in reversed(block.requests) if request.principal.name == token]
             for later_requests, request in enumerate(requests):
                 request.response_lines = lines % (remaining + later_requests)  # the allowance left after this request
 
-    def use_result(self, result: wire.Result) -> None:
-        waiters = self._waiters.pop(result.number)
-        if result.appended is not None:
-            base_offset, count, log_index, duplicate = result.appended
-            for offset, waiter in enumerate(waiters, base_offset):
-                waiter.appended(offset, count, log_index, duplicate)
-        elif result.error is not None:
-            code, message, details = result.error
-            for waiter in waiters:
-                waiter.failed(AyderError(ErrorCode[code], message, **details))
+    def appended(self, result: wire.Appended) -> None:
+        count, log_index, duplicate = result.count, result.log_index, result.duplicate
+        for offset, waiter in enumerate(self._waiters.pop(result.number), result.base_offset):
+            waiter.appended(offset, count, log_index, duplicate)
+
+    def failed(self, result: wire.Failed) -> None:
+        for waiter in self._waiters.pop(result.number):
+            waiter.failed(AyderError(ErrorCode[result.code], result.message, **result.details))

@@ -7,6 +7,7 @@ A connection's *window* is the amount of output that the node may still send bef
 
 from __future__ import annotations
 
+import re
 import socket
 from collections import deque
 from itertools import count
@@ -18,7 +19,9 @@ from ayder.http.connection.http1 import Connection
 from ayder.http.connection.server_state import ServerState
 from ayder.http.frontends import wire
 from ayder.http.frontends.channel import Channel
+from ayder.http.messages import Request, Response
 
+_PRODUCE_PATH: Final = re.compile(rb"/broker/topics/[^/]++/produce(?:-ndjson)?")
 _FLUSH_BYTES: Final = 64 << 10  # large responses are sent while they are still in the CPU's cache
 _MAX_QUEUED_BYTES: Final = 8 << 20
 """Maximum output of all connections that may wait for the channel. It matters when many subscribers get a large chunk."""
@@ -50,11 +53,17 @@ class Relay:
             transport.connection.lost()
             sock.close()
 
-    def receive(self, message: wire.Input) -> None:
+    def receive(self, message: wire.Input | wire.Written | wire.Closed) -> None:
         if (transport := self.transports.get(message.client)) is not None:
             transport.receive(message)
         if self.queued_bytes >= _FLUSH_BYTES:
             self.channel.flush()
+
+    def open_request(self, request: Request) -> int | Response:
+        """Count a relayed produce request, and let the application check the head of any request."""
+        if request.method == "POST" and _PRODUCE_PATH.fullmatch(request.path):
+            self.server.frontend_totals.relayed_produces += 1
+        return self.server.application.open(request)
 
     def report(self) -> None:
         """Add the output and the state of the changed connections to the channel's outbox."""
@@ -76,16 +85,19 @@ class _Transport:
         self._was_between_requests = True
         self._ending: wire.Ending = ""
         self.connection = Connection(relay.server, self, peer)
+        self.connection.open_request = relay.open_request
 
-    def receive(self, message: wire.Input) -> None:
-        if message.data is not None:
+    def receive(self, message: wire.Input | wire.Written | wire.Closed) -> None:
+        if isinstance(message, wire.Input):
+            if message.starts_relay:  # the frontend took back any empty line, and sends it again if no request has followed it
+                self.connection.after_blank_line = False
             self._input.append(message.data)
             self._deliver()
-        elif message.is_closed:
+        elif isinstance(message, wire.Closed):
             self.is_over.set()
             self.connection.lost()
         else:
-            self._window_bytes += message.written
+            self._window_bytes += message.size_bytes
             self._window_waiters.unpark_all()
 
     def _deliver(self) -> None:
@@ -111,7 +123,8 @@ class _Transport:
     def report(self) -> wire.Output:
         """Remove and return what the frontend has to write, together with the connection's state."""
         self._was_between_requests, self._reported_consumed = self.connection.is_between_requests, self._consumed
-        message = wire.Output(self._number, b"".join(self._output), self._consumed, self._was_between_requests, self._ending)
+        data, after_blank_line = b"".join(self._output), self.connection.after_blank_line
+        message = wire.Output(self._number, data, self._consumed, self._was_between_requests, after_blank_line, self._ending)
         self._output, self._ending = [], ""
         return message
 

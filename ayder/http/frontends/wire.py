@@ -1,10 +1,11 @@
 """The messages between a node and its frontends, the helper processes that handle its clients' sockets.
 
-A frontend parses produce requests itself and sends their records in a ``Block``. The node replies with a ``Verdict``, and later
-with the ``Result`` messages. All other requests are *relayed* as raw bytes, in ``Input`` and ``Output``. Both sides run the same
-release, so the format has no version.
+A frontend parses produce requests itself and sends their records in a ``Block``. The node replies with ``Accepted`` or
+``Rejected``, and later with a result (``Appended`` or ``Failed``) for each write. All other requests are *relayed* as raw bytes,
+in ``Input`` and ``Output``. Both sides run the same release, so the format has no version.
 """
 
+from collections.abc import Sequence
 from typing import Any, Final, Literal
 
 import msgspec
@@ -13,7 +14,7 @@ from ayder.model.commands import TopicSchema
 from ayder.model.errors import ErrorCode
 
 WINDOW_BYTES: Final = 256 << 10
-"""Bytes of one connection that may be in transit in each direction. The receiver reports progress at half of this."""
+"""Bytes of one connection that may be in transit in each direction. Progress is reported at half of this, or sooner."""
 RESUBMITTED: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.NO_QUORUM, ErrorCode.REMOVED, ErrorCode.TOPIC_NOT_FOUND})
 """Errors after which a frontend relays the original request, so that the node can redirect it, forward it or make it wait."""
 Ending = Literal["", "shutdown", "close", "abort"]
@@ -43,8 +44,14 @@ class Progress(_Message):
 
 
 class Ping(_Message):
-    """Sent periodically by the node. The frontend replies with the size of the responses that it buffers for slow clients."""
+    """Sent periodically by the node. The frontend replies with ``Pong``."""
 
+
+class Pong(_Message):
+    """A frontend's total CPU time, its resident memory, and the size of the responses that it buffers for slow clients."""
+
+    cpu_seconds: float = 0.0
+    memory_bytes: int = 0
     held_bytes: int = 0
 
 
@@ -74,12 +81,24 @@ class Open(_Message):
 
 
 class Input(_Message):
-    """One event on a client's socket: ``data`` was read (empty at the end of input), bytes were ``written``, or it closed."""
+    """Bytes from a client, or none at the end of its input. ``starts_relay`` is set if the frontend handled what came before."""
 
     client: int
-    data: bytes | None = None
-    written: int = 0
-    is_closed: bool = False
+    data: bytes
+    starts_relay: bool
+
+
+class Written(_Message):
+    """More of the node's output has been written to a client's socket."""
+
+    client: int
+    size_bytes: int
+
+
+class Closed(_Message):
+    """A client's socket is closed."""
+
+    client: int
 
 
 class Output(_Message):
@@ -89,16 +108,46 @@ class Output(_Message):
     data: bytes
     consumed: int
     is_between_requests: bool
+    after_blank_line: bool  # whether that input ended with the one empty line that may precede a request
     ending: Ending
 
 
-class Command(_Message):
-    """A call of ``Broker.produce_<kind>`` with the encoded arguments ``parts``. Each partition id in ``uids`` gets one result."""
+class Values(_Message):
+    """A call of ``Broker.produce_values``. ``fields`` has a value, a key and encoded headers for each request."""
 
-    kind: Literal["values", "idempotent_value", "run", "batch"]
-    uids: list[int]
-    parts: list[bytes]
+    uid: int
+    fields: list[bytes]
     deadline_ns: int
+
+
+class IdempotentValue(_Message):
+    """A call of ``Broker.produce_idempotent_value``."""
+
+    uid: int
+    value: bytes
+    key: bytes
+    headers: bytes
+    producer: bytes
+    deadline_ns: int
+
+
+class Run(_Message):
+    """A call of ``Broker.produce_run``."""
+
+    uid: int
+    run: bytes
+    deadline_ns: int
+
+
+class Batch(_Message):
+    """A call of ``Broker.produce_batch``. Unlike the other commands, it gets one result for each of its ``runs``."""
+
+    runs: Sequence[tuple[int, bytes]]
+    producer: bytes
+    deadline_ns: int
+
+
+Command = Values | IdempotentValue | Run | Batch
 
 
 class Block(_Message):
@@ -111,14 +160,19 @@ class Block(_Message):
     size_bytes: int
     received_ns: int
     commands: list[Command]
+    rejections: int = 0  # how many ``Rejected`` messages the frontend had received
 
 
-class Verdict(_Message):
-    """Whether the node has queued a frontend's batch of records. If not, it has neither stored nor counted any of it."""
+class Accepted(_Message):
+    """The node has queued a block's records. ``allowances`` has the result of ``Usage.spend`` for each rate-limited token."""
 
     number: int
-    allowances: dict[str, tuple[bytes, int]] | None
-    """The result of ``Usage.spend`` for each rate-limited token, or ``None`` if the batch was rejected."""
+    allowances: dict[str, tuple[bytes, int]]
+
+
+class Rejected(_Message):
+    """The node has neither stored nor counted the oldest unanswered block, and ignores all that were sent before this arrives."""
+
     throttled_tokens: list[str]
 
 
@@ -128,13 +182,24 @@ class Refund(_Message):
     token: str
 
 
-class Result(_Message):
-    """The outcome of one append: (base offset, count, log index, is duplicate), or an error's (code, message, details)."""
+class Appended(_Message):
+    """The result of a write that was committed."""
 
     number: int
-    appended: tuple[int, int, int, bool] | None
-    error: tuple[str, str, dict[str, Any]] | None = None
+    base_offset: int
+    count: int
+    log_index: int
+    duplicate: bool
 
 
-ToFrontend = View | Progress | Ping | TopicUpdate | Open | Output | Verdict | Result
-ToNode = Ping | TopicUpdate | Input | Block | Refund
+class Failed(_Message):
+    """The result of a write that failed. ``code`` is the name of an ``ErrorCode``."""
+
+    number: int
+    code: str
+    message: str
+    details: dict[str, Any]
+
+
+ToFrontend = View | Progress | Ping | TopicUpdate | Open | Output | Accepted | Rejected | Appended | Failed
+ToNode = Pong | TopicUpdate | Input | Written | Closed | Block | Refund
