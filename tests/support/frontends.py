@@ -7,10 +7,14 @@ it, and tasks if it runs in the test's process.
 import contextlib
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
+import attrs
 import trio
 
+from ayder.config.loading import load_config
 from ayder.http.app import HttpApplication
+from ayder.http.auth import Authenticator
 from ayder.http.connection.listener import HttpServer
 from ayder.http.frontends.main import run_frontend
 from ayder.http.frontends.pool import FrontendPool
@@ -38,10 +42,22 @@ class FrontendTask:
         return 0
 
 
+def _context_without_node(server):
+    """Return the context of a node that accepts no writes, so that its frontends relay everything to ``server``."""
+    config = attrs.evolve(load_config({}, {}, ""), http=server.config)
+    store, state = SimpleNamespace(survives_restart=False), SimpleNamespace(applied_index=0)
+    return SimpleNamespace(
+        broker=SimpleNamespace(config=config, driver=SimpleNamespace(ready=False), store=store, state=state),
+        authenticator=Authenticator(config.auth),
+        node=SimpleNamespace(supervisor=SimpleNamespace(contain=lambda *_: contextlib.nullcontext())),
+    )
+
+
 @contextlib.asynccontextmanager
 async def frontend_tasks(server, count):
-    """Give a node's server frontends, and yield the list of all that were started."""
-    context, started = server.state.application._context, []
+    """Give a server frontends, and yield the list of all that were started."""
+    application, started = server.state.application, []
+    context = application._context if isinstance(application, HttpApplication) else _context_without_node(server)
 
     async def start(nursery, channel):
         started.append(FrontendTask(nursery, channel))
@@ -51,7 +67,11 @@ async def frontend_tasks(server, count):
         pool = FrontendPool(server, context, context.node.supervisor, count)
         pool.start = partial(start, nursery)
         nursery.start_soon(pool.run)
-        await pool.wait_started()
+        if server.state._has_own_poller:  # the frontends need it before the server starts
+            server.state._has_own_poller = False
+            nursery.start_soon(server.state.poller.run)
+        while len(pool.responsive) < pool._count:  # not ``wait_started``, because the test's clock may stand still
+            await trio.lowlevel.checkpoint()
         yield started
         nursery.cancel_scope.cancel()
 
@@ -66,9 +86,9 @@ async def serve(server, count, *, task_status=trio.TASK_STATUS_IGNORED):
         task_status.started(started)
 
 
-def give_every_server_frontends(monkeypatch, count):
+def give_every_server_frontends(monkeypatch, count, applications=HttpApplication):
     async def serve_with_frontends(server, *, task_status=trio.TASK_STATUS_IGNORED):
-        needs_them = isinstance(server.state.application, HttpApplication) and server.state.frontends is None
+        needs_them = isinstance(server.state.application, applications) and server.state.frontends is None
         async with frontend_tasks(server, count) if needs_them else contextlib.nullcontext():
             await _serve_alone(server, task_status=task_status)
 

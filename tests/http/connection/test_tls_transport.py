@@ -13,7 +13,7 @@ import trio.testing
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.http1 import LINGER_SECONDS
 from ayder.http.connection.listener import accept_tls
-from ayder.http.connection.server_state import ServerState
+from ayder.http.connection.server_state import TICK_SECONDS, ServerState
 from ayder.http.connection.transport import serve_socket
 from ayder.http.messages import Response
 from tests.http.sockets import GET, PATIENCE_S, request, serving
@@ -244,6 +244,7 @@ def serving_tls(application, files):
     return serving(application, tls_certificate=str(files / "server.pem"), tls_key=str(files / "server.pem"))
 
 
+@pytest.mark.usefixtures("with_and_without_a_frontend")
 async def test_a_stopping_server_waits_for_a_handshake_in_progress(files, mock_clock):
     async with serving_tls(Toy(), files) as server, trio.open_nursery() as nursery:
         with socket.create_connection(server.addresses[0]) as sock:
@@ -259,16 +260,18 @@ async def test_a_stopping_server_waits_for_a_handshake_in_progress(files, mock_c
             assert [answer.body for answer in read_answers(received)] == [b"just in time"] and client.got_close_notify
 
 
+@pytest.mark.usefixtures("with_and_without_a_frontend")
 async def test_a_stopping_server_does_not_wait_long_for_a_silent_client(files, mock_clock):
     async with serving_tls(Toy(), files) as server:
         with socket.create_connection(server.addresses[0]) as sock:
             await ManualTls(sock, client_context()).handshake(hold_last_flight=True)
             mock_clock.autojump_threshold = 0
             await server.drain()
-            assert trio.current_time() <= 1
+            assert trio.current_time() <= 1 + TICK_SECONDS
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl command")
+@pytest.mark.usefixtures("with_and_without_a_frontend")
 async def test_requests_are_served_across_key_updates(files):
     """Python's ``ssl`` module cannot send a TLS 1.3 KeyUpdate; ``s_client`` does when it reads a line with ``K``."""
 

@@ -158,6 +158,7 @@ def test_endpoints_that_store_nothing_respond_immediately() -> None:
     assert client.statuses() == [200, 411]
 
 
+@pytest.mark.usefixtures("with_and_without_a_frontend")
 async def test_a_client_that_omits_the_length_stores_no_empty_record() -> None:
     """Uses a real node and socket, with one write and with two. The same head was sent earlier with and without its body."""
     head = b"%b HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\n\r\n"
