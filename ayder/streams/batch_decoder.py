@@ -1,8 +1,8 @@
-"""Decodes a batch of plain JSON values at once, building only the top-level fields that a query uses."""
+"""Decodes a batch of plain JSON or binary Avro values at once. Of JSON, it builds only the top-level fields that are used."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from decimal import Decimal
 from typing import Any, Final, TypedDict
 
@@ -12,13 +12,31 @@ from ayder.formats.json_depth import MAX_JSON_DEPTH
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.expressions import segments
+from ayder.streams.machine import SourceDecoder
 
 _MAX_BATCH_BYTES: Final = 128 << 10
 """Maximum size of a batch to decode without pausing."""
 
 
+def batch_decoder(source: SourceDecoder, paths: Iterable[str]) -> Callable[[list[bytes]], list[Any] | None] | None:
+    """Return a faster way to decode a source's batches, if there is one.
+
+    It returns the objects of some or all of the leading values, or ``None`` if the caller must decode them one at a time.
+    """
+    if source.is_json:
+        return BatchDecoder(source.codec, paths).decode
+    if (decode_leading := getattr(source.preferred, "decode_leading", None)) is None:
+        return None
+
+    def decode(values: list[bytes]) -> list[Any] | None:
+        records = decode_leading(values) if all(values) else None  # an erased value is empty
+        return records if records and set(map(type, records)) == {dict} else None
+
+    return decode
+
+
 class BatchDecoder:
-    """A faster way to decode batches in which every value is a well-formed JSON object."""
+    """Decodes batches in which every value is a well-formed JSON object."""
 
     def __init__(self, codec: Codec, paths: Iterable[str]) -> None:
         self._decode_all_fields = codec.decode

@@ -24,7 +24,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregates import Percentile
-from ayder.streams.batch_decoder import BatchDecoder
+from ayder.streams.batch_decoder import batch_decoder
 from ayder.streams.columnar_groups import ColumnarGroups
 from ayder.streams.elements import elements_of
 from ayder.streams.event_time import Watermark
@@ -83,7 +83,8 @@ class QueryMachine(QueryTally):
         self._row_limit = row_limit
         self._group_bytes = _GROUP_BYTES + _MEASURE_BYTES * len(aggregate.measures) + _KEY_FIELD_BYTES * len(aggregate.group_by)
         self._estimates_size = _estimates_size(request, self._group_bytes)
-        self._columnar = ColumnarGroups(aggregate, window) if self._can_batch() else None
+        self._decode_batch = batch_decoder(self.decoder, paths_of(request)) if self._can_batch() else None
+        self._columnar = None if self._decode_batch is None else ColumnarGroups(aggregate, window)
         self._grouping = Grouping(aggregate, window) if request.is_grouped and self._columnar is None else None
         self._elements = elements_of(aggregate, window, NEWEST)
         if self._grouping is not None:
@@ -102,10 +103,9 @@ class QueryMachine(QueryTally):
         self._time_values = None if self._time_field is None else column_getter(self._time_field)
         self._orders_by_time = any(measure.op in ("first", "last") for measure in aggregate.measures)
         self._sorter = Sorter(aggregate.limit)
-        self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._columnar is not None else None
 
     def _can_batch(self) -> bool:
-        """Return whether the query can use ``ColumnarGroups``."""
+        """Return whether the query can use ``ColumnarGroups``, given a batch decoder."""
         request, aggregate = self._request, self._request.aggregate
         fields = len(list(comparisons_in(request.conditions))) + len(aggregate.group_by) + len(aggregate.measures)
         window = request.window
@@ -113,7 +113,6 @@ class QueryMachine(QueryTally):
         has_simple_windows = window is None or (window.type not in ("hopping", "session") and window.allowed_lateness_ms is None)
         return (
             request.is_whole_topic
-            and self.decoder.is_json
             and not (self._estimates_size or self._max_rows or aggregate.each)
             and has_simple_windows
             and fields <= _MAX_BATCHED_FIELDS
@@ -149,8 +148,8 @@ class QueryMachine(QueryTally):
             return 0
         # The warnings need one record with all its fields (``first_object``). The batch decoder omits the fields that the query
         # does not use, so the first batch is decoded record by record.
-        if self._batch_decoder is not None and self.first_object is not None:
-            records = self._batch_decoder.decode(batch.values)
+        if self._decode_batch is not None and self.first_object is not None:
+            records = self._decode_batch(batch.values)
             if records is not None and self._feed_decoded(batch, records):
                 return len(records)
         if not self._progress:
@@ -163,8 +162,9 @@ class QueryMachine(QueryTally):
         return taken
 
     def _feed_decoded(self, batch: Batch, records: list[Any]) -> bool:
-        """Aggregate a whole batch. Return false, having consumed nothing, if it must be fed one record at a time."""
-        indexes: Sequence[int] = range(len(records))
+        """Aggregate a batch's leading records. Return false, having consumed nothing, if it must be fed one record at a time."""
+        count = len(records)
+        indexes: Sequence[int] = range(count)
         if self._accepts is not None:
             try:
                 accepted = list(map(self._accepts, records))
@@ -173,7 +173,7 @@ class QueryMachine(QueryTally):
             self.unseen_in_filter.observe(records)
             indexes, records = list(compress(indexes, accepted)), list(compress(records, accepted))
         self._add_to_columns(batch, indexes, records)
-        self.scanned += len(batch.values)
+        self.scanned += count
         self.matched += len(records)
         return True
 
