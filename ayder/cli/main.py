@@ -59,10 +59,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def version() -> str:
-    """Return the text of ``ayder --version``. It says whether the build is compiled, which affects benchmarks."""
-    from ayder.model import runs  # noqa: PLC0415
-
-    return f"ayder {__version__}" if runs.__file__.endswith(".py") else f"ayder {__version__}, compiled"
+    """Return the text of ``ayder --version``."""
+    return f"ayder {__version__}"
 
 
 def overview() -> str:

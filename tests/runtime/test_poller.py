@@ -16,7 +16,6 @@ from ayder.runtime import poller
 from ayder.runtime.poller import Poller
 from tests.http.sockets import GET, connect, read_all, read_some, serving
 from tests.http.toy import Toy, read_answers
-from tests.support.compiled import interpreted_only
 
 
 @pytest.fixture
@@ -29,7 +28,6 @@ def pairs() -> Iterator[list[tuple[socket.socket, socket.socket]]]:
         yield made
 
 
-@interpreted_only
 async def test_every_socket_is_served_before_any_is_served_twice_and_other_tasks_run_in_between(
     pairs: list[tuple[socket.socket, socket.socket]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,7 +70,6 @@ async def test_no_callback_runs_after_forget_or_after_cancellation(
     assert served == []
 
 
-@interpreted_only
 async def test_an_exception_while_reading_closes_only_that_connection(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -88,7 +85,6 @@ async def test_an_exception_while_reading_closes_only_that_connection(
     assert "closing a connection after an unexpected error" in caplog.text
 
 
-@interpreted_only
 async def test_a_failed_registration_closes_only_that_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "fs.epoll.max_user_watches")

@@ -11,10 +11,8 @@ import trio.testing
 
 from ayder.runtime import poller
 from ayder.runtime.poller import Poller
-from tests.support.compiled import interpreted_only
 
 
-@interpreted_only
 async def test_the_poller_does_not_block_while_a_task_reads_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
 

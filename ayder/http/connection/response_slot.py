@@ -27,7 +27,7 @@ class _Queue(Protocol):
 
 
 class Slot(msgspec.Struct, eq=False):
-    """One pending response. It is a msgspec struct for speed, and has its own module because mypyc cannot compile structs."""
+    """One pending response. It is a msgspec struct for speed."""
 
     queue: _Queue
     request: Request | None

@@ -8,7 +8,6 @@ import trio
 from ayder.broker.group_activity import GroupActivity
 from ayder.broker.queues.page_source import PageSource
 from ayder.storage.segments.retained import count_retained
-from tests.support.compiled import interpreted_only
 from tests.system.aging.features.housekeeping import Housekeeping
 from tests.system.aging.features.idle_groups import IdleGroups
 from tests.system.aging.features.jobs import Jobs
@@ -17,7 +16,7 @@ from tests.system.aging.features.queries import Queries
 from tests.system.aging.features.records import Records
 from tests.system.aging.run import Plan, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.soak, interpreted_only]
+pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 SEEDS = range(100, 140)
 _page, _idle_ms = PageSource.page, GroupActivity.idle_ms
