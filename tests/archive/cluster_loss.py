@@ -16,6 +16,7 @@ from pathlib import Path
 import attrs
 
 from tests.support.server import Server
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster
 
@@ -34,6 +35,8 @@ class Burnt:
     lost_s: float
     """Age of the oldest missing acknowledged record when the cluster was destroyed; 0 if none is missing."""
     changes_of_leader: int
+    archived: int
+    """Records that had been acknowledged at a log index which the leader later reported as archived."""
 
 
 class Writer:
@@ -74,6 +77,18 @@ def restore(url: str, directory: Path, *flags: str) -> str:
     return done.stdout
 
 
+def wait_archived(cluster: Cluster) -> None:
+    """Wait until the archive has the entries that are applied now."""
+    leader = cluster.wait_leader()
+    wanted = cluster.status_of(leader).applied_index
+
+    def is_archived() -> bool:
+        applied = cluster.status_of(leader).applied_index
+        return applied - cluster.client(leader).metric("ayder_archive_lag_entries") >= wanted
+
+    wait_for(is_archived, "the archive does not catch up")
+
+
 def burn(directory: Path, seed: int, seconds: float, interval_ms: int) -> Burnt:
     """Write for the given time, killing one leader along the way, then kill all nodes and restore one from the archive."""
     chance = random.Random(seed)
@@ -92,6 +107,8 @@ def burn(directory: Path, seed: int, seconds: float, interval_ms: int) -> Burnt:
             cluster.kill(first)
             second = cluster.wait_leader()
             cluster.start(first)
+            archived = len(writer.acknowledged_at)
+            wait_archived(cluster)
             time.sleep(seconds * chance.uniform(0.4, 0.6))
             writer.wait(WRITES)
         finally:
@@ -105,7 +122,9 @@ def burn(directory: Path, seed: int, seconds: float, interval_ms: int) -> Burnt:
         values = read_all(Blocking(node.port))
     assert values == [str(number) for number in range(len(values))], "a hole, or something twice"
     missing = writer.acknowledged_at[len(values) :]
-    return Burnt(len(writer.acknowledged_at), len(values), burnt_at - missing[0] if missing else 0.0, int(first != second))
+    return Burnt(
+        len(writer.acknowledged_at), len(values), burnt_at - missing[0] if missing else 0.0, int(first != second), archived
+    )
 
 
 def read_all(client: Blocking) -> list[str]:

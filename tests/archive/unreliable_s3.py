@@ -59,7 +59,7 @@ def _handler(service: UnreliableS3) -> type[http.server.BaseHTTPRequestHandler]:
             if fault == "busy":
                 self.answer(503, _SLOW_DOWN)
             elif fault == "silent":
-                service.released.wait(30)
+                service.released.wait()
                 self.close_connection = True
             else:
                 getattr(self, f"on_{self.command.lower()}")(body, fault)

@@ -9,7 +9,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from ayder.client import AsyncClient, Client, OutcomeUnknown, Record, Unavailable
+from ayder.client import AsyncClient, Client, OutcomeUnknown, Record, Unavailable, retry_policy
 from ayder.client.following import Following
 from ayder.client.keys import _Changes
 from ayder.client.plans import Broken, Exchange, Reply, Unreachable
@@ -140,7 +140,9 @@ def test_each_transport_leaves_a_silent_address(ayder_node, library, is_connecte
 
 
 @pytest.mark.soak
-def test_everything_resumes_after_the_leader_freezes(ayder_cluster):
+def test_everything_resumes_after_the_leader_freezes(ayder_cluster, monkeypatch):
+    """The timeouts outlast the test, so a request resumes only if the client notices that the leader is frozen."""
+    monkeypatch.setattr(retry_policy, "SILENCE_S", 3600)
     leader, events = ayder_cluster.leader(), queue.Queue()
 
     def report(name, items):
@@ -150,7 +152,7 @@ def test_everything_resumes_after_the_leader_freezes(ayder_cluster):
                     pass
             events.put(name)
 
-    with Client(ayder_cluster.urls, token=ayder_cluster.token) as client:
+    with Client(ayder_cluster.urls, token=ayder_cluster.token, timeout=3600) as client:
         topic, keys = client.topic("t"), client.kv("n")
         topic.create(2)
         client.topic("held").send("x")
@@ -162,11 +164,9 @@ def test_everything_resumes_after_the_leader_freezes(ayder_cluster):
             time.sleep(1.5)  # so that the fault hits the first renewal
             leader.freeze()
             try:
-                began = time.monotonic()
                 topic.send("x")
                 keys["k"] = "v"
-                assert sorted(events.get(timeout=30) for _ in loops) == sorted(loops)
-                assert time.monotonic() - began < 7, "a request waited for its timeout"
+                assert sorted(events.get(timeout=60) for _ in loops) == sorted(loops)
                 time.sleep(6)
             finally:
                 leader.thaw()

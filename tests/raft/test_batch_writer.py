@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import trio
 from trio.testing import MockClock
 
 from ayder.model.entries import EntryKind
 from tests.raft.manual_leader import copied, leading, written
+from tests.support.three_nodes import three_nodes
 from tests.support.waiting import settled, until
 
 
@@ -38,3 +40,13 @@ async def test_a_stopping_leader_writes_everything_immediately(mock_clock: MockC
         driver.consensus.propose(EntryKind.NOOP, b"", 0)
         await driver.quiesce()
         assert driver.consensus.persisted_index == 3
+
+
+async def test_a_replicated_write_waits_for_no_tick() -> None:
+    async with three_nodes() as cluster:
+        await cluster.leader.produce("t", b"first")
+        began = trio.current_time()
+        for _ in range(50):
+            await cluster.leader.produce("t", b"next")
+        ticks = (trio.current_time() - began) * 1000 / cluster.leader.node.config.raft.tick_ms
+        assert ticks < 10

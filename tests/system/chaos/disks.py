@@ -76,12 +76,16 @@ class Disk:
         """Delay each file sync by a random number of seconds in this range. Pass 0, 0 to remove the delay."""
         self._do("delay_syncs", least_s=least_s, most_s=most_s)
 
+    def finish_syncs(self) -> None:
+        """Complete the delayed syncs now."""
+        self._do("finish_syncs")
+
     def limit(self, capacity_bytes: int) -> None:
         """Set the capacity of the disk."""
         self._do("capacity", bytes=capacity_bytes)
 
     def facts(self) -> dict[str, int]:
-        """Return the counters ``used_bytes``, ``syncs``, ``failed_syncs`` and ``refused_writes``."""
+        """Return the counters ``used_bytes``, ``syncs``, ``failed_syncs``, ``delayed_syncs`` and ``refused_writes``."""
         return self._do("facts")
 
     def _do(self, what: str, **more: object) -> dict[str, Any]:

@@ -77,6 +77,8 @@ class Mount:
         self._lives = 0
         self._fail_syncs = 0
         self._delays_s = (0.0, 0.0)
+        self._delayed: dict[int, threading.Event] = {}
+        """For each delayed sync, by request, an event that ends its delay."""
         self._chance = random.Random(0)
         self._device = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
         _mount(path, self._device)
@@ -229,11 +231,14 @@ class Mount:
         if not delay_s:
             self._disk.sync(inode, count)
             return b""
-        threading.Timer(delay_s, self._end_sync, (inode, unique, count, life)).start()
+        self._delayed[unique] = finish = threading.Event()
+        threading.Thread(target=self._end_sync, args=(finish, delay_s, inode, unique, count, life)).start()
         return _NO_ANSWER
 
-    def _end_sync(self, inode: int, unique: int, count: int, life: int) -> None:
+    def _end_sync(self, finish: threading.Event, delay_s: float, inode: int, unique: int, count: int, life: int) -> None:
+        finish.wait(delay_s)
         with self._lock:
+            del self._delayed[unique]
             lives = life == self._lives and inode in self._disk.inodes
             if lives:
                 self._disk.sync(inode, count)
@@ -244,7 +249,7 @@ class Mount:
 
     # -- commands ---------------------------------------------------------------------------------------------------
     def command(self, said: dict[str, Any]) -> dict[str, Any]:
-        """Execute a command (``cut``, ``fail_syncs``, ``delay_syncs``, ``capacity`` or ``facts``) and return its reply."""
+        """Execute a command from ``disks.py`` and return its reply."""
         with self._lock:
             match said["do"]:
                 case "cut":
@@ -256,6 +261,9 @@ class Mount:
                     self._fail_syncs = said["count"]
                 case "delay_syncs":
                     self._delays_s = (said["least_s"], said["most_s"])
+                case "finish_syncs":
+                    for finish in self._delayed.values():
+                        finish.set()
                 case "capacity":
                     self._disk.capacity_bytes = said["bytes"]
                 case "facts":
@@ -266,7 +274,7 @@ class Mount:
         disk = self._disk
         return {
             "used_bytes": disk.used_bytes(), "syncs": disk.syncs, "failed_syncs": disk.failed_syncs,
-            "refused_writes": disk.refused_writes,
+            "refused_writes": disk.refused_writes, "delayed_syncs": len(self._delayed),
         }  # fmt: skip
 
 

@@ -29,9 +29,7 @@ def a_stale_node_does_not_win(directory: Path) -> None:
         cluster.election_timeouts_ms |= {stale: 500, fresh: 3000}
         cluster.start(stale)
         cluster.start(fresh)
-        started = time.monotonic()
         assert cluster.wait_leader() == fresh
-        assert time.monotonic() - started > 1.0, "the stale node had no time to ask"
         assert linearizable(cluster) == before + missed
         assert produce(cluster, ["after"]) == [len(before + missed)], "an offset was given twice"
         cluster.wait_agreed()

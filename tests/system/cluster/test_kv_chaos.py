@@ -16,9 +16,6 @@ from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
-LATE_S = 10.0
-"""Maximum delay, in seconds, of an expiry during an election. A healthy cluster takes a third of a second."""
-
 
 def test_contended_keys_stay_linearizable_while_leaders_die(tmp_path: Path) -> None:
     """With sixteen contending clients, every increment is counted and every change is watched exactly once."""
@@ -34,9 +31,15 @@ def test_a_key_expires_once_and_not_early_across_leader_changes(tmp_path: Path) 
         put = cluster.call("PUT", "/kv/app/lease?ttl_ms=4000", b"mine").json
         cluster.call("PUT", "/kv/app/stays", b"always")
         cluster.kill(first)
-        while (reply := cluster.call("GET", "/kv/app/lease")).status == 200:
+
+        def absent():
+            reply = cluster.call("GET", "/kv/app/lease")
+            if reply.status != 200:
+                return reply
             assert base64.b64decode(reply.json["value"]) == b"mine" and reply.json["cas"] == put["cas"]
-            assert time.time() < put["expires_at_ms"] / 1000 + LATE_S, "it does not expire"
+            return None
+
+        reply = wait_for(absent, "it does not expire")
         assert time.time() >= put["expires_at_ms"] / 1000, "it expired early"
         assert reply.json["expired"] is True
         second = cluster.wait_leader()

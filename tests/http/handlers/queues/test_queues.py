@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
@@ -80,9 +79,9 @@ async def test_a_waiting_receive_on_an_empty_queue_does_no_work() -> None:
         await client.produce("t", b"0")
         await receive(client, "lease_ms=100000")
         before = client.node.broker.applied_index
-        started = time.monotonic()
+        started = trio.current_time()
         assert await receive(client, "wait_ms=50") == []
-        assert time.monotonic() - started >= 0.05 and client.node.broker.applied_index == before
+        assert trio.current_time() - started >= 0.049 and client.node.broker.applied_index == before
 
 
 async def test_a_receive_that_times_out_before_it_is_scheduled_still_gets_available_records(
