@@ -97,19 +97,37 @@ class Site:
             return next(float(line.split()[1]) for line in response.read().decode().splitlines() if line.startswith(name + " "))
 
 
-@pytest.fixture(scope="module", params=[nginx, haproxy, caddy], ids=lambda proxy: proxy.__name__)
-def site(request, tmp_path_factory):
-    if not (shutil.which(request.param.__name__) and shutil.which("openssl")):
-        pytest.skip(f"{request.param.__name__} or openssl is not installed")
-    folder, (port,) = tmp_path_factory.mktemp("proxy"), free_ports(1)
+@contextmanager
+def running_site(proxy, folder):
+    if not (shutil.which(proxy.__name__) and shutil.which("openssl")):
+        pytest.skip(f"{proxy.__name__} or openssl is not installed")
+    (port,) = free_ports(1)
     make_certificate(folder)
     tokens = f'[{{name = "operator", sha256 = "{token_hash(TOKEN)}"}}]'
     with Server(folder / "node", auth__tokens=tokens) as server:
         server.start()
-        with request.param(folder, server.port, port):
+        with proxy(folder, server.port, port):
             site = Site(server, port, folder)
             wait_for(site.is_up, "the proxy does not respond", LIMIT_S)
             yield site
+
+
+@pytest.fixture(scope="module", params=[nginx, haproxy, caddy], ids=lambda proxy: proxy.__name__)
+def proxy(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def site(proxy, tmp_path_factory):
+    with running_site(proxy, tmp_path_factory.mktemp("proxy")) as site:
+        yield site
+
+
+@pytest.fixture
+def own_site(proxy, tmp_path_factory):
+    """A site for a test that stops the node."""
+    with running_site(proxy, tmp_path_factory.mktemp("proxy")) as site:
+        yield site
 
 
 def test_records_keep_their_headers_and_keys_their_escapes(site):
@@ -134,8 +152,8 @@ def test_an_export_ends_with_its_marker(site):
     assert body.decode().splitlines() == ["1", response.headers["Ayder-End-Marker"]]
 
 
-def test_a_stream_with_a_ticket_is_not_buffered_and_gets_200_while_the_node_is_down(site):
-    """This test must be the last, because it stops the node."""
+def test_a_stream_with_a_ticket_is_not_buffered_and_gets_200_while_the_node_is_down(own_site):
+    site = own_site
     site.json("POST", "/broker/topics/streamed/produce", b"1")
     url = site.json("POST", "/tickets", b'{"url":"/broker/topics/streamed/records?from=earliest"}')["url"]
     with site.send("GET", url, None, STREAM) as connection, connection.getresponse() as stream:

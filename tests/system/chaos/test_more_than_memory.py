@@ -101,17 +101,23 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield server
 
 
-def test_all_data_is_readable_after_a_restart_and_can_be_backed_up(filled: Server) -> None:
-    url = filled.start(command=LIMITED)
+@pytest.fixture(scope="module")
+def archive(filled: Server) -> Path:
+    """Restart the node, check all its data, and provide a backup of it."""
+    url, path = filled.start(command=LIMITED), filled.data.parent / "b.tar"
     check(client_of(url), COUNT)
-    download(url, filled.data.parent / "b.tar")
-    assert (filled.data.parent / "b.tar").stat().st_size > 2 * LOG_BYTES
+    download(url, path)
     check(client_of(url), 20)
     assert filled.terminate() == 0
+    return path
 
 
-def test_the_backup_is_restored_and_read(filled: Server) -> None:
-    archive, target = filled.data.parent / "b.tar", filled.data.parent / "r"
+def test_all_data_is_readable_after_a_restart_and_can_be_backed_up(archive: Path) -> None:
+    assert archive.stat().st_size > 2 * LOG_BYTES
+
+
+def test_the_backup_is_restored_and_read(filled: Server, archive: Path) -> None:
+    target = filled.data.parent / "r"
     command = [*LIMITED, "restore", str(archive), "--data", str(target / "data"), "--set", f"raft.node_id={filled.node_id}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
