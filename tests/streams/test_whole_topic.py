@@ -70,7 +70,12 @@ async def test_records_produced_after_the_start_are_not_read(monkeypatch: pytest
         assert (found["aggregates"][0]["count"], found["truncated"]) == (30, False)
 
 
-async def test_an_incomplete_aggregate_names_the_limit_that_it_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_incomplete_aggregate_names_the_limit_that_it_reached(monkeypatch, virtual_time) -> None:
+    async def let_each_slice_take_a_millisecond():
+        while True:
+            await trio.lowlevel.checkpoint()
+            virtual_time.jump(0.001)
+
     groups = {"group_by": ["user"]}
     async with running() as client:
         await load(client)
@@ -80,7 +85,10 @@ async def test_an_incomplete_aggregate_names_the_limit_that_it_reached(monkeypat
         }
         with monkeypatch.context() as patched:
             patched.setattr(scheduler, "SLICE_S", 0)
-            found["max_ms"] = await ask(client, window={"type": "day"}, max_ms=1)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(let_each_slice_take_a_millisecond)
+                found["max_ms"] = await ask(client, window={"type": "day"}, max_ms=1)
+                nursery.cancel_scope.cancel()
         monkeypatch.setattr(query_machine, "SCAN_MEMORY_BYTES", 100_000)
         found["memory"] = await ask(client, groups)
         for limit, one in found.items():
@@ -158,6 +166,7 @@ async def test_records_in_order_within_their_partition_are_not_late() -> None:
         await load(client, 300)
         found = await ask(client, window=window)
         assert (found["stats"]["late"], [one["count"] for one in found["aggregates"]]) == (0, [10] * 30)
+        await trio.sleep(0.01)  # partitions are merged by timestamp
         await produce(client, "t", {"n": 5}, partition=2)
         await produce(client, "t", {"n": 301}, {"n": 5}, partition=0)
         assert (await ask(client, window=window))["stats"]["late"] == 2

@@ -3,9 +3,10 @@
 From then on, Trio's clock is a ``VirtualTime``, and the clocks for request deadlines and log time follow it. There are two
 exceptions:
 
-* A test that chose a clock of its own, such as ``mock_clock``, keeps it.
+* A test that chose a clock of its own, such as ``mock_clock``, keeps it. Deadlines and log time then stay real.
 * A test marked ``real_time("reason")`` keeps the system's clocks. It needs them if it waits for another process or for a thread
-  of its own, because virtual time would skip that wait. A node that starts outside the main thread requires this mark.
+  of its own, because virtual time would skip that wait. A node outside the main thread, or on a ``MockClock`` with a rate,
+  requires this mark.
 
 ``time.time``, ``time.monotonic`` and ``time.perf_counter`` are never replaced.
 """
@@ -17,6 +18,7 @@ import time
 
 import pytest
 import trio
+import trio.testing
 from trio._core._run import SystemClock
 
 from ayder.broker.broker import Broker
@@ -60,7 +62,10 @@ class NodeTime:
             return
         if threading.current_thread() is not threading.main_thread():
             pytest.fail('this test runs a node in a thread, so it must be marked real_time("reason")')
-        if isinstance(trio.lowlevel.current_clock(), SystemClock):
+        clock = trio.lowlevel.current_clock()
+        if isinstance(clock, trio.testing.MockClock) and clock.rate:
+            pytest.fail('this test\'s clock follows real time, so it must be marked real_time("reason")')
+        if isinstance(clock, SystemClock):
             self.virtual.take_over()
         if trio.lowlevel.current_clock() is self.virtual and self._started_ns is None:
             self._started_ns = {name: read() - self.virtual.elapsed_ns() for name, read in self._real_ns.items()}
@@ -102,5 +107,5 @@ def nodes_run_in_virtual_time(request, node_time):
 
 @pytest.fixture
 def virtual_time(node_time, nodes_run_in_virtual_time):
-    """Run the whole test on the virtual clock, and return that clock. A test that starts a node needs this only to adjust it."""
+    """Return the virtual clock, for a test that adjusts it. As an argument, it also applies to a test that starts no node."""
     return node_time.virtual

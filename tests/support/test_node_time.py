@@ -1,0 +1,55 @@
+"""Nodes in the test's process run on virtual time, unless the test opts out."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+import trio.testing
+
+from ayder.runtime import clocks
+from tests.support.in_process import running
+from tests.support.virtual_time import VirtualTime
+
+
+def readings_s():
+    return trio.current_time(), time.monotonic_ns() / 1e9, clocks.boot_clock_ns() / 1e9, clocks.wall_clock_ms() / 1e3
+
+
+async def start_and_stop():
+    async with running():
+        pass
+
+
+async def test_all_of_a_nodes_clocks_skip_idle_time_and_ignore_a_stall():
+    async with running():
+        before = readings_s()
+        time.sleep(0.05)
+        assert readings_s() == before
+        await trio.sleep(20)
+        assert [now - then for now, then in zip(readings_s(), before, strict=True)] == pytest.approx([20] * 4, abs=0.002)
+        assert isinstance(trio.lowlevel.current_clock(), VirtualTime)
+
+
+async def test_waiting_for_all_tasks_to_block_skips_no_time():
+    async with running():
+        await trio.sleep(1)
+        before = trio.current_time()
+        await trio.testing.wait_all_tasks_blocked()
+        assert trio.current_time() == before
+
+
+@pytest.mark.real_time("it tests the mark")
+async def test_a_marked_test_keeps_the_system_clock():
+    async with running():
+        assert not isinstance(trio.lowlevel.current_clock(), VirtualTime)
+
+
+def test_a_node_in_a_thread_needs_the_mark():
+    with ThreadPoolExecutor(1) as threads, pytest.raises(pytest.fail.Exception, match="real_time"):
+        threads.submit(trio.run, start_and_stop).result()
+
+
+def test_a_mock_clock_with_a_rate_needs_the_mark():
+    with pytest.raises(pytest.fail.Exception, match="real_time"):
+        trio.run(start_and_stop, clock=trio.testing.MockClock(rate=1))
