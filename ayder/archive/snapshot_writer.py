@@ -23,7 +23,7 @@ from ayder.archive.reader import SnapshotRef
 from ayder.archive.snapshot_manifest import FORMAT_VERSION, ChunkedFile, SnapshotManifest, segment_identity
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
-from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart
+from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart, changed_since_pinning
 from ayder.storage.snapshots.snapshot_set import is_segment
 
 CHUNK_BYTES: Final = 8 << 20
@@ -63,7 +63,8 @@ class SnapshotWriter:
     _done: list[ChunkedFile] = attrs.field(init=False, factory=list)
     _chunks: list[str] = attrs.field(init=False, factory=list)
     """The uploaded chunks of the current file."""
-    _crc: int = attrs.field(init=False, default=0)
+    _crcs: list[int] = attrs.field(init=False, factory=list)
+    """The running checksum of the current file, at its start and after each chunk."""
     _next_chunk: int = attrs.field(init=False, default=0)
 
     @property
@@ -87,25 +88,30 @@ class SnapshotWriter:
             if identity and known is not None:
                 self._done.append(known)
                 return True
+            self._crcs = self._verified_crcs(number)
         at = len(self._chunks) * CHUNK_BYTES
         data = self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at))
+        if crc32c(data, self._crcs[len(self._chunks)]) != self._crcs[len(self._chunks) + 1]:
+            raise changed_since_pinning(part)
         name = chunk_name(self._history_id, self.name, self._next_chunk)
         encoded = self._catalog.envelope.encode(name, data)
         self._catalog.bucket.put_new(name, encoded)  # if the name exists, an earlier attempt wrote the same data
         self._next_chunk += 1
         self._chunks.append(name)
-        self._crc = crc32c(data, self._crc)
         self.written_bytes += len(encoded)
         if at + len(data) == part.size:
-            self._end_part(number)
+            self._done.append(ChunkedFile(tuple(self._chunks), self._identity(number)))
+            self._chunks = []
         return True
 
-    def _end_part(self, number: int) -> None:
-        part = self._backup.parts[number]
-        if f"{self._crc:08x}" != part.crc32c:
-            raise CorruptLog(f"{part.name} failed its checksum and was not archived")
-        self._done.append(ChunkedFile(tuple(self._chunks), self._identity(number)))
-        self._chunks, self._crc = [], 0
+    def _verified_crcs(self, number: int) -> list[int]:
+        """Check a file against the manifest before any of it is uploaded, and return its running checksums."""
+        part, crcs = self._backup.parts[number], [0]
+        for at in range(0, part.size, CHUNK_BYTES):
+            crcs.append(crc32c(self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at)), crcs[-1]))
+        if f"{crcs[-1]:08x}" != part.crc32c:
+            raise changed_since_pinning(part)
+        return crcs
 
     def _identity(self, number: int) -> str:
         part = self._backup.parts[number]

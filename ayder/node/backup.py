@@ -11,10 +11,15 @@ acknowledged writes, so the request fails instead. The error recommends ``ayder 
 
 Only one snapshot is taken, and only one backup is streamed, at a time. A backup's files are *pinned* (protected from deletion)
 until the stream ends or fails.
+
+Pinning verifies the segments, and adds any damage to the node's known damage. The backup then waits briefly for a repair, which
+succeeds if another member has the records or they are deleted. Otherwise it fails with ``storage_damaged``. Damage that appears
+later is detected by the checksums in the manifest, and ends the stream early.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -29,10 +34,11 @@ from ayder.broker.state.machine import StateMachine
 from ayder.config.settings import Config
 from ayder.kv.flusher import KvFlusher
 from ayder.model.entries import LogIndex
-from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.errors import AyderError, CorruptLog, DamagedSegment, ErrorCode
 from ayder.node.snapshots import NodeSnapshots
 from ayder.raft.driver import Driver
 from ayder.storage.interface import LogStore, StorageFull
+from ayder.storage.segments.segment import segment_name
 from ayder.storage.snapshots.backup_tar import BackupManifest, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 
@@ -41,6 +47,10 @@ TIMEOUT_S: Final = 600.0
 _LEADER_WAIT_S: Final = 3.0
 """Minimum seconds that a snapshot waits for a leader to commit the end of the log. Long election timeouts raise it."""
 _LEADER_POLL_S: Final = 0.05
+_REPAIR_S: Final = 30.0
+"""Seconds that a backup waits for damaged segments to be repaired."""
+_MAX_REREAD_BYTES: Final = 2 << 30
+"""A larger log is not verified again before each backup, because proxies would time out waiting for the response."""
 
 
 @attrs.frozen(slots=True)
@@ -81,7 +91,7 @@ class Backups:
     async def snapshot(self) -> SnapshotTaken:
         """Take a snapshot of everything that is applied now.
 
-        Raises ``AyderError``: not_supported, storage_full, no_quorum, shutting_down.
+        Raises ``AyderError``: not_supported, storage_full, storage_damaged, no_quorum, shutting_down.
         """
         snapshots = self._require_snapshots()
         started = trio.current_time()
@@ -89,9 +99,13 @@ class Backups:
             with trio.fail_after(TIMEOUT_S):
                 await self._while_committing(self._wait_until_current)
                 async with self._taking:
-                    kv_index = await self._kv_flusher.export_changes(self._cleaner.sealer.collectable_index)
-                    await self._while_committing(partial(self._cleaner.sealer.seal_until, self._state.applied_index))
-                    index, size = await trio.to_thread.run_sync(snapshots.measure)
+                    try:
+                        index, size, kv_index = await self._take(snapshots)
+                    except CorruptLog:  # a new checkpoint and export can be written, but only after a further entry
+                        await self._cleaner.sealer.append_entry()
+                        index, size, kv_index = await self._take(snapshots)
+        except CorruptLog as damage:
+            raise AyderError(ErrorCode.STORAGE_DAMAGED, f"no snapshot was taken: {damage}") from damage
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full
         except LookupError:
@@ -99,6 +113,21 @@ class Backups:
         except trio.TooSlowError:
             raise AyderError(ErrorCode.NO_QUORUM, f"the snapshot did not finish within {TIMEOUT_S:.0f} s") from None
         return SnapshotTaken(index, size, kv_index, round((trio.current_time() - started) * 1000))
+
+    async def _take(self, snapshots: NodeSnapshots) -> tuple[LogIndex, int, LogIndex]:
+        """Return the snapshot's index and size, and its KV export's index. Raises ``CorruptLog`` if either file is damaged."""
+        kv_index = await self._kv_flusher.export_changes(self._cleaner.sealer.collectable_index)
+        target = self._state.applied_index
+        await self._while_committing(partial(self._cleaner.sealer.seal_until, target))
+        try:
+            index, size = await trio.to_thread.run_sync(snapshots.measure)
+        except LookupError as missing:
+            if target:
+                raise CorruptLog(str(missing)) from missing
+            raise
+        if index < target:
+            raise CorruptLog(f"the checkpoint that includes entry {target} is damaged")
+        return index, size, kv_index
 
     async def _wait_until_current(self) -> None:
         """Wait until this member follows a leader or has applied its whole log. Neither is true right after a restart."""
@@ -150,10 +179,16 @@ class Backups:
             raise AyderError(ErrorCode.NOT_SUPPORTED, reason)
         return self._snapshots
 
+    async def prepare(self) -> LogIndex:
+        """Take and verify a snapshot, so that a backup can fail before its response begins. Raises like ``snapshot``."""
+        log_bytes = sum(info.size_bytes for info in self._store.segments())
+        async with self.pinned(reread=log_bytes <= _MAX_REREAD_BYTES) as (manifest, _):
+            return manifest.index
+
     async def send(self, send: Callable[[bytes], Awaitable[None]]) -> None:
         """Take a snapshot and pass it to ``send`` as a tar stream, one chunk at a time. ``send`` provides the backpressure.
 
-        Raises ``AyderError`` (overloaded, or any code of ``snapshot``), ``CorruptLog``, ``OSError``, or any exception from
+        Raises ``AyderError`` (overloaded, or any code of ``snapshot``), ``OSError``, or any exception from
         ``send``. The backup is incomplete in all of these cases.
         """
         self._require_snapshots()
@@ -168,13 +203,14 @@ class Backups:
             self.busy = False
 
     @asynccontextmanager
-    async def pinned(self) -> AsyncIterator[tuple[BackupManifest, PinnedSet]]:
-        """Take a snapshot, and yield its manifest and its files, which are not deleted until the ``async with`` block exits."""
-        snapshots = self._require_snapshots()
+    async def pinned(self, *, reread: bool = False) -> AsyncIterator[tuple[BackupManifest, PinnedSet]]:
+        """Take a snapshot, and yield its manifest and its files, which are not deleted until the ``async with`` block exits.
+
+        Segments that were verified for an earlier snapshot are read again only with ``reread``. Raises like ``snapshot``, and
+        also reports a ``DamagedSegment`` from the block as ``storage_damaged``.
+        """
         async with self._pinning:
-            with self._cleaner.keeping_records():
-                await self.snapshot()  # an earlier snapshot may refer to records that have been deleted since
-                pinned = await trio.to_thread.run_sync(snapshots.pin)
+            pinned = await self._pin_intact(reread=reread)
         try:
             manifest = make_backup_manifest(
                 pinned.manifest,
@@ -184,11 +220,39 @@ class Backups:
                 clustered=not self._driver.alone,
             )
             yield manifest, pinned
+        except DamagedSegment as damage:
+            self._cleaner.known_damage.note(damage.name, str(damage))
+            raise _refusal(damage) from damage
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(pinned.release)
+
+    async def _pin_intact(self, *, reread: bool) -> PinnedSet:
+        """Pin a new snapshot. Pinning stops at the first damaged segment, so it is repeated for as long as repairs succeed."""
+        snapshots, known_damage = self._require_snapshots(), self._cleaner.known_damage
+        repair_deadline, previous = math.inf, ""
+        while True:
+            try:
+                with self._cleaner.keeping_records():
+                    await self.snapshot()  # an earlier snapshot may refer to records that have been deleted since
+                    return await trio.to_thread.run_sync(partial(snapshots.pin, reread=reread))
+            except CorruptLog as damage:
+                repair_deadline = min(repair_deadline, trio.current_time() + _REPAIR_S)
+                with trio.move_on_at(repair_deadline):
+                    await self._cleaner.repairer.repair_all()
+                remaining = [f"{segment_name(number)}: {found}" for number, found in known_damage.segments().items()]
+                if remaining or str(damage) == previous:
+                    raise _refusal("; ".join(remaining[:3]) or damage) from damage
+                previous = str(damage)
 
     def require_idle(self) -> None:
         """Raise ``AyderError`` (overloaded) if a backup is being streamed."""
         if self.busy:
             raise AyderError(ErrorCode.OVERLOADED, "another backup of this node is in progress; retry when it has finished")
+
+
+def _refusal(damage: object) -> AyderError:
+    return AyderError(
+        ErrorCode.STORAGE_DAMAGED,
+        f"this node's data is damaged, so it was not copied: {damage}. Use another member, or delete the damaged records",
+    )

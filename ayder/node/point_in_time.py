@@ -4,17 +4,16 @@ An archive may hold several diverging logs, called *histories*. ``archive/restor
 module writes the files of the newest snapshot before that point, appends the later entries to the log, and verifies the result.
 The node applies those entries at its first start.
 
-If a snapshot is damaged, the previous one is used, which leads to the same state. If the log is damaged, the restore fails
-and the error names the latest point in time that can still be restored.
+If a snapshot is damaged, the previous one is used, which leads to the same state. Damaged records are skipped only if no
+snapshot has them intact. If the log is damaged, the restore fails, and the error names the latest point in time
+that can still be restored.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import Final
 
 import attrs
@@ -37,14 +36,14 @@ from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 from ayder.node.archiving import open_archive
 from ayder.node.restore import EXPIRY_NOTICE, MEMBER_NOTICE, identity_for
+from ayder.node.restore_damage import DamagedRecords, remove_damage
 from ayder.node.restore_directory import open_restored_log, without_members
 from ayder.node.verify import Findings, verify_files
-from ayder.storage.directory_lock import LOCK_FILE
 from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, Files, read_file
 from ayder.storage.interface import LogStore
 from ayder.storage.meta import MetaState
 from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint
-from ayder.storage.snapshots.restore import RESTORING, restore_archive
+from ayder.storage.snapshots.restore import clear_failed_restore, restore_archive
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
 _APPEND_BYTES: Final = 16 << 20
@@ -63,6 +62,7 @@ class _RestoreRequest:
     """The erasures that have not been applied to the archive yet."""
     histories: Histories
     point: RestorePoint
+    skip_damaged: bool
 
 
 def restore_from_archive(
@@ -75,6 +75,7 @@ def restore_from_archive(
     on_progress: Callable[[int], None],
     history: str | None = None,
     allow_unencrypted: bool = False,
+    skip_damaged: bool = False,
 ) -> Findings:
     """Restore the archive at ``url`` into the empty data directory of ``config``, and return a report.
 
@@ -96,17 +97,22 @@ def restore_from_archive(
             "the erased data back"
         )
     damages: dict[SnapshotRef, str] = {}
+    with_damaged_records: list[SnapshotRef] = []
     while True:
         histories = Histories(archived)  # listed again for each attempt: an erasure may have rewritten the failed snapshot
         point = find_restore_point(histories, until_ms, history)
         snapshot = next((candidate for candidate in point.snapshots if candidate not in damages), None)
+        masks = EntryMasks(erasures.erasures)
+        request = _RestoreRequest(config, new_cluster, incarnation, on_progress, masks, histories, point, snapshot is None)
         if snapshot is None:
-            raise CorruptLog("; ".join(list(damages.values())[:3]))
-        request = _RestoreRequest(config, new_cluster, incarnation, on_progress, EntryMasks(erasures.erasures), histories, point)
+            if not (skip_damaged and with_damaged_records):
+                raise CorruptLog("; ".join(list(damages.values())[:3]))
+            del damages[snapshot := with_damaged_records.pop(0)]
         try:
             findings = _restore(archived, snapshot, request)
         except _DamagedSnapshot as damage:
             damages[snapshot] = str(damage)
+            with_damaged_records += [snapshot] if isinstance(damage.__cause__, DamagedRecords) else []
             continue
         findings.report[:0] = [*point.notes, *(f"skipped a damaged snapshot: {damage}" for damage in damages.values())]
         return findings
@@ -138,9 +144,14 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
             "finished, or start this member on an empty disk"
         )
     appender = _LogAppender(archived, snapshot, end, identity, request)
-    is_done = False
+    is_done, removed_damage = False, list[str]()
+
+    def finish() -> None:
+        removed_damage.extend(remove_damage(directory, files.set, identity, skip_damaged=request.skip_damaged))
+        appender.add()
+
     try:
-        restore_archive(files, directory, identity, rewrite_state, finish=appender.add)
+        restore_archive(files, directory, identity, rewrite_state, finish=finish)
         is_done = True
     except (CorruptLog, MissingObject) as damage:
         if not appender.begun:
@@ -148,27 +159,17 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
         raise
     finally:
         if files.begun and not is_done:  # otherwise the directory is untouched and may hold another node's data
-            _clear(directory, was_there=was_there)
+            clear_failed_restore(directory, was_there=was_there)
     source = f"archive of node {manifest.backup.node_id!r}: snapshot at entry {snapshot.name.index}"
     report = [f"{source}, log up to entry {end.last_entry.index} of {time_text(end.timestamp_ms)}"]
     if count := len(request.erased.erasures):
         report.append(f"applied {count} erasures that are still pending in the archive; their data was not restored")
-    report += appender.findings.report
+    report += [*appender.findings.report, *removed_damage]
     if rejoins_cluster:
         report.append(MEMBER_NOTICE)
     elif request.point.log_time_ms is not None:
         report.append(EXPIRY_NOTICE)
     return Findings(report)
-
-
-def _clear(directory: str, *, was_there: bool) -> None:
-    """Remove the files of a failed restore, and the directory itself if the restore created it."""
-    for name in (LOG, CHECKPOINTS):
-        shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
-    for name in (RESTORING, LOCK_FILE):
-        Path(directory, name).unlink(missing_ok=True)
-    if not was_there:
-        os.rmdir(directory)
 
 
 @attrs.define

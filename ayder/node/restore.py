@@ -11,7 +11,7 @@ The source and the configuration decide the identity of the restored node:
   members come from the configuration, and it continues from the backup's term without a vote. Every initial member must be
   restored from the same source. A source that is a data directory always needs this option.
 
-The whole backup is verified before the directory is touched (ADR 0024).
+The whole backup is verified before the directory is touched (ADR 0024). ``restore_damage.py`` deals with damaged segments.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from ayder.broker.state.checkpoint import without_membership
 from ayder.config.settings import Config
 from ayder.model.errors import CorruptLog
 from ayder.node import members
+from ayder.node.restore_damage import remove_damage
 from ayder.node.restore_directory import restore_directory
 from ayder.node.verify import Findings, verify_archive
 from ayder.storage.meta import MetaState
@@ -47,26 +48,34 @@ class WrongIdentity(Exception):
     """The restore source does not match the configuration. The message says what to change."""
 
 
-def restore(path: str, config: Config, *, new_cluster: bool, incarnation: int) -> Findings:
+def restore(path: str, config: Config, *, new_cluster: bool, incarnation: int, skip_damaged: bool = False) -> Findings:
     """Restore the backup or data directory at ``path`` into the empty data directory of ``config``, and return a report.
 
     ``incarnation``, the new directory's id, must exceed this node's earlier ones; callers use the wall clock in microseconds.
-    Raises ``CorruptLog``, ``WrongIdentity``, ``NotEmpty`` or ``DirectoryInUse`` before writing anything, or ``OSError``.
+    Raises ``CorruptLog``, ``WrongIdentity``, ``NotEmpty`` or ``DirectoryInUse`` without leaving any file, or ``OSError``.
     """
     if os.path.isdir(path):
-        return _restore_directory(path, config, new_cluster, incarnation)
+        return _restore_directory(path, config, new_cluster, incarnation, skip_damaged)
     with closing(Archive(path)) as archive:
         findings = verify_archive(archive)
-        if findings.damages:
-            raise CorruptLog(f"{path} is a backup of damaged data, so nothing was restored: " + "; ".join(findings.damages[:3]))
-        identity = identity_for(archive.manifest, config, new_cluster, incarnation)
-        # The last argument rewrites the checkpoint's state; ``bytes`` leaves it unchanged.
-        restore_archive(archive, config.storage.data_dir, identity, without_membership if new_cluster else bytes)
-    findings.report.append(MEMBER_NOTICE if identity.damaged else EXPIRY_NOTICE)
-    return findings
+        refusal = f"{path} is a backup of damaged data, so nothing was restored: "
+        if fatal := [damage for damage in findings.damages if damage not in findings.segment_damages]:
+            raise CorruptLog(refusal + "; ".join(fatal[:3]))
+        identity, report = identity_for(archive.manifest, config, new_cluster, incarnation), findings.report
+
+        def finish() -> None:
+            if findings.damages:
+                try:
+                    report.extend(remove_damage(config.storage.data_dir, archive.set, identity, skip_damaged=skip_damaged))
+                except CorruptLog as damage:
+                    raise CorruptLog(f"{refusal}{damage}") from None
+
+        # The fourth argument rewrites the checkpoint's state; ``bytes`` leaves it unchanged.
+        restore_archive(archive, config.storage.data_dir, identity, without_membership if new_cluster else bytes, finish=finish)
+    return Findings([*report, MEMBER_NOTICE if identity.damaged else EXPIRY_NOTICE])
 
 
-def _restore_directory(path: str, config: Config, new_cluster: bool, incarnation: int) -> Findings:
+def _restore_directory(path: str, config: Config, new_cluster: bool, incarnation: int, skip_damaged: bool) -> Findings:
     if not new_cluster:
         raise WrongIdentity(
             f"{path} is a directory, not a backup: either start its node directly on it, or add --new-cluster to start "
@@ -74,7 +83,7 @@ def _restore_directory(path: str, config: Config, new_cluster: bool, incarnation
         )
     if Path(config.storage.data_dir).resolve().is_relative_to(Path(path).resolve()):
         raise WrongIdentity(f"{path} is left unchanged, so the new data directory must be outside it: choose one with --data")
-    findings = restore_directory(path, config, partial(_founder_identity, config, incarnation))
+    findings = restore_directory(path, config, partial(_founder_identity, config, incarnation), skip_damaged=skip_damaged)
     findings.report.append(EXPIRY_NOTICE)
     return findings
 

@@ -15,7 +15,6 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 
 import attrs
@@ -27,12 +26,14 @@ from ayder.kv.exports import KvExports
 from ayder.model.commands import CorrectClock, decode_block
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
+from ayder.node.restore_damage import remove_damage
 from ayder.node.verify import Findings
 from ayder.storage.backends import log_store_backend
 from ayder.storage.files import Poison
 from ayder.storage.interface import LogStore
 from ayder.storage.meta import DROPPED_FILE, MetaState
 from ayder.storage.read_only import ReadOnlyFiles
+from ayder.storage.segments.lookup import View
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore, checkpoint_name
 from ayder.storage.snapshots.install import is_installing
 from ayder.storage.snapshots.restore import restore_archive
@@ -51,11 +52,13 @@ class _Position:
     correction_ms: int = 0
 
 
-def restore_directory(source: str, config: Config, new_identity: Callable[[str], MetaState]) -> Findings:
+def restore_directory(
+    source: str, config: Config, new_identity: Callable[[str], MetaState], *, skip_damaged: bool = False
+) -> Findings:
     """Restore ``source`` into the empty data directory of ``config``, as an initial member of a new cluster.
 
     ``new_identity`` is called with the old cluster id, and its exceptions propagate. Raises ``CorruptLog``,
-    ``DirectoryInUse`` or ``NotEmpty`` before writing anything, or ``OSError``.
+    ``DirectoryInUse`` or ``NotEmpty`` without leaving any file, or ``OSError``.
     """
     with locked_for_reading(source):
         if is_installing(source):
@@ -66,7 +69,7 @@ def restore_directory(source: str, config: Config, new_identity: Callable[[str],
             )
         try:
             with open_stopped_log(source) as log:
-                return _restore(source, log, config, new_identity(log.meta.cluster_id))
+                return _restore(source, log, config, new_identity(log.meta.cluster_id), skip_damaged)
         except LostBytes as lost:
             raise CorruptLog(
                 f"{lost}. To recover the entries before the damage, start a cluster member once on a copy of the "
@@ -75,19 +78,30 @@ def restore_directory(source: str, config: Config, new_identity: Callable[[str],
             ) from lost
 
 
-def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState) -> Findings:
+def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState, skip_damaged: bool) -> Findings:
     if not log.recovered.last_index:
         raise CorruptLog(f"{source} has an empty log: there is nothing to restore")
-    if damages := log.damages():
-        raise CorruptLog(f"{source} is damaged: " + "; ".join(damages[:3]))
-    findings = Findings()
+    findings, damages = Findings(), log.damages()
     start = _newest_checkpoint(source, log, findings)
+    replayed = attrs.evolve(
+        log, view=View(tuple(s for s in log.view.sealed if s.trailer.end_index > start.index), log.view.unsealed)
+    )
+    if damages and (fatal := replayed.damages()):
+        raise CorruptLog(f"{source} is damaged: " + "; ".join(fatal[:3]))
     names = [*_files_until(source, log, start.index), *_exports(source, log, findings)]
     parts = tuple(Part(name, os.path.getsize(f"{source}/{name}"), crc=0) for name in names)  # already verified, so no checksum
     files = DirectorySet(source, Manifest(start.index, start.term, start.log_time_ms, log.meta.cluster_id, b"", parts))
     findings.report += _report(source, log, start)
-    append_rest = partial(_append_entries, log, start.index, config, identity)
-    restore_archive(files, config.storage.data_dir, identity, without_membership, finish=append_rest)
+
+    def finish() -> None:
+        if damages:
+            try:
+                findings.report += remove_damage(config.storage.data_dir, files.set, identity, skip_damaged=skip_damaged)
+            except CorruptLog as damage:
+                raise CorruptLog(f"{source} is damaged: {damage}") from None
+        _append_entries(log, start.index, config, identity)
+
+    restore_archive(files, config.storage.data_dir, identity, without_membership, finish=finish)
     return findings
 
 

@@ -37,6 +37,8 @@ class Findings:
 
     report: list[str] = attrs.field(factory=list)
     damages: list[str] = attrs.field(factory=list)
+    segment_damages: list[str] = attrs.field(factory=list)
+    """Those ``damages`` of a backup that are within one sealed segment, which a restore may be able to remove."""
 
 
 def verify(path: str) -> Findings:
@@ -146,7 +148,9 @@ def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> N
     reader = SegmentReader(files, LOG, FileHandles(files, LOG), PageCache())
     before: Trailer | None = None
     for segment in _sealed_segments(reader, manifest, findings):
-        findings.damages += verification.verify_sealed(segment)
+        problems = verification.verify_sealed(segment)
+        findings.damages += problems
+        findings.segment_damages += problems
         trailer = segment.trailer
         first = 1 if before is None else before.segment_id + 1
         if not dropped.covers(first, trailer.segment_id - 1):  # a gap is allowed only for segments that were removed on purpose

@@ -61,12 +61,12 @@ class Progress:
             print(f"\r{line:<{self._width}}", end="", file=sys.stderr, flush=True)
             self._width = len(line)
 
-    def end(self, summary: str) -> None:
+    def end(self, summary: str, *, with_stats: bool = True) -> None:
         """Replace the progress line with a summary, adding the rate and size if the command ran for a second or more."""
         self.clear()
         if not self._quiet:
             now = time.monotonic()
-            if now - self._began >= _SILENT_S:
+            if with_stats and now - self._began >= _SILENT_S:
                 summary = " · ".join([summary, *self._stats(now)[1:]])
             print(summary, file=sys.stderr)
 

@@ -466,7 +466,8 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         response="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),
     ("GET", "/admin/backup"): OperationSpec(
-        other_types=("application/x-tar",), errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
+        other_types=("application/x-tar",),
+        errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.STORAGE_DAMAGED, _E.NO_QUORUM, _E.SHUTTING_DOWN),
     ),
     ("GET", "/ha/membership"): OperationSpec(response="Membership"),
     ("GET", "/ha/nodes"): OperationSpec(response="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),

@@ -27,10 +27,12 @@ from ayder.model.commands import RUN
 from ayder.model.entries import EntryKind
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog, DamagedSegment
-from ayder.model.runs import Run
+from ayder.model.joined_runs import JoinedRecords
+from ayder.model.records import Record
+from ayder.model.runs import Run, encode_records
 from ayder.storage.interface import Packing, RunEntry, RunRead
 from ayder.storage.known_damage import RecordRange
-from ayder.storage.segments.chunk import Chunk
+from ayder.storage.segments.chunk import Chunk, encode_chunk
 from ayder.storage.segments.compaction import NewFrames, encode_command
 from ayder.storage.segments.footer import RUNS, page_of, page_span
 from ayder.storage.segments.frame import Frame
@@ -99,6 +101,23 @@ class Survey:
                 else:
                     pieces[uid].append(piece)
         return attrs.evolve(self, pieces=dict(pieces))
+
+    def placeholders(self) -> dict[RecordRange, list[RecordCopy]]:
+        """Return an erased record of size 0 for each lost one. If its index entry is lost too, it takes the next entry's time."""
+        copies = {}
+        for end in self.ends:
+            bytes_before, log_time_ms = end.last_bytes_before, end.last_time_ms
+            for piece in reversed(self.pieces.get(end.uid, ())):
+                entry = RunEntry(*piece.words[:RUN_ENTRY_WORDS]) if isinstance(piece, _Intact) else piece.entry
+                if entry is not None:
+                    bytes_before, log_time_ms = entry.bytes_before, entry.log_time_ms
+                if isinstance(piece, _Lost):
+                    records, count = JoinedRecords(), piece.stop - piece.first
+                    records.add(Run(encode_records(0, 0, [Record(b"")] * count)), 0, count, log_time_ms)
+                    records.erase(range(count))
+                    copy = RecordCopy(encode_chunk(end.uid, piece.first, records), bytes_before)
+                    copies[RecordRange(end.uid, piece.first, piece.stop)] = [copy]
+        return copies
 
     def _begins_with(self, uid: int, lost: _Lost, copy: RecordCopy) -> bool:
         first = copy.chunk.base_offset

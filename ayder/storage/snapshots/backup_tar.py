@@ -24,10 +24,10 @@ import attrs
 import msgspec
 from crc32c import crc32c
 
-from ayder.model.errors import CorruptLog
+from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.storage.files import REAL_FILES, Files
 from ayder.storage.read_only import ReadOnlyFiles
-from ayder.storage.snapshots.snapshot_set import Manifest, Part
+from ayder.storage.snapshots.snapshot_set import Manifest, Part, is_segment
 
 FORMAT_VERSION: Final = 1
 MANIFEST: Final = "ayder-backup.json"
@@ -163,8 +163,14 @@ def _before_trailer(manifest: BackupManifest, read: Callable[[int, int, int], by
             crc = crc32c(piece, crc)
             yield piece
         if f"{crc:08x}" != part.crc32c:
-            raise CorruptLog(f"{part.name} changed while it was read for a backup")
+            raise changed_since_pinning(part)
         yield _padding(part.size)
+
+
+def changed_since_pinning(part: BackupPart) -> CorruptLog:
+    """Return the error for a file that no longer matches its checksum in the manifest."""
+    message = f"{part.name} changed after it was verified"
+    return DamagedSegment(part.name.rpartition("/")[2], message) if is_segment(part.name) else CorruptLog(message)
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------

@@ -13,7 +13,9 @@ start would trust the wall clock, and a clock that is or was wrong would expire 
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Protocol
 
 import attrs
@@ -21,7 +23,7 @@ import attrs
 from ayder.model.clocks import ClockReading
 from ayder.model.entries import HardState
 from ayder.model.errors import CorruptLog
-from ayder.storage.directory_lock import DirectoryLock
+from ayder.storage.directory_lock import LOCK_FILE, DirectoryLock
 from ayder.storage.files import REAL_FILES, Files, Poison, remove_if_exists, write_pieces
 from ayder.storage.json_files import save_clock
 from ayder.storage.meta import MetaFile, MetaState
@@ -76,13 +78,28 @@ def restore_archive(
     ``state`` converts the state in the archive's checkpoint to the state to write. The node gets the archive's Raft term.
     ``finish`` runs before any node can open the directory, and may add to it or reject it by raising.
 
-    After ``NotEmpty`` or ``DirectoryInUse``, nothing was changed. After ``CorruptLog`` or ``OSError``, no node will open the
-    directory.
+    After ``NotEmpty`` or ``DirectoryInUse``, nothing was changed. After ``CorruptLog``, the files that were written are removed.
+    After ``OSError``, no node will open the directory.
     """
-    if os.path.isdir(data_directory) and set(files.listdir(data_directory)) - _ALLOWED:
+    was_there = os.path.isdir(data_directory)
+    if was_there and set(files.listdir(data_directory)) - _ALLOWED:
         raise NotEmpty(f"{data_directory} is not empty: restore into a new directory")
     with DirectoryLock(data_directory):
-        write_directory(archive, data_directory, identity, state, files, finish)
+        try:
+            write_directory(archive, data_directory, identity, state, files, finish)
+        except CorruptLog:
+            clear_failed_restore(data_directory, was_there=was_there)
+            raise
+
+
+def clear_failed_restore(directory: str, *, was_there: bool) -> None:
+    """Remove the files of a failed restore, and the directory itself if the restore created it."""
+    for name in (LOG, CHECKPOINTS):
+        shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
+    for name in (RESTORING, LOCK_FILE):
+        Path(directory, name).unlink(missing_ok=True)
+    if not was_there and os.path.isdir(directory):
+        os.rmdir(directory)
 
 
 def write_directory(

@@ -15,8 +15,8 @@ from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.runtime import platform
 
-_READ_TIMEOUT_S: Final = 60.0
-"""Read timeout, in seconds. It is long because the node takes a snapshot before it sends the first byte."""
+_READ_TIMEOUT_S: Final = 600.0
+"""Read timeout, in seconds. It is long because the node takes and verifies a snapshot before it sends the first byte."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -40,7 +40,7 @@ def run(options: Options) -> None:
         _write(node, call, options.file, progress)
     finally:
         progress.clear()
-    progress.end(f"{bytes_text(progress.size)} in {options.file}")
+    progress.end(f"{bytes_text(progress.size)} in {options.file}", with_stats=False)
 
 
 def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
@@ -72,8 +72,7 @@ def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
             if 400 <= error.status < 500:
                 raise CommandExit(REFUSED, str(error)) from None
             if progress.size:
-                raise CommandExit(
-                    UNAVAILABLE, f"the backup is incomplete because the download was interrupted: {error}"
-                ) from None
+                reason = f"the download was interrupted: {error}. If the node found damaged data, `ayder doctor` names it"
+                raise CommandExit(UNAVAILABLE, f"the backup is incomplete because {reason}") from None
             failures.append(str(error))
     raise CommandExit(UNAVAILABLE, "; ".join(failures))

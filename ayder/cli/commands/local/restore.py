@@ -36,6 +36,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--allow-unencrypted", action="store_true", help="accept archive objects from before archive.encryption_key was set"
     )
     parser.add_argument(
+        "--skip-damaged", action="store_true", help="continue past damaged records, restoring them as empty ones, and list them"
+    )
+    parser.add_argument(
         "--new-cluster", action="store_true", help="use the restored data to start a new cluster of the configured nodes"
     )
 
@@ -57,7 +60,9 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
         raise ConfigError(["flags --history and --allow-unencrypted apply only to an archive (s3://… or file:///…)"])
     from ayder.node import restore as backups  # noqa: PLC0415  (slow, and only needed here)
 
-    return backups.restore(options.source, config, new_cluster=options.new_cluster, incarnation=incarnation).report
+    return backups.restore(
+        options.source, config, new_cluster=options.new_cluster, incarnation=incarnation, skip_damaged=options.skip_damaged
+    ).report
 
 
 def _restore_archive(options: argparse.Namespace, config: Config, incarnation: int) -> list[str]:
@@ -75,6 +80,7 @@ def _restore_archive(options: argparse.Namespace, config: Config, incarnation: i
             on_progress=lambda size: progress.add(1, size),
             history=options.history,
             allow_unencrypted=options.allow_unencrypted,
+            skip_damaged=options.skip_damaged,
         )
     finally:
         progress.clear()

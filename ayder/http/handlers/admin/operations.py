@@ -387,9 +387,9 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
 
     async def run() -> Response:
         context.backups.require_idle()
-        snapshot = await context.backups.snapshot()
+        index = await context.backups.prepare()
         context.backups.require_idle()  # another backup may have begun during the snapshot
-        disposition = b'attachment; filename="ayder-%d.tar"' % snapshot.index
+        disposition = b'attachment; filename="ayder-%d.tar"' % index
         headers = (*_NO_STORE, (b"content-disposition", disposition), (b"x-accel-buffering", b"no"))
         return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)
 

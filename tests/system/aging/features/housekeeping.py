@@ -48,6 +48,8 @@ class Housekeeping(Feature):
             await self.app.pass_time(1)
             await trio.sleep(12)
         assert (await self.app.metrics())["ayder_log_packed_bytes"]
+        await self.wait_for_metric("ayder_packing_backlog_bytes", lambda size: size < BULK_BYTES)
+        assert not (await self.app.metrics())["ayder_packing_behind"]
         assert [len(record.value) async for record in self.client.topic("aged").read()] == [BULK_BYTES // 8] * 8
         await self.api("DELETE", "/broker/topics/aged")
 

@@ -48,11 +48,8 @@ class Records(Feature):
         await self.change_retention()
 
     async def recreate(self):
+        """The secrets stay the same, so the next erasure must also remove those in the deleted topic."""
         await self.api("DELETE", PATH)
-        await self.replace_deleted_topic()
-
-    async def replace_deleted_topic(self):
-        self.secrets = {user: self.new_secret() for user in USERS}  # an erasure by name does not cover the deleted topic
         await self.create()
 
     async def add_partitions(self):
@@ -294,7 +291,7 @@ class Records(Feature):
         if kind == "erase":
             await self.wait_until_erased(user, erasure)
         elif kind == "delete":
-            await self.replace_deleted_topic()
+            await self.create()
         await self.produce_singly(min(partition, len(self.log.partitions) - 1))
         await self.drain()
 

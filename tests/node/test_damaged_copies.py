@@ -1,0 +1,233 @@
+"""Backups and the archive never copy damage, and a restore can continue past the damage that older releases copied."""
+
+import random
+import shutil
+
+import pytest
+import trio
+
+from ayder.cli.commands.local import serve
+from ayder.model.errors import AyderError
+from ayder.node import backup
+from ayder.node.verify import verify
+from ayder.storage.snapshots import snapshot_set
+from tests.support.archiving import archived, archiving, command
+from tests.support.backups import backups_of, download, restored
+from tests.support.lives import living, put
+from tests.support.packed_logs import cover
+from tests.support.stored_bytes import revealed
+from tests.support.waiting import until
+
+VALUES = [random.Random(number).randbytes(15_000) for number in range(12)]
+SETTINGS = {"storage__segment_blocks": 1000, "storage__segment_bytes": 1 << 20, "storage__tail_cache_bytes": 0}
+BOTH_FORMATS = pytest.mark.parametrize("is_packed", [False, True])
+
+
+async def fill(client, *, is_packed=False):
+    await client.post("/broker/topics", {"name": "t", "partitions": 1})
+    for value in VALUES:
+        await client.post("/broker/topics/t/produce", value)
+    await put(client, b"key", b"value")
+    await cover(client)
+    if is_packed:
+        await client.post("/admin/compact")
+
+
+def flip_at(path, position):
+    with path.open("r+b") as file:
+        byte = file.read()[position]
+        file.seek(position)
+        file.write(bytes([byte ^ 1]))
+
+
+def damage(directory, offset):
+    """Flip a bit in a record, and return the segment's name and the bytes around that bit."""
+    for path in sorted(directory.glob("log/seg-*.log")):
+        if (at := path.read_bytes().find(VALUES[offset][100:140])) >= 0:
+            flip_at(path, at)
+            return path.name, path.read_bytes()[at : at + 40]
+    raise AssertionError("the record is in no segment")
+
+
+async def delete_before(client, offset):
+    await client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": offset})
+
+
+async def lost_offsets(directory):
+    """Check a restored node against what was written, and return the offsets of its empty records."""
+    assert verify(str(directory)).damages == []
+    async with living(directory) as client:
+        assert (await client.get("/kv/ns/key"))["value"]
+        partition = client.node.broker.topic("t").partitions[0]
+        fetched = await client.node.fetcher.fetch(partition, partition.log_start_offset, 100, 1 << 20)
+        values = [value for piece in fetched.slices for value in piece.cached.run.values(piece.first, piece.last)]
+        found = dict(zip(range(partition.log_start_offset, len(VALUES)), values, strict=True))
+        assert all(value in (b"", VALUES[offset]) for offset, value in found.items())
+        return [offset for offset, value in found.items() if not value]
+
+
+@pytest.fixture
+def copying_damage(monkeypatch):
+    """Copy files without verifying them, as releases before 0.5.0 did."""
+    monkeypatch.setattr(snapshot_set, "verify_segment_file", lambda *_: None)
+
+
+def restore(source, directory, *flags):
+    return serve.main(["restore", str(source), "--data", str(directory), *flags])
+
+
+# -- backups --
+@BOTH_FORMATS
+async def test_a_backup_names_the_damage_until_the_damaged_records_are_deleted(virtual_time, tmp_path, is_packed):
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await fill(client, is_packed=is_packed)
+        await download(client, tmp_path / "before.tar")
+        name, _ = damage(tmp_path / "a", 0)
+        response = await client.get("/admin/backup", ok=None)
+        assert response["error"] == "storage_damaged" and name in response["message"] and "offsets 0 to" in response["message"]
+        assert list(client.node.broker.known_damage.files) == [name] and not list(tmp_path.glob("a/outgoing/*"))
+        await delete_before(client, 5)
+        await download(client, tmp_path / "after.tar")
+        assert not client.node.broker.known_damage.files
+    assert await lost_offsets(restored(tmp_path / "after.tar", tmp_path / "b")) == []
+
+
+async def test_damage_that_appears_after_verification_ends_the_stream_and_is_recorded(virtual_time, tmp_path, monkeypatch):
+    monkeypatch.setattr(backup, "_MAX_REREAD_BYTES", 0)
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await fill(client)
+        await download(client, tmp_path / "before.tar")
+        name, _ = damage(tmp_path / "a", 0)
+        with pytest.raises(AyderError, match=name):
+            await download(client, tmp_path / "after.tar")
+        assert list(client.node.broker.known_damage.files) == [name] and not backups_of(client).busy
+    assert b"ayder backup, complete" not in (tmp_path / "after.tar").read_bytes()
+
+
+@pytest.mark.parametrize("pattern", ["checkpoint-*", "kv-*"])
+async def test_a_damaged_checkpoint_or_export_is_replaced_for_a_backup(virtual_time, tmp_path, pattern):
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await fill(client, is_packed=True)
+        await client.produce("last", b"acknowledged")
+        await client.post("/admin/snapshot")
+        flip_at(max(tmp_path.glob(f"a/checkpoints/{pattern}")), 100)
+        await download(client, tmp_path / "b.tar")
+    assert b"acknowledged" in revealed((tmp_path / "b.tar").read_bytes())
+    assert await lost_offsets(restored(tmp_path / "b.tar", tmp_path / "b")) == []
+
+
+# -- restores --
+@BOTH_FORMATS
+@pytest.mark.parametrize("source", ["b.tar", "a"])
+async def test_a_restore_skips_damaged_records_only_if_told_to(virtual_time, tmp_path, copying_damage, capsys, is_packed, source):
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await fill(client, is_packed=is_packed)
+        damage(tmp_path / "a", 6)
+        await download(client, tmp_path / "b.tar")
+    assert restore(tmp_path / source, tmp_path / "b", "--new-cluster") == 1
+    assert "--skip-damaged" in capsys.readouterr().err and not (tmp_path / "b").exists()
+    assert restore(tmp_path / source, tmp_path / "b", "--new-cluster", "--skip-damaged") == 0
+    report, lost = capsys.readouterr().out, await lost_offsets(tmp_path / "b")
+    assert lost == ([5, 6, 7, 8, 9] if is_packed else [6])
+    assert f"lost: topic 't', partition 0, offsets {lost[0]} to {lost[-1]}\n" in report
+
+
+@pytest.mark.parametrize("source", ["b.tar", "a"])
+async def test_damage_in_deleted_records_does_not_stop_a_restore(virtual_time, tmp_path, copying_damage, source):
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await fill(client)
+        await delete_before(client, 2)
+        damage(tmp_path / "a", 0)
+        await download(client, tmp_path / "b.tar")
+    assert restore(tmp_path / source, tmp_path / "b", "--new-cluster") == 0
+    assert await lost_offsets(tmp_path / "b") == []
+
+
+async def test_a_restore_does_not_skip_the_entries_that_the_kv_store_needs(virtual_time, tmp_path, capsys):
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await put(client, b"key", b"value")
+        await client.post("/broker/topics/t/produce", VALUES[0])
+        await client.node.cleaner.sealer.seal_until(client.node.broker.applied_index)
+    damage(tmp_path / "a", 0)
+    assert restore(tmp_path / "a", tmp_path / "b", "--new-cluster", "--skip-damaged") == 1
+    assert "KV store cannot be rebuilt" in capsys.readouterr().err
+
+
+@pytest.mark.soak
+@BOTH_FORMATS
+async def test_whichever_bit_is_flipped_a_restore_lists_exactly_the_lost_records(virtual_time, tmp_path, capsys, is_packed):
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await fill(client, is_packed=is_packed)
+    segment = min(tmp_path.glob("a/log/seg-*.log"))
+    size, choose, restores = segment.stat().st_size, random.Random(1), 0
+    for position in [*choose.sample(range(400), 6), *choose.sample(range(size - 1300, size - 208), 20)]:
+        flip_at(segment, position)
+        if restore(tmp_path / "a", tmp_path / "b", "--new-cluster", "--skip-damaged") == 0:
+            ranges = [line.split()[-3::2] for line in capsys.readouterr().out.splitlines() if line.startswith("lost: topic 't'")]
+            listed = [offset for first, last in ranges for offset in range(int(first), int(last) + 1)]
+            assert await lost_offsets(tmp_path / "b") == listed, position
+            shutil.rmtree(tmp_path / "b")
+            restores += 1
+        flip_at(segment, position)
+    assert restores > 20
+
+
+# -- the archive --
+async def upload_snapshot(client):
+    await client.node.archive._uploader.upload(client.node.archive._log.cursor)
+
+
+def archive_holds(tmp_path, data):
+    return any(data in revealed(path.read_bytes()) for path in tmp_path.glob("archive/*/[lp]*/**/*") if path.is_file())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_verified", [False, True])
+async def test_the_archive_reports_damage_and_continues_once_it_is_gone(virtual_time, tmp_path, was_verified):
+    pytest.importorskip("obstore")
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        await archived(client)
+        await fill(client)
+        await archived(client)
+        if was_verified:
+            await download(client, tmp_path / "b.tar")
+        name, damaged_bytes = damage(tmp_path / "a", 0)
+        await upload_snapshot(client)
+        (warning,) = client.node.archive.warnings()
+        assert name in warning and name in client.node.broker.known_damage.files
+        await delete_before(client, 1)
+        await upload_snapshot(client)
+        assert not client.node.archive.warnings()
+    assert not archive_holds(tmp_path, damaged_bytes)
+    assert command(tmp_path, "b") == 0 and await lost_offsets(tmp_path / "b") == []
+
+
+async def test_a_damaged_entry_is_not_archived_and_the_archive_continues_once_it_is_deleted(virtual_time, tmp_path):
+    pytest.importorskip("obstore")
+    async with archiving(tmp_path / "a", **SETTINGS, archive__interval_ms=5000) as client:
+        await trio.sleep(12)
+        await fill(client)
+        name, damaged_bytes = damage(tmp_path / "a", 0)
+        (warning,) = await until(client.node.archive.warnings)
+        assert name in warning and name in client.node.broker.known_damage.files
+        await delete_before(client, 1)
+        await archived(client)
+    assert not archive_holds(tmp_path, damaged_bytes)
+    assert command(tmp_path, "b") == 0 and await lost_offsets(tmp_path / "b") == []
+
+
+@pytest.mark.parametrize("has_intact_snapshot", [False, True])
+async def test_an_archive_is_restored_without_records_only_if_no_snapshot_has_them(
+    virtual_time, tmp_path, copying_damage, has_intact_snapshot
+):
+    pytest.importorskip("obstore")
+    async with (archiving if has_intact_snapshot else living)(tmp_path / "a", **SETTINGS) as client:
+        await fill(client)
+        await trio.sleep(1)
+    damage(tmp_path / "a", 6)
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        await archived(client)
+        await upload_snapshot(client)
+    assert command(tmp_path, "strict") == (0 if has_intact_snapshot else 1)
+    assert command(tmp_path, "b", "--skip-damaged") == 0
+    assert await lost_offsets(tmp_path / "b") == ([] if has_intact_snapshot else [6])
