@@ -16,6 +16,7 @@ NAMES = {
     "topic": "t",
     "group": "g",
     "partition": "0",
+    "offset": "0",
     "ns": "n",
     "key*": "k",
     "name": "s",
