@@ -37,7 +37,7 @@ from ayder.storage.meta import (
     MetaState,
     Watermark,
 )
-from ayder.storage.segments.footer import COMPACTED, read_trailer
+from ayder.storage.segments.footer import COMPACTED, corrected_trailer, read_trailer
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
@@ -217,7 +217,9 @@ def _valid_end(
 def _check_sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, thorough: bool) -> _ValidPart | None:
     """Return where a sealed segment's valid data ends, or ``None`` if it has no valid trailer and must be scanned."""
     name = segment_name(segment_id)
-    trailer, size = read_trailer(reader.files, f"{reader.directory}/{name}")
+    path = f"{reader.directory}/{name}"
+    trailer, size = read_trailer(reader.files, path)
+    trailer = trailer or corrected_trailer(reader.files, path)
     if trailer is None or (trailer.segment_id, trailer.cluster_id) != (segment_id, cluster_id):
         return None
     complete = not thorough or not verify_sealed(SealedSegment(reader, name, trailer, size))

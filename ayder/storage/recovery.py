@@ -33,7 +33,7 @@ from ayder.storage.meta import (
     MetaState,
 )
 from ayder.storage.reserve import RESERVE_FILE
-from ayder.storage.segments.footer import TRAILER_BYTES, read_trailer
+from ayder.storage.segments.footer import TRAILER_BYTES, corrected_trailer, read_trailer
 from ayder.storage.segments.frame import HARD_STATE, decode_hard_state, scan_frames
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place, rewrite_unsynced_tail
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
@@ -105,6 +105,8 @@ class Recovered:
     terms: TermStarts = attrs.field(factory=TermStarts)
     hard_state: HardState = HardState()
     last_index: LogIndex = 0
+    damage: dict[str, str] = attrs.field(factory=dict)
+    """Damage in sealed segments that recovery worked around, by file name."""
     report: RecoveryReport = attrs.field(factory=RecoveryReport)
 
 
@@ -232,9 +234,12 @@ class _Recovery:
     def _read_sealed(self, segment_id: int) -> bool:
         """If the segment is sealed, add it to the log and return true."""
         name = segment_name(segment_id)
-        trailer, size = read_trailer(self._files, f"{self._directory}/{name}")
+        path = f"{self._directory}/{name}"
+        trailer, size = read_trailer(self._files, path)
         if trailer is None:
-            return False
+            if (trailer := corrected_trailer(self._files, path)) is None:
+                return False
+            self._log.damage[name] = f"{path}: one byte of the trailer is wrong"
         if self._log.unsealed:
             damaged = self._log.unsealed[-1].segment_id
             raise self._lost(damaged, "its trailer is damaged (it must have been sealed, because a newer segment is)")
@@ -245,7 +250,7 @@ class _Recovery:
         segment = SealedSegment(self._reader, name, trailer, size)
         if trailer.last_index and not trailer.compacted:
             try:
-                terms = segment.terms()
+                terms = self._terms_of(segment)
             except CorruptLog as error:
                 raise self._lost(segment_id, str(error)) from error
             for index, term in terms:
@@ -253,6 +258,19 @@ class _Recovery:
         self._log.last_index = trailer.end_index
         self._log.sealed.append(segment)
         return True
+
+    def _terms_of(self, segment: SealedSegment) -> list[tuple[LogIndex, Term]]:
+        """Return where each term begins, from the footer or, if that is damaged, from the frames. Raises ``CorruptLog``."""
+        try:
+            return segment.terms()
+        except CorruptLog as error:
+            self._log.damage[segment.name] = str(error)
+        terms = TermStarts()
+        for frame in segment.frames():
+            if frame.kind != HARD_STATE:
+                terms.cut(frame.index)
+                terms.add(frame.index, frame.term)
+        return terms.within(segment.trailer.first_index, segment.trailer.last_index)
 
     def _follows_removed(self, segment_id: int) -> bool:
         return segment_id - 1 in self._dropped

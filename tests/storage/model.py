@@ -122,6 +122,8 @@ def check_runs(store: Any, applied: Applied, log_starts: dict[int, int] | None =
         runs = [run for run in all_runs if run.base_offset + run.count > start]
         read = store.read_runs(uid, start, max_records=1 << 40, max_bytes=1 << 40)
         retained = [one for one in read if one.entry.base_offset + one.entry.count > start]
+        if retained and len(retained) < len(runs):  # a read stops before damage, and the next one reports it
+            store.read_runs(uid, retained[-1].entry.base_offset + retained[-1].entry.count, max_records=1, max_bytes=1)
         assert [one.data for one in retained] == [run.data for run in runs]
         assert all(entry_of(run, one.entry) for run, one in zip(runs, retained, strict=True))
         for run in runs[::every]:

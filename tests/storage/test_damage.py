@@ -144,7 +144,7 @@ def test_a_log_that_cannot_be_truncated_starts_empty() -> None:
             store.drop_segment(1)
             store.close()
         else:
-            damage(files, path, len(files.tree()[path]) - 1)  # the trailer too
+            damage(files, path, len(files.tree()[path]) - 1, len(files.tree()[path]) - 50)  # the trailer too
         damage(files, path, position)
         store = open_store(files, incarnation=6)
         assert store.damaged and (store.first_index, store.last_index) == (1, 0)

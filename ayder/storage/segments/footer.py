@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
+from operator import eq
 from typing import NamedTuple
 
 import attrs
@@ -153,6 +154,25 @@ def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
         size = files.size(fd)
         data = files.pread(fd, TRAILER_BYTES, size - TRAILER_BYTES) if size >= TRAILER_BYTES else b""
     return Trailer.decode(data), size
+
+
+def corrected_trailer(files: Files, path: str) -> Trailer | None:
+    """Return the trailer of a file in which one byte of it is wrong, or else ``None``. Raises ``OSError``.
+
+    Nothing else in a rewritten segment says where its indexes are. The chance that worse damage is mistaken for one wrong
+    byte is about 1 in 80,000.
+    """
+    with open_file(files, path, write=False) as fd:
+        data = bytearray(files.pread(fd, TRAILER_BYTES, max(0, files.size(fd) - TRAILER_BYTES)))
+    if sum(map(eq, data, b"AYTR")) < 3:  # not a trailer, as at the end of any unsealed segment
+        return None
+    for at, stored in enumerate(bytes(data)):
+        for byte in range(256):
+            data[at] = byte
+            if (trailer := Trailer.decode(bytes(data))) is not None:
+                return trailer
+        data[at] = stored
+    return None
 
 
 def _salt(own_chain: int, part: int, page: int) -> int:

@@ -100,7 +100,10 @@ class Survey:
                     raise DamagedSegment(self.segment.name, f"{self.segment.name}: the index of {lost} is damaged")
                 else:
                     pieces[uid].append(piece)
-        return attrs.evolve(self, pieces=dict(pieces))
+        # A derived directory lacks the time of a partition's newest record if that record was lost.
+        times = {uid: last.entry.log_time_ms for uid, (*_, last) in pieces.items() if isinstance(last, RecordCopy)}
+        ends = [end._replace(last_time_ms=max(end.last_time_ms, times.get(end.uid, -1))) for end in self.ends]
+        return attrs.evolve(self, ends=ends, pieces=dict(pieces))
 
     def placeholders(self) -> dict[RecordRange, list[RecordCopy]]:
         """Return an erased record of size 0 for each lost one. If its index entry is lost too, it takes the next entry's time."""
