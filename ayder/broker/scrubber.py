@@ -1,7 +1,7 @@
 """Scrubbing: periodically verifies the checksums of all files at rest, to find corruption while it can be repaired.
 
 A pass reads each file once. After each step of about 1 MiB it pauses to respect the rate limit, and for longer while the disk
-is busy. See ADR 0026, and ADR 0019 for how a node reacts to damage in its log.
+is busy. See ADR 0026, and ADR 0045 for how a node reacts to damage in its log.
 
 Invariants: one step runs at a time. The pause for a busy disk is bounded, so a pass finishes even on a node that is always
 busy. A damaged file does not end the pass.
@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
 import attrs
 import trio
 
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import Scrub
-from ayder.storage.known_damage import KnownDamage
+from ayder.storage.known_damage import Damage, KnownDamage
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.scrubber")
@@ -47,6 +47,8 @@ class Scrubber:
     known_damage: KnownDamage = attrs.Factory(KnownDamage)
 
     def __attrs_post_init__(self) -> None:
+        self._listed_damage: Mapping[str, Damage] = {}
+        """What was known when the files were listed. A later finding may be about a newer file with the same name."""
         self.bytes_read = 0
         self.last_pass_ms = 0
         """Unix time in milliseconds at which the last complete pass ended, or 0 if none has."""
@@ -91,7 +93,7 @@ class Scrubber:
 
     async def _files(self) -> list[Scrub]:
         """List the files to verify, and forget the damage of those that are gone."""
-        damaged = self.known_damage.files
+        damaged = self._listed_damage = self.known_damage.files
         files = await trio.to_thread.run_sync(lambda: [file for source in self._sources for file in source()])
         for name in damaged.keys() - {file.name for file in files}:
             self.known_damage.clear(name)
@@ -116,7 +118,8 @@ class Scrubber:
             else:
                 logger.warning("could not read a file while scrubbing", extra={"file": file.name, "reason": str(error)})
         else:
-            self.known_damage.clear(file.name)
+            if self.known_damage.files.get(file.name) is self._listed_damage.get(file.name):
+                self.known_damage.clear(file.name)
         finally:
             if isinstance(steps, Generator):
                 steps.close()

@@ -30,7 +30,7 @@ from ayder.broker.collection import by_uid
 from ayder.broker.erasure_mask import ErasedRecords
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask, SearchMask
-from ayder.model.errors import CorruptLog
+from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.raft.driver import Driver
 from ayder.storage.capabilities import erases_records
 from ayder.storage.interface import ErasingLogStore, LogStore, SegmentInfo, StorageFull
@@ -165,4 +165,5 @@ class SegmentEraser:
 
 
 def _log_retry(error: Exception) -> None:
-    logger.warning("erased records are still in the log; will retry", extra={"reason": str(error)})
+    if not isinstance(error, DamagedSegment):  # which is logged once, and reported by /ready
+        logger.warning("erased records are still in the log; will retry", extra={"reason": str(error)})
