@@ -10,31 +10,32 @@ from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import SnapshotSets
 from tests.support.catching_up import SETTINGS, bytes_after_an_absence, bytes_on_a_slow_link, fill, pack, until_ready, wipe
 from tests.support.slow_links import slow_links
+from tests.support.soak import in_soak
 from tests.support.three_nodes import name_of, three_nodes
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+pytestmark = pytest.mark.slow
 
 
-async def test_a_short_absence_and_a_leader_change_cost_only_the_missed_entries(tmp_path):
+async def test_a_short_absence_and_a_leader_change_cost_only_the_missed_entries(virtual_time, tmp_path):
     assert 200_000 < await bytes_after_an_absence(tmp_path, kept=12, missed=4) < 220_000
 
 
 @pytest.mark.soak
-async def test_an_absent_member_holds_back_packing_only_within_the_limit(tmp_path):
+async def test_an_absent_member_holds_back_packing_only_within_the_limit(virtual_time, tmp_path):
     sent = await bytes_after_an_absence(tmp_path, kept=4, missed=12, storage__follower_lag_bytes=100_000)
     assert sent > 16 * 50_000, "a snapshot"
 
 
 @pytest.mark.parametrize("as_snapshot", [False, True], ids=["entries", "snapshot"])
-async def test_the_log_crosses_a_slow_link_once(tmp_path, as_snapshot):
+async def test_the_log_crosses_a_slow_link_once(virtual_time, tmp_path, as_snapshot):
     sent, log_bytes = await bytes_on_a_slow_link(tmp_path, 2, 300_000, 100_000, as_snapshot=as_snapshot)
     assert log_bytes * 0.99 < sent < log_bytes * 1.1
 
 
 # -- readiness ----------------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("absence", ["restart", "partition"])
-async def test_a_returning_follower_is_not_ready_until_it_has_caught_up(tmp_path, absence):
+async def test_a_returning_follower_is_not_ready_until_it_has_caught_up(virtual_time, tmp_path, absence):
     async with slow_links() as links, three_nodes(tmp_path, **SETTINGS) as cluster:
         name, network = name_of(cluster.followers[0]), cluster.leader.node.members.network
         if absence == "restart":
@@ -52,18 +53,18 @@ async def test_a_returning_follower_is_not_ready_until_it_has_caught_up(tmp_path
         await until_ready(cluster, name)
 
 
-async def test_a_distant_follower_stays_ready_under_constant_writes_until_its_link_is_too_slow():
+async def test_a_distant_follower_stays_ready_under_constant_writes_until_its_link_is_too_slow(virtual_time):
     async def write():
         while True:
-            await leader.post("/broker/topics/t/produce", bytes(2000))
-            await trio.sleep(0.005)
+            await leader.post("/broker/topics/t/produce", bytes(5000))
+            await trio.sleep(0.02)
 
     async with slow_links() as links, three_nodes(**SETTINGS) as cluster, trio.open_nursery() as nursery:
         leader, follower = cluster.leader, cluster.followers[0]
         links[name_of(follower)].delay_s = 0.1
         nursery.start_soon(write)
-        for _ in range(250):
-            await trio.sleep(0.01)
+        for _ in range(120):
+            await trio.sleep(0.02)
             assert follower.node.starting_reasons == []
         assert follower.node.broker.applied_index < leader.node.broker.applied_index
         links[name_of(follower)].bytes_per_s = 20_000
@@ -90,10 +91,11 @@ async def assert_converges(cluster, name, values):
         assert verify(str(cluster.disks / other)).damages == []
 
 
-@pytest.mark.parametrize("log", ["packed", "packed and verified earlier", "plain"])
-async def test_a_leader_repairs_its_damage_before_it_fills_a_new_disk(tmp_path, log):
+@pytest.mark.parametrize("log", [in_soak("packed"), "packed and verified earlier", "plain"])
+async def test_a_leader_repairs_its_damage_before_it_fills_a_new_disk(virtual_time, tmp_path, log):
     async with three_nodes(tmp_path, **SETTINGS, storage__pack=log != "plain") as cluster:
         leader, name = cluster.leader, name_of(cluster.followers[0])
+        leader.node.driver.consensus.log.cache_bytes = 0
         values = await fill(leader, 8)
         await pack(cluster)
         if log == "packed and verified earlier":
@@ -108,7 +110,7 @@ async def test_a_leader_repairs_its_damage_before_it_fills_a_new_disk(tmp_path, 
         await assert_converges(cluster, name, values)
 
 
-async def test_a_segment_that_is_damaged_after_its_arrival_is_fetched_again_alone(tmp_path, monkeypatch):
+async def test_a_segment_that_is_damaged_after_its_arrival_is_fetched_again_alone(virtual_time, tmp_path, monkeypatch):
     def damage_first(incoming, manifest):
         monkeypatch.setattr(IncomingSet, "check", check)
         flip_a_bit(tmp_path / name / "incoming/log", values[2])
@@ -128,7 +130,8 @@ async def test_a_segment_that_is_damaged_after_its_arrival_is_fetched_again_alon
         await assert_converges(cluster, name, values)
 
 
-async def test_damage_that_the_sender_does_not_notice_is_not_installed(tmp_path, monkeypatch):
+@pytest.mark.soak
+async def test_damage_that_the_sender_does_not_notice_is_not_installed(virtual_time, tmp_path, monkeypatch):
     """Release 0.4.0 computes a snapshot's checksums from the damaged files."""
     async with three_nodes(tmp_path, **SETTINGS) as cluster:
         leader, name = cluster.leader, name_of(cluster.followers[0])

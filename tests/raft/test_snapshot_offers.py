@@ -44,7 +44,7 @@ class CollectedLog(MemoryLogStore):
 class OneSet(Holder):
     """Holds an empty snapshot set at ``index`` in term 1."""
 
-    def pin(self) -> PinnedSet:
+    def pin(self, *, reread=False) -> PinnedSet:
         self.pins += 1
         return PinnedSet(Manifest(self.index, 1, 1000, CLUSTER, MEMBERS.encode(), ()), self.files, [])
 

@@ -72,11 +72,12 @@ async def bytes_after_an_absence(directory, kept, missed, size=50_000, **setting
 async def bytes_on_a_slow_link(directory, count, size, bytes_per_s, *, as_snapshot, **settings):
     """Return the bytes sent to a member with a new disk, and the size of the leader's log."""
     async with slow_links() as links, three_nodes(directory, **SETTINGS | settings) as cluster:
-        await fill(cluster.leader, count, size)
+        await fill(cluster.leader, count - 1, size)
         if as_snapshot:
             await pack(cluster)
         name = name_of(cluster.followers[0])
         await wipe(cluster, name)
+        await fill(cluster.leader, 1, size, seed=1)
         links[name].bytes_per_s, links[name].carried_bytes = bytes_per_s, 0
         await cluster.start(name)
         await until_ready(cluster, name)
