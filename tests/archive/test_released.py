@@ -18,7 +18,7 @@ from tests.support.releases import released_source
 KEY = "ab" * 32
 OLD_NODE = """
 import sys, pathlib, trio, ayder
-from tests.support.archiving import archived, archiving
+from tests.archive.test_restore import archived, archiving
 
 async def restorable(client):
     await archived(client)
