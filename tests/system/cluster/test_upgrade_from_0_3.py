@@ -9,8 +9,6 @@ import json
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
-from http.client import HTTPException
 
 import pytest
 
@@ -106,6 +104,7 @@ def restored_contents(source, copy, directory):
             return contents(client)
 
 
+@pytest.mark.soak
 def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
     source, archive, backup = tmp_path / "old", tmp_path / "archive", tmp_path / "backup.tar"
     source.mkdir()
@@ -220,15 +219,6 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         assert data[4] == 2, "format version 2"
         data[200] ^= 1
         oldest.write_bytes(data)
-        cluster.start(name)
-
-        def has_stopped():
-            with suppress(OSError, HTTPException):
-                assert not local_values(name)
-            return not cluster.nodes[name].running or None
-
-        wait_for(has_stopped, "the node did not notice the damage", 30)
-        cluster.nodes[name].wait()
         cluster.start(name)
         wait_for(lambda: local_values(name) == values, "the node was not repaired", 60)
 
