@@ -67,10 +67,10 @@ class Feature:
 class Application:
     """``new_client`` is called like ``AsyncClient``."""
 
-    def __init__(self, nodes, clocks, random, time, nursery, new_client, check_errors):
+    def __init__(self, nodes, clocks, random, time, nursery, new_client, errors):
         self.nodes, self.clocks, self.random, self.time, self.nursery = nodes, clocks, random, time, nursery
         self.connect = partial(new_client, nodes.url, token="dev", timeout=120)
-        self.check_errors = check_errors
+        self.errors = errors
         self.client = self.connect()
         self.features = []
         self.history = []
@@ -114,7 +114,7 @@ class Application:
         self.note(f"[{trio.current_time():.1f}]", name_of(step))
         with trio.fail_after(STEP_S):
             result = await step()
-        self.check_errors()
+        self.errors.check()
         return result
 
     async def start(self):

@@ -1,6 +1,7 @@
 """Chooses a run's features and settings. Leaving features out lets the others reach states that they rarely would together."""
 
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS
+from tests.system.aging.features.decay import Decay
 from tests.system.aging.features.housekeeping import SMALL_WINDOW, Housekeeping
 from tests.system.aging.features.idle_groups import IdleGroups
 from tests.system.aging.features.jobs import Jobs
@@ -15,7 +16,7 @@ from tests.system.aging.features.sqs import Sqs
 from tests.system.aging.features.webhooks import Webhooks
 
 WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules)
-EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups)
+EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay)
 FEATURES = (*WORKLOADS, *EVENTS)
 
 FIXED = {

@@ -22,7 +22,7 @@ from tests.system.sim import bootstrap_scenario, corpus
 from tests.system.sim.corpus import Script, failure_of, shrink
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import MUTANTS, applied, kill, stories_that_notice
-from tests.system.sim.world import Failure, Outcome, run_seed
+from tests.system.sim.world import Failure, Outcome, run_decaying, run_seed
 
 CHUNK = 5
 
@@ -106,6 +106,7 @@ def main() -> int:
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--keep", default="", help="shrink a failing seed and save it under this name")
     either.add_argument("--founding", action="store_true", help="inject faults during and right after cluster bootstrap")
+    either.add_argument("--decay", action="store_true", help="also flip bits in the old segments of any number of members")
     parser.add_argument("--mutants", action="store_true")
     parser.add_argument("--mutant-seconds", type=float, default=20.0)
     parser.add_argument("--refresh", action="store_true", help="find new seeds for saved runs that miss their mutants")
@@ -114,7 +115,8 @@ def main() -> int:
         return refresh()
     if options.mutants:
         return run_mutation_tests(options.mutant_seconds, options.keep)
-    return soak(options.seed, options.minutes, options.keep, bootstrap_scenario.run if options.founding else run_seed)
+    run = bootstrap_scenario.run if options.founding else run_decaying if options.decay else run_seed
+    return soak(options.seed, options.minutes, options.keep, run)
 
 
 if __name__ == "__main__":

@@ -84,6 +84,8 @@ class AofDisk:
         self._replaced = not alone
         self.keys_rotten = False
         """Whether corruption was injected into the KV store, in which case reads may report damage."""
+        self.decayed_until: Callable[[], LogIndex] = lambda: 0
+        """Returns the last index of the newest checkpointed segment that has a flipped bit, or 0."""
         self.recoveries = self.seals = self.torn_tails = self.checkpoints_used = 0
 
     # -- queries ------------------------------------------------------------------------------------------------------
@@ -181,8 +183,9 @@ class AofDisk:
             self._adopt()
             return
         found = self._all_entries()
+        first_readable = store.last_index - len(found) + 1
         for base, entries, state in self._allowed():
-            whole = [entry for entry in found if entry.index > base[0]] == entries[max(store.first_index - base[0] - 1, 0) :]
+            whole = [entry for entry in found if entry.index > base[0]] == entries[max(first_readable - base[0] - 1, 0) :]
             if whole and store.last_index == base[0] + len(entries) and store.hard_state == state:
                 break
         else:
@@ -194,8 +197,10 @@ class AofDisk:
         self._placements.clear()
 
     def _all_entries(self) -> list[LogEntry]:
+        """Return the log's entries, except those in or before a segment with flipped bits, which the node must find itself."""
         store = self.index
-        return store.read_entries(store.first_index, store.last_index, _ALL) if store.last_index >= store.first_index else []
+        first = max(store.first_index, self.decayed_until() + 1)
+        return store.read_entries(first, store.last_index, _ALL) if store.last_index >= first else []
 
     def _allowed(self) -> Iterator[tuple[tuple[LogIndex, Term], list[LogEntry], HardState]]:
         """Yield each state that a crash may legally leave, as (base, entries after the base, term and vote)."""
@@ -215,8 +220,8 @@ class AofDisk:
     def _adopt(self) -> None:
         """Accept whatever recovery found as the new expected log. After damage, acknowledged entries may be missing."""
         store = self.index
-        self.base = (store.first_index - 1, 0)
         self.entries = self._all_entries()
+        self.base = (store.last_index - len(self.entries), 0)
         self.hard_state, self.damaged = store.hard_state, store.damaged
         self._writing = None
         self._placements.clear()

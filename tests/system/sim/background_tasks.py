@@ -21,7 +21,7 @@ from ayder.config.settings import Config
 from ayder.model.entries import NodeId
 from ayder.model.errors import CorruptLog
 from ayder.node.data_directory import DataDirectory, StartingPoint
-from ayder.raft.messages import Message, Outbound
+from ayder.raft.messages import EntryRequest, Message, Outbound, RecordsReply, RecordsRequest
 from ayder.storage.json_files import load_clock
 from ayder.storage.snapshots.checkpoints import MemoryCheckpointStore
 from tests.system.sim.data_directory_disk import DataDirectoryDisk
@@ -56,8 +56,9 @@ def config_for(name: NodeId, knobs: Knobs) -> Config:
     cluster = attrs.evolve(_BASE.cluster, raise_feature_level=knobs.raise_feature_level)
     small: tuple[tuple[Any, str, Any], ...] = (
         (kv, "flush_interval_ms", 60), (kv, "history_revisions", knobs.revisions), (kv, "export_bytes", knobs.export_bytes),
-        (kv, "history_memory_bytes", 2_000), (storage, "data_dir", f"/{name}"), (storage, "follower_lag_bytes", 600),
-        (storage, "gc_live_ratio", 2.0), (storage, "scrub_interval_hours", knobs.scrub_ms / 3_600_000),
+        (kv, "history_memory_bytes", 2_000), (storage, "data_dir", f"/{name}"),
+        (storage, "follower_lag_bytes", knobs.lag_bytes), (storage, "gc_live_ratio", knobs.live_ratio),
+        (storage, "scrub_interval_hours", knobs.scrub_ms / 3_600_000),
         (topics, "retention_check_ms", 100 if knobs.retention_bytes or knobs.retention_ms else 1_000),
         (topics, "group_idle_ms", knobs.group_idle_ms),
         (config, "kv", kv), (config, "storage", storage), (config, "topics", topics), (config, "cluster", cluster),
@@ -98,6 +99,7 @@ class BackgroundTasks:
             node.disk.captured = functools.partial(node.world.oracle.captured, node)
             assert self.parts.snapshots is not None
             self.parts.snapshots.prepare = functools.partial(self._prepare, self.parts.snapshots.prepare)  # type: ignore[method-assign]
+            node.disk.index.on_rot(lambda: node.world.schedule(0.0, node.world.decay.gives_up, node, node.life))
             node.disk.installer = None if self.streams is None else self.streams.install
         self.tasks = [Task(node, self._run(), "node")]
 
@@ -129,7 +131,10 @@ class BackgroundTasks:
 
     # -- snapshot transfers -------------------------------------------------------------------------------------------
     def takes(self, message: Message) -> bool:
-        """Pass a message to the snapshot streams, and return whether they consumed it or deferred it until after a transfer."""
+        """Pass a message to the repairer or the snapshot streams, and return whether one consumed or deferred it."""
+        if isinstance(message, RecordsRequest | RecordsReply | EntryRequest):
+            self.parts.members.repair_message(message)
+            return True
         return self.streams is not None and self.streams.take(message.sender, message)
 
     def serve_chunks(self) -> None:

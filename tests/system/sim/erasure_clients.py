@@ -11,6 +11,7 @@ Depending on the knobs, their topic has retention limits, and they commit for co
 from __future__ import annotations
 
 import random
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,7 @@ __all__ = ["PERSON", "SALT", "ErasingClients"]
 FAR_NS = 1 << 62
 PERSON = b"P"
 """Prefix of every value that these clients produce. No other client writes to their topic."""
+VALUE = re.compile(PERSON + rb"\d{8}/")
 TOPIC = "people"
 PEOPLE = (b"ann", b"bob", b"eve")
 SALT = b"s" * 16
@@ -179,7 +181,11 @@ class ErasingClients:
     def read(self, node: SimNode, uid: int, offset: int) -> None:
         """Read a record that the node has applied, and check that it is either erased or unchanged, as expected."""
         held = self._held[uid][offset]
-        seen = _seen(node, uid, offset)
+        try:
+            seen = _seen(node, uid, offset)
+        except CorruptLog as error:
+            self._world.oracle.read_failed(node, uid, offset, error)
+            return
         if seen is None:
             assert node.broker.may_lack_records, ("C-1: a record is gone", node, uid, offset)
             return
@@ -206,7 +212,7 @@ class ErasingClients:
         self._judge_files(node, node.broker.erased.done_index, but="/incoming/")
 
     def _judge_files(self, node: SimNode, until: LogIndex, *, but: str) -> None:
-        gone = [one.value for held in self._held.values() for one in held if 0 < one.erased_by <= until]
+        gone = {one.value for held in self._held.values() for one in held if 0 < one.erased_by <= until}
         assert isinstance(node.disk, AofDisk)
         files = node.disk.files
         for where, names, inodes in (("cache", files.names, files.inodes), ("disk", files._durable.names, files._durable.inodes)):
@@ -215,7 +221,7 @@ class ErasingClients:
                 if swept or name.endswith(".lost") or (but and but in name):
                     continue
                 content = revealed(bytes(inodes.get(inode, b"")))
-                left = [value for value in gone if value in content] if PERSON in content else []
+                left = gone.intersection(VALUE.findall(content))
                 assert not left, ("T-3: erased data remains in a file after completion", node, where, name, left)
 
 

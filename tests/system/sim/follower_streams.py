@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from ayder.model.entries import LogEntry, NodeId
+from ayder.model.errors import DamagedSegment
 from ayder.raft.consensus import Consensus
 from ayder.raft.messages import AppendEntries, InstallSnapshot, Outbound
 from ayder.raft.progress import ReadRange, SendSnapshot
@@ -44,7 +45,13 @@ class FollowerStreams:
             node.send(Outbound(peer, work))
         elif isinstance(work, ReadRange):
             self._reading.add(peer)
-            entries = node.disk.read(work.first, work.last, work.max_bytes)
+            try:
+                entries = node.disk.read(work.first, work.last, work.max_bytes)
+            except DamagedSegment as damage:
+                if not damage.awaits_repair:
+                    raise
+                node.world.schedule(node.world.knobs.election_ms, self._reading.discard, peer)
+                return False
             node.world.schedule(node.world.rng.uniform(0, 3), self._read_back, core, work, entries)
         else:
             message = self._offer(core, work)

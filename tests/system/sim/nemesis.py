@@ -50,6 +50,7 @@ class Nemesis:
             (400.0 if knobs.clock_jumps else 0.0, self._jump),
             (knobs.full_every_ms, self._fill_disk),
             (knobs.spoil_every_ms if knobs.housed and knobs.segment_bytes else 0.0, self._spoil),
+            (knobs.flip_every_ms, self._decay),
         ):
             if mean:
                 self._again(mean, action)
@@ -69,7 +70,7 @@ class Nemesis:
     def _bite(self, action: Callable[[], None]) -> None:
         """Inject one fault, unless it is muted or injection is suspended."""
         self.strikes += 1
-        if self.truce or self.strikes in self.muted:
+        if self.truce or self.strikes in self.muted or self._world.now < self._world.knobs.calm_ms:
             return
         self._rng = random.Random(f"{self._world.seed} strike {self.strikes}")
         self.bites += 1
@@ -111,6 +112,9 @@ class Nemesis:
         disk = self._world.nodes[self._rng.choice(self._world.names)].disk
         if isinstance(disk, DataDirectoryDisk):
             self._world.spoils += disk.spoil(self._rng)
+
+    def _decay(self) -> None:
+        self._world.decay.strike(self._rng)
 
     def _lose(self) -> None:
         """Permanently destroy as many disks as every configuration in use can tolerate."""

@@ -64,6 +64,7 @@ class SimDriver:
         self.ready = False
         self.alone = node.world.knobs.nodes == 1 and not node.world.knobs.spares
         self.snapshots: SnapshotStreams | None = None
+        self.network: Any = None
         self.applying = Lock()
         self.step = node.step_core
         self._caught_up = Event()
@@ -79,9 +80,12 @@ class SimDriver:
         self.snapshots = streams
 
     def poke(self, *_arguments: Any, **_keywords: Any) -> None:
-        """Do nothing, because a simulated node checks for work after every step and is always connected."""
+        """Do nothing, because a simulated node checks for work after every step."""
 
-    request_maintenance = advance = connect = poke
+    request_maintenance = advance = poke
+
+    def connect(self, network: Any, **_keywords: Any) -> None:
+        self.network = network
 
     def became_ready(self) -> None:
         self.ready = True

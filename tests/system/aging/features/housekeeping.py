@@ -98,5 +98,5 @@ class Housekeeping(Feature):
         self.app.effects.add("traffic_history")
         if self.app.nodes.settings["storage.scrub_interval_hours"]:
             await self.wait_for_metric("ayder_scrub_last_pass_seconds", bool)
-            assert not (await self.app.metrics())["ayder_scrub_damages_total"]
+            assert not (await self.app.metrics())["ayder_scrub_damages_total"]  # the decay steps end with a restart
             self.app.effects.add("scrub")
