@@ -64,6 +64,11 @@ class _Share(BodyBudget):
         super().__init__(whole.limit // 4)
         self._whole = whole
 
+    def hand_over(self, size: int) -> BodyBudget:
+        """Count ``size`` held bytes only against the whole budget from now on, and return that budget."""
+        super().add(-size)
+        return self._whole
+
     def fits(self, size: int, own: int) -> bool:
         return (self.held + size <= self.limit or self.held == own) and self._whole.fits(size, own)
 
@@ -97,6 +102,11 @@ class Reservation:
                 "request bodies in progress have reached http.max_bodies_in_flight_bytes; nothing was changed, retry later",
             )
         self.size += size
+
+    def leave_public_share(self) -> None:
+        """Stop counting against the share of unauthenticated requests, because the sender is now known."""
+        if isinstance(self._budget, _Share):
+            self._budget = self._budget.hand_over(self.size)
 
     def resize(self, size: int) -> None:
         """Set the reservation to ``size`` bytes without checking the limit."""

@@ -27,6 +27,8 @@ _MAX_JSON_MESSAGES: Final = 101
 """Maximum message nesting in JSON, including the top level. Matches the library's limit for the binary encoding."""
 _MAX_PARSED_BYTES: Final = 64 << 20
 """Maximum memory that the library may allocate for one payload."""
+_INLINE_SHARE: Final = 32
+"""A binary payload is slow if it may make the library allocate more than ``_MAX_PARSED_BYTES`` divided by this."""
 _FIELD_BYTES: Final = 8
 _MAX_INLINE_FIELDS: Final = 50_000
 """Maximum work for decoding JSON on the event loop: the number of objects times the most fields that any message has.
@@ -143,7 +145,9 @@ class ProtobufCodec:
 
     def is_slow(self, payload: bytes) -> bool:
         """Return whether decoding this payload may block the event loop for too long."""
-        return self._json and payload.count(b"{") > self._max_inline_objects
+        if self._json:
+            return payload.count(b"{") > self._max_inline_objects
+        return self._max_payload_bytes // _INLINE_SHARE < len(payload) <= self._max_payload_bytes
 
     def _parse_json(self, payload: bytes, value: message.Message) -> None:
         if not payload.lstrip().startswith(b"{"):

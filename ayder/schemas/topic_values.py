@@ -7,6 +7,8 @@ finally as plain JSON. The *writer's* schema is the one that a value was encoded
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -18,7 +20,7 @@ from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.avro.encoder import encode_avro
-from ayder.schemas.codecs import SlowCodec, build_codec, in_worker
+from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size, in_worker
 from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
@@ -28,6 +30,10 @@ from ayder.schemas.subjects import Registered
 
 _MAX_EARLIER_VERSIONS: Final = 16
 _MAX_SCHEMA_IDS: Final = 64
+_MAX_CHARACTERS: Final = 16 << 20
+_LONG_NAME_CHARACTERS: Final = 250
+"""With shorter names, the codecs' limits on the number of values keep a decoded value below ``_MAX_CHARACTERS``."""
+_NAME_DELIMITERS: Final = re.compile('[";]')
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
 _validate = msgspec.json.Decoder(msgspec.Raw).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode
@@ -112,6 +118,7 @@ class TopicValues:
         self._reader = None if schema is None else registered_for(registry, schema)
         self._codecs: list[Codec] | None = None
         self._by_id: dict[int, Codec | None] = {}
+        self._encode: Callable[[object], bytes] = _encode
 
     @property
     def has_schema(self) -> bool:
@@ -125,22 +132,17 @@ class TopicValues:
         reason = ""
         for codec in self._codecs:
             try:
-                return await _decode(codec, value)
+                return await decode_any_size(codec, value, self._encode)
             except Undecodable as error:
                 reason = reason or str(error)
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
             try:
-                return await _decode(framed, value)
+                return await decode_any_size(framed, value, self._encode)
             except Undecodable as error:
                 reason = reason or str(error)
-        try:
-            # If a decoder has failed, accept only a JSON object. Binary data can look like a number: Avro encodes 24 as "0".
-            if not reason or value.lstrip().startswith(b"{"):
-                return _single_line(value)
-        except _NOT_JSON as error:
-            if not reason:
-                reason = f"not JSON: {describe_value_error(value, error)}" if len(value) <= MAX_VALUE_BYTES else "not JSON"
-        raise Undecodable(reason)
+        if len(value) > LARGE_VALUE_BYTES:
+            return await in_worker(partial(_plain_json, value, reason))
+        return _plain_json(value, reason)
 
     async def _build_codecs(self) -> list[Codec]:
         """Return the codecs for the topic's schema, in the order in which to try them."""
@@ -171,16 +173,39 @@ class TopicValues:
 
     async def _build(self, decode: Decode) -> Codec | None:
         """Build a codec. Return ``None`` if the schemas are incompatible or have been deleted."""
+        reader = self._registry.find(decode.schema or "", decode.version)
+        if reader is not None and max(map(len, _NAME_DELIMITERS.split(reader.content.text))) > _LONG_NAME_CHARACTERS:
+            self._encode = _encode_within_limit
         options = ReadOptions(unknown_fields=False, proto_names=True)
         with suppress(SpecRefused):
             return await build_codec(decode, "schema", self._registry, options)
         return None
 
 
-async def _decode(codec: Codec, value: bytes) -> bytes:
-    if isinstance(codec, SlowCodec) and codec.first_slow((value,)) is not None:
-        await codec.prepare(value)
-    return _encode(codec.decode(value))
+def _encode_within_limit(value: object) -> bytes:
+    """Encode a value whose schema has long names. JSON repeats them in every item, so a small payload could take gigabytes."""
+    characters, pending = 0, [value]
+    while pending:
+        item = pending.pop()
+        if isinstance(item, str):
+            characters += len(item)
+        elif isinstance(item, dict | list):
+            pending += [*item, *item.values()] if isinstance(item, dict) else item
+    if characters > _MAX_CHARACTERS:
+        raise Undecodable(f"the decoded value has more than {_MAX_CHARACTERS} characters")
+    return _encode(value)
+
+
+def _plain_json(value: bytes, reason: str) -> bytes:
+    """Return a value that no schema decodes as JSON. ``reason`` is the first decoder's error, if one was tried."""
+    try:
+        # If a decoder has failed, accept only a JSON object. Binary data can look like a number: Avro encodes 24 as "0".
+        if not reason or value.lstrip().startswith(b"{"):
+            return _single_line(value)
+    except _NOT_JSON as error:
+        if not reason:
+            reason = f"not JSON: {describe_value_error(value, error)}" if len(value) <= MAX_VALUE_BYTES else "not JSON"
+    raise Undecodable(reason)
 
 
 def _single_line(value: bytes) -> bytes:
@@ -189,7 +214,7 @@ def _single_line(value: bytes) -> bytes:
         value.decode()
         _validate(value)
     except _NOT_JSON:
-        if len(value) > MAX_VALUE_BYTES:  # repairing it would block the event loop
+        if len(value) > MAX_VALUE_BYTES:  # repairing it would take too long
             raise
         value = readable(value)
         value.decode()

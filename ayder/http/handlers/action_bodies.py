@@ -30,15 +30,19 @@ async def decode_in_thread(decode: _Decode, request: Request, max_operations: in
 
     Raise the errors of ``decode_json``, and also payload_too_large and overloaded.
     """
+    return await parse_in_thread(
+        partial(decode_metered, decode, request.body, max_operations=max_operations), request.reservation
+    )
 
-    def work(meter: WorkMeter) -> Any:
-        def in_steps(text: bytes) -> Any:
-            meter.allocate(len(text))  # the decoded values
-            return decode_in_steps(decode, text, meter, max_operations)
 
-        return decode_json(decode, request.body, in_steps)
+def decode_metered(decode: _Decode, body: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
+    """Like ``decode_json``, but in short steps that are reported to ``meter``."""
 
-    return await parse_in_thread(work, request.reservation)
+    def in_steps(text: bytes) -> Any:
+        meter.allocate(len(text))  # the decoded values
+        return decode_in_steps(decode, text, meter, max_operations)
+
+    return decode_json(decode, body, in_steps)
 
 
 def with_large_bodies(handler: Handler, decode: _Decode) -> Handler:

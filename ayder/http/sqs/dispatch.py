@@ -31,7 +31,7 @@ from ayder.http.sqs.catalog import Call
 from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter, render
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
-from ayder.http.sqs.signature import verify
+from ayder.http.sqs.signature import hash_body, verify
 from ayder.http.threads import parse_body
 from ayder.model.errors import AyderError, ErrorCode
 
@@ -41,6 +41,7 @@ _SENDS: Final = ("SendMessage", "SendMessageBatch")
 _MAX_SEND_BODY_BYTES: Final = 4 << 20
 """JSON escapes and percent-encoding can triple the size of a 1 MiB message."""
 _MAX_OTHER_BODY_BYTES: Final = 256 << 10
+_MAX_INLINE_HASH_BYTES: Final = 512 << 10
 _MAX_INLINE_JSON_BYTES: Final = 128 << 10
 _MAX_INLINE_FORM_BYTES: Final = 4 << 10
 _MISSING_FIELD: Final = re.compile(r"Object missing required field `(\w+)`")
@@ -133,10 +134,17 @@ def handle(context: Context, request: Request, queue_name: str) -> HandlerResult
     names_operation = target is not None or b"Action=" in request.body or b"Action=" in request.query
     if request.method == "HEAD" or not names_operation:
         return _not_an_operation(context, request, queue_name)
-    is_first_call = not request.principal.has_token
-    signed = verify(request, context.authenticator, time.time())
+    verify_and_parse = partial(_verify_and_parse, context, request, queue_name)
+    return parse_body(request, lambda _meter: hash_body(request.body), verify_and_parse, max_inline_bytes=_MAX_INLINE_HASH_BYTES)
+
+
+def _verify_and_parse(context: Context, request: Request, queue_name: str, body_hash: bytes) -> HandlerResult:
+    target, is_first_call = request.headers.get(b"x-amz-target"), not request.principal.has_token
+    signed = verify(request, body_hash, context.authenticator, time.time())
     if is_first_call:
         request.principal = signed.principal
+        if request.reservation is not None:
+            request.reservation.leave_public_share()
 
     def dispatch(name: str, fields: Any) -> HandlerResult:
         body_type, operation = OPERATIONS[name]

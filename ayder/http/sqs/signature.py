@@ -53,7 +53,12 @@ class _Credential(NamedTuple):
     header_list: bytes
 
 
-def verify(request: Request, authenticator: Authenticator, now_s: float) -> Signed:
+def hash_body(body: bytes) -> bytes:
+    """Return the SHA-256 of a body, in hex."""
+    return hashlib.sha256(body).hexdigest().encode()
+
+
+def verify(request: Request, body_hash: bytes, authenticator: Authenticator, now_s: float) -> Signed:
     """Verify a request's signature at Unix time ``now_s``. Raises ``SqsError``."""
     headers = request.headers
     authorization = headers.get(b"authorization")
@@ -68,7 +73,6 @@ def verify(request: Request, authenticator: Authenticator, now_s: float) -> Sign
         message = f"The request was signed at {timestamp.decode()}, more than 15 minutes from the node's time. Check both clocks."
         raise SqsError("RequestExpired", message, 403)
     key = authenticator.access_keys.get(credential.key_id) or _development_key(credential.key_id, request, authenticator)
-    body_hash = hashlib.sha256(request.body).hexdigest().encode()
     request_hash = hashlib.sha256(_canonical_request(request, credential, body_hash)).hexdigest().encode()
     mac = _signer(key.secret, credential.scope).copy()
     mac.update(b"AWS4-HMAC-SHA256\n%b\n%b\n%b" % (timestamp, credential.scope, request_hash))

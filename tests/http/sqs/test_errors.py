@@ -8,7 +8,10 @@ import pytest
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.http1 import Connection
 from ayder.http.connection.server_state import ServerState
+from ayder.http.messages import Request
+from ayder.http.router import Match
 from ayder.http.sqs import dispatch
+from ayder.http.sqs.route import ROUTES
 from tests.http.toy import MemoryTransport, read_answers
 from tests.support.sqs import error_name, signed_headers
 
@@ -84,3 +87,13 @@ async def test_a_forbidden_character_in_a_form_fails_only_its_entry(sqs, charact
     failed = ElementTree.fromstring(reply.body).find(".//{*}BatchResultErrorEntry")
     assert (failed.findtext("{*}Id"), failed.findtext("{*}Code")) == ("bad", "InvalidMessageContents")
     assert await sqs.bodies("q") == ["é"]
+
+
+@pytest.mark.parametrize("size", [200_000, 600_000])
+async def test_a_verified_request_is_not_limited_to_the_share_of_public_endpoints(sqs, size):
+    await sqs.create("q")
+    budget = sqs.client.application.bodies
+    share = budget.for_request(Request("POST", b"/", b"", {}, route=Match(ROUTES[0], ())))
+    share.add(share.limit)
+    await sqs.send("q", "x" * size)
+    assert budget.held == share.held == share.limit

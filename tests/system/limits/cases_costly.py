@@ -194,6 +194,16 @@ def checked_filler(api, filler, kind):
     return Request(f"/broker/topics/{topic}/{action}", body, beyond=True)
 
 
+@costly(f"{TOPIC}/decode", length=OneOf(240, 1500, 60_000))
+def values_with_a_long_field_name(api, length):
+    schema = f'syntax="proto3";message P{{repeated I items=1;message I{{int32 {"n" * length}=1;}}}}'
+    api.ok("PUT", f"/schemas/long{length}", {"type": "proto", "schema": schema})
+    topic = api.topic(schema={"name": f"long{length}", "encoding": "binary"})
+    return Request(
+        f"/broker/topics/{topic}/decode", {"values_b64": [base64.b64encode(b"\n\0" * 6000).decode()] * 10}, beyond=True
+    )
+
+
 @costly(f"{TOPIC}/decode", filler=FILLER, size=OneOf(MIB, 5 * MIB))
 def decoded_filler(api, filler, size):
     value = b"\n" + FILLERS[filler](size - 1)

@@ -37,8 +37,11 @@ SHARED_BUDGET = 192 * MIB
 """Allowed for the other requests together: three times ``http.max_bodies_in_flight_bytes``, which counts no temporary copies."""
 SLACK = 16 * MIB
 """Allowed for any request, because a process that does something for the first time imports modules and starts threads."""
-STATED_BUDGETS = {"POST /broker/topics/{topic}/decode": 192 * MIB}
-"""The routes whose memory does not depend on the size of the body, with the most that one request may take, and the reason."""
+STATED_BUDGETS = {
+    "/decode ": 192 * MIB,  # 64 MiB of decoded values, which are escaped and then copied into the response
+    "value_of_many_items['proto', 'binary'": 128 * MIB,  # the Protobuf library allocates every field of an empty message
+}
+"""The memory that one request may take regardless of its size, by a part of its label. The manual states these."""
 _MAX_VARIANTS = 16
 
 
@@ -103,7 +106,7 @@ class CostRunner:
         with ThreadPoolExecutor(copies) as pool:
             statuses = set(pool.map(self._send, [wire] * copies))
         cost = Cost(statuses=statuses, **self._report())
-        alone = max(MAX_FACTOR * sample.size, STATED_BUDGETS.get(sample.route, 0))
+        alone = max([MAX_FACTOR * sample.size, *(size for part, size in STATED_BUDGETS.items() if part in sample.label)])
         allowed = SLACK + min(copies * alone, alone + SHARED_BUDGET)
         summary = (
             f"{copies} x {sample.label}: {sample.size // KIB} KiB, {statuses}, {cost.memory // MIB} MiB of {allowed // MIB}, "

@@ -7,9 +7,9 @@ import pytest
 from ayder.http.openapi.operations import OPERATIONS
 from ayder.http.router import Body, Parsing
 from ayder.http.routes import table
-from tests.system.limits.cases_costly import COSTLY
-from tests.system.limits.costs import measured_node
-from tests.system.limits.generator import CASES
+from tests.system.limits.cases_costly import COSTLY, TOPIC
+from tests.system.limits.costs import AT_ONCE, measured_node
+from tests.system.limits.generator import CASES, KIB, MIB
 
 ROUTES = {f"{route.method} {route.template}": route for route in table()}
 WITH_BODY = [
@@ -31,6 +31,30 @@ def test_every_route_with_a_body_has_a_case():
     assert {case.route for case in ALL_CASES} == set(WITH_BODY)
 
 
+REPRESENTATIVES = [
+    ("sqs_form_message", "POST /", {"text": "accents"}),
+    ("sqs_form_message", "POST /", {"text": "percent signs"}),
+    ("sqs_json_filler", "POST /", {"filler": "objects", "operation": "SendMessageBatch", "size": 4 * MIB}),
+    ("hook_form", "POST /hooks/{name}", {"filler": "accents", "size": 3 * MIB}),
+    ("structured_cloud_event", "POST /hooks/{name}/{secret}", {"filler": "nesting", "field": "source"}),
+    ("value_of_many_items", f"{TOPIC}/produce", {"kind": "proto", "encoding": "binary", "fields": 900, "size": 16 * KIB}),
+    ("values_with_a_long_field_name", f"{TOPIC}/decode", {"length": 60_000}),
+    ("decoded_filler", f"{TOPIC}/decode", {"filler": "nesting", "size": 5 * MIB}),
+]
+
+
+@needs_linux
+@pytest.mark.slow
+def test_the_cost_of_representative_requests(tmp_path):
+    cases = {(case.name, case.route): case for case in COSTLY}
+    with measured_node(tmp_path) as runner:
+        samples = [runner.build(cases[name, route], values)[0] for name, route, values in REPRESENTATIVES]
+        statuses = [runner.measure(sample).statuses for sample in samples]
+        assert 200 in runner.measure(samples[0], AT_ONCE).statuses
+    assert statuses == [{200}, {400}, {400}, {200}, {200}, {200}, {200}, {200}]
+    assert not runner.findings, "\n".join(runner.findings)
+
+
 @needs_linux
 @pytest.mark.soak
 @pytest.mark.timeout(900)
@@ -43,6 +67,7 @@ def test_the_cost_of_every_case_in_every_encoding(case, tmp_path):
 
 @needs_linux
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("route", WITH_BODY)
 def test_the_cost_of_filler_in_every_route(route, tmp_path):
     with measured_node(tmp_path) as runner:

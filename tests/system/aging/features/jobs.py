@@ -316,6 +316,8 @@ class Jobs(Feature):
         (message,) = (await self.api("POST", f"{queue.path}/receive", limit=1))["messages"]
         await queue.dead_letter((message["partition"], message["offset"]))
         assert (await queue.get_job((message["partition"], message["offset"]))).state == "dead"
+        origin = {"topic": TOPIC, "group": "temporary", "partition": "0", "offset": "0"}
+        await self.client.topic("temporary.dead").send("forged", headers={f"ayder-dead-{name}": origin[name] for name in origin})
         assert await queue.discard(all=True) == 1
         await self.expect_sent(entry := Entry(next(self.numbers), ""))
         await queue.cancel(entry)
