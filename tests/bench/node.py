@@ -11,7 +11,6 @@ import http.client
 import json
 import os
 import shutil
-import signal
 import socket
 import ssl
 import subprocess
@@ -22,6 +21,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
+
+from tests.support.server import Launch, Server, by_serve, hypercorn_environment
 
 __all__ = ["AUTH", "REPOSITORY", "Node", "checkout", "free_port", "fresh_directory", "interpreter_line", "running"]
 
@@ -85,7 +86,7 @@ def checkout(root: Path, commit: str) -> Iterator[Path]:
 
 
 class Node:
-    """A server process, which is killed when the context exits.
+    """A ``Server`` as users run it: a new interpreter with the default settings. It is killed when the context exits.
 
     ``settings`` are given as ``section__key=value``. ``program`` holds the interpreter's arguments that precede ``serve``.
     """
@@ -110,7 +111,9 @@ class Node:
         certificate = settings.get("http__tls_certificate")
         self._tls = ssl.create_default_context(cafile=certificate) if certificate else None
         self._settings = {name.replace("__", "."): str(value) for name, value in settings.items()}
-        self._process: subprocess.Popen[bytes] | None = None
+        environment = hypercorn_environment if hypercorn else by_serve.environment
+        launch = Launch("bench", self._command, lambda *_: environment(self.data, self._settings), by_serve.url, may_fork=False)
+        self._server = Server(directory, launch)
         self.started_at = 0.0
         """``time.perf_counter`` just before the process was made."""
 
@@ -130,30 +133,18 @@ class Node:
                 self.call("GET", "/ready")
                 return
             except (OSError, RuntimeError):
-                assert self._process is not None
-                if self._process.poll() is not None:
+                if not self._server.running:
                     raise RuntimeError(f"the node ended: {self.log}") from None
                 time.sleep(0.02)
         raise RuntimeError(f"not serving after {START_S} s: {self.log}")
 
     def spawn(self) -> None:
         """Start and do not wait."""
-        environment = dict(os.environ)
-        with (self.directory / "node.log").open("ab") as log:
-            self.started_at = time.perf_counter()
-            self._process = subprocess.Popen(
-                self._command(environment),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                start_new_session=True,
-            )
+        self.started_at = time.perf_counter()
+        self._server.spawn()
 
-    def _command(self, environment: dict[str, str]) -> list[str]:
+    def _command(self, *_: object) -> list[str]:
         if self._hypercorn:
-            settings = {"storage.data_dir": str(self.data), "auth.insecure_dev": "true", **self._settings}
-            environment |= {f"AYDER_{name.upper().replace('.', '__')}": value for name, value in settings.items()}
             flags = ["--worker-class", "trio", "--bind", f"127.0.0.1:{self.port}", "ayder.http.asgi:app"]
             return [self._python, "-m", "hypercorn", *flags]
         slow = os.environ.get("BENCH_SYNC_MS")
@@ -165,12 +156,7 @@ class Node:
 
     def kill(self) -> None:
         """SIGKILL, and wait until it is gone."""
-        if self._process is not None:
-            try:
-                os.killpg(self._process.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass
-            self._process.wait()
+        self._server.kill()
 
     @property
     def url(self) -> str:
@@ -212,17 +198,16 @@ class Node:
 
     @property
     def pid(self) -> int:
-        assert self._process is not None
-        return self._process.pid
+        return self._server.pid
 
     @property
     def log(self) -> str:
         """The end of the node's output."""
-        return (self.directory / "node.log").read_text(errors="replace")[-4000:]
+        return (self._server.stdout + self._server.stderr)[-4000:]
 
     def rss_mb(self) -> float:
         """Resident memory, megabytes (10^6)."""
-        return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+        return self._server.rss_bytes() / 1e6
 
     def peak_rss_mb(self) -> float:
         """Peak resident memory, in megabytes."""

@@ -53,6 +53,8 @@ class Launch:
     command: Callable[[Path, Mapping[str, str]], Sequence[str]]
     environment: Callable[[Path, Mapping[str, str]], dict[str, str]]
     url: re.Pattern[str]
+    may_fork: bool = True
+    """Whether the fork server may run the command, which saves the time for imports."""
 
 
 def _serve_command(data: Path, settings: Mapping[str, str]) -> list[str]:
@@ -69,15 +71,15 @@ def _one_process_command(data: Path, settings: Mapping[str, str]) -> list[str]:
     return [*_hypercorn_command(data, settings), "--workers", "0"]
 
 
-def _hypercorn_environment(data: Path, settings: Mapping[str, str]) -> dict[str, str]:
+def hypercorn_environment(data: Path, settings: Mapping[str, str]) -> dict[str, str]:
     all_settings = {"storage.data_dir": str(data), "auth.insecure_dev": "true", **settings}
     return {f"AYDER_{name.upper().replace('.', '__')}": value for name, value in all_settings.items()}
 
 
 by_serve = Launch("serve", _serve_command, lambda _data, _settings: {}, re.compile(r"listens on (http://\S+)"))
 _RUNNING = re.compile(r"Running on (http://\S+)")
-by_hypercorn = Launch("hypercorn", _hypercorn_command, _hypercorn_environment, _RUNNING)
-by_hypercorn_alone = Launch("hypercorn-alone", _one_process_command, _hypercorn_environment, _RUNNING)
+by_hypercorn = Launch("hypercorn", _hypercorn_command, hypercorn_environment, _RUNNING)
+by_hypercorn_alone = Launch("hypercorn-alone", _one_process_command, hypercorn_environment, _RUNNING)
 """Hypercorn without its parent process, which exits with 0 even if the worker failed (Hypercorn 0.18)."""
 
 
@@ -131,7 +133,7 @@ class Server:
         environment = os.environ | {"PYTHONUNBUFFERED": "1"} | self._launch.environment(self.data, self._settings)
         with self._log("out").open("wb") as out, self._log("err").open("wb") as err:
             watch_log(self._log("err"))
-            if command is None and limit_file_bytes is None and can_fork(words):
+            if command is None and limit_file_bytes is None and self._launch.may_fork and can_fork(words):
                 self._process = Forked(words, stdout=out, stderr=err, env=environment)
             else:
                 self._process = subprocess.Popen(
