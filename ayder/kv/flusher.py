@@ -224,12 +224,15 @@ class KvFlusher:
             self._require_undamaged()
 
     async def flush_until(self, index: LogIndex) -> None:
-        """Flush the KV changes if the backend has not reached log index ``index``.
+        """Make the KV changes up to log index ``index`` durable, so that a restart does not read earlier entries.
 
-        On a full disk the flush is left to the next checkpoint, so a restart meanwhile has more entries to replay.
+        Damage in those entries then cannot prevent a start. On a full disk the flush is left to the next checkpoint, so a
+        restart meanwhile has more entries to replay.
         """
-        if self._store.backend.stats.applied_index < index:
-            await self._try_flush()
+        if self._store.backend.stats.applied_index >= index or await self._try_flush():
+            with suppress(StorageFull):
+                async with self._flushing:
+                    await self._in_writer(self._store.backend.sync)
 
     async def _in_writer(self, call: Callable[[], None]) -> None:
         assert self._writer is not None, "called outside writing()"

@@ -40,6 +40,7 @@ DIAGNOSTIC = {
     "archive": "archive",
     "lost_leader": "lost_leader",
     "catch_up": "catch_up",
+    "repair": "repair",
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
     "wide_topics": "wide_topics",

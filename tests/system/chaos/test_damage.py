@@ -164,10 +164,17 @@ def test_a_flipped_bit_in_synced_data_is_refused(launch: Launch, left: Left, tmp
 
 
 @pytest.mark.parametrize("from_end", [1, 100, 200])
-def test_a_damaged_seal_is_refused(from_end: int, image: Server) -> None:
+def test_a_seal_with_several_damaged_bytes_is_refused(from_end: int, image: Server) -> None:
     segment = image.segments[1]
     flip(segment, segment.stat().st_size - from_end)
+    flip(segment, segment.stat().st_size - from_end - 1)
     check_refuses(image, segment)
+
+
+def test_one_damaged_byte_of_a_seal_is_corrected(left: Left, image: Server) -> None:
+    segment = image.segments[1]
+    flip(segment, segment.stat().st_size - 100)
+    check_serves(image, left)
 
 
 def test_a_missing_segment_is_refused(image: Server) -> None:
