@@ -2,7 +2,7 @@
 
 A group's lag in a topic is the number of records after its committed offsets, including all records of partitions in which it
 has not committed. Its lag in time is the age of the oldest of them, so it is 0 for a group that is up to date with an idle
-topic. If the group is a queue, the queue's figures apply instead (``queues/lag.py``), because they allow for delays.
+topic. If the group is a queue, only its unfinished records count, and its lag in time allows for delays (``queues/lag.py``).
 
 A node may have millions of committed offsets, too many to visit in one scrape. A metrics scrape therefore reports a limited
 number of groups individually, and one total for the rest. That total is added up over several scrapes, which together make one
@@ -95,6 +95,14 @@ class GroupLag:
                 await time_slice.next()
         return counts
 
+    def unprocessed(self, group: str, partition: Partition, committed_offset: int) -> int:
+        """Return the group's lag in one partition. A queue finishes records out of order, so only its unfinished ones count."""
+        queue = self._state.queues.by_name.get((topic_of(partition.uid), group))
+        if queue is None:
+            return self._skipped_copies.lag(group, partition, committed_offset)
+        records = queue.in_flight[partition.uid]
+        return records.size + records.unread(partition.next_offset)
+
     def measure(self, group: str, topic: Topic, partitions: Sequence[Partition]) -> Lag:
         """Return the group's lag in these partitions, which for a memory-only topic must be ``RocketPartition`` objects."""
         groups = self._rocket.groups if topic.storage == ROCKET else self._state.groups
@@ -102,7 +110,7 @@ class GroupLag:
         lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in self._state.queues.by_name)
         for partition in partitions:
             committed = offsets.get(partition.uid, AT_START)
-            records = self._skipped_copies.lag(group, partition, committed)
+            records = self.unprocessed(group, partition, committed)
             lag.records += records
             if lag.is_queue:
                 continue

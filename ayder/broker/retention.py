@@ -8,6 +8,8 @@ The index stores the position and the time of each *run*, which is a stored batc
 A node may have many thousands of partitions with a limit, so all of them are examined only every few seconds, or when a
 policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between
 examine only those. A write that takes a partition over its size limit has that partition checked at once.
+
+In a topic with ``keep_unfinished``, the time limit stops at the first record that some queue has not finished.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import attrs
 import trio
 
 from ayder.broker.proposer import Proposer
+from ayder.broker.queues.dead_letters import consuming_queues
 from ayder.broker.size_limits import SizeLimits
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
@@ -71,6 +74,8 @@ class _Excess(_Extent):
     retained_bytes: int
     horizon_ms: int
     max_bytes: int
+    keep_from: int
+    """The first offset that the time limit must spare."""
 
 
 @attrs.define(eq=False, repr=False, slots=False)
@@ -163,8 +168,23 @@ class RetentionEnforcer:
                 entry = self._with_policy.get(excess.uid)
                 if entry is not None and not self._may_exceed(*entry, self._full_check_at_ms):
                     self._near_limit.discard(excess.uid)
+        planned = {excess.uid: excess for excess in due}
         for at in range(0, len(trims), _MAX_TRIMS):
-            await self._proposer.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
+            if current := tuple(trim for trim in trims[at : at + _MAX_TRIMS] if self._is_current(planned[trim.uid])):
+                await self._proposer.execute(TrimPartitions(current))
+
+    def _is_current(self, excess: _Excess) -> bool:
+        """Return whether a plan still holds. A new or reset queue, or a new policy, may since have claimed its records."""
+        partition = self._state.catalogue.partition(excess.uid)
+        return partition is None or self._keep_from(partition) >= excess.keep_from
+
+    def _keep_from(self, partition: Partition) -> int:
+        """Return the first offset that the time limit must spare, which is the partition's end if there is none."""
+        topic = self._state.catalogue.by_id.get(topic_of(partition.uid))
+        if topic is None or not topic.keep_unfinished:
+            return partition.next_offset
+        floors = (queue.in_flight[partition.uid].floor for queue in consuming_queues(self._state.queues, topic))
+        return min(floors, default=partition.log_start_offset)
 
     async def _find_near_limit(self) -> None:
         """Schedule the next full check, and note the partitions that may exceed a limit before then."""
@@ -203,7 +223,10 @@ class RetentionEnforcer:
             max_bytes, ttl_ms = retention.max_bytes or 0, retention.ttl_ms or 0
             horizon_ms = now_ms - ttl_ms if ttl_ms else 0
             is_too_large = 0 < max_bytes < partition.retained_bytes
-            if is_too_large or (ttl_ms and self._may_be_older(partition, horizon_ms)):
+            if not is_too_large and not (ttl_ms and self._may_be_older(partition, horizon_ms)):
+                continue
+            keep_from = self._keep_from(partition)
+            if is_too_large or keep_from > partition.log_start_offset:
                 excess = _Excess(
                     uid=partition.uid,
                     name=self._name(partition),
@@ -213,6 +236,7 @@ class RetentionEnforcer:
                     retained_bytes=partition.retained_bytes,
                     horizon_ms=horizon_ms,
                     max_bytes=max_bytes,
+                    keep_from=keep_from,
                 )
                 due.append(excess)
         return due
@@ -273,6 +297,11 @@ class RetentionEnforcer:
     def _new_log_start(self, excess: _Excess) -> tuple[int, int]:
         """Return the log start offset that brings a partition within its limits, and the total record bytes before it."""
         offset, bytes_before = self._after_horizon(excess)
+        if offset > excess.keep_from:
+            position = self._position(excess, excess.keep_from)
+            if position is None:  # the records were deleted meanwhile
+                return excess.log_start_offset, excess.bytes_taken - excess.retained_bytes
+            offset, bytes_before = excess.keep_from, position
         if excess.max_bytes and excess.bytes_taken - bytes_before > excess.max_bytes:
             return self._within_size(excess) or (offset, bytes_before)
         return offset, bytes_before

@@ -33,6 +33,7 @@ COMMAND_HASHES = {
     "raise-level": "23e8287c1db98b5e",
     "require-level": "38d53d6b5c2addc4",
     "set-idempotency-policy": "4a3bebeb29398804",
+    "set-job-retention": "0a6ae7f580cba805",
     "set-retention-partition": "4c5b13dbc44b215e",
     "set-retention": "f62db858ba43036e",
     "set-stream-state": "35bf8a643ee0373e",

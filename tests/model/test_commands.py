@@ -31,6 +31,7 @@ from ayder.model.commands import (
     RequireLevel,
     Retention,
     SetIdempotencyPolicy,
+    SetJobRetention,
     SetRetention,
     SetStreamState,
     SetTopicSchema,
@@ -52,7 +53,7 @@ TAGS = {
     DeleteStream: 13, SetStreamState: 14, StreamStep: 15,
     SetTopicSchema: 16, CreateCheckedTopic: 17, RaiseLevel: 19, CorrectClock: 20, Guard: 21, PutQueue: 24,
     ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30, SetIdempotencyPolicy: 31,
-    RequireLevel: 33,
+    RequireLevel: 33, SetJobRetention: 34,
 }  # fmt: skip
 
 

@@ -16,7 +16,16 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.redriven import DEAD_PREFIX, FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers
 
-__all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MAX_DELAY_MS", "ONLY_FOR", "Delivery", "accepted_headers", "delivery_of"]
+__all__ = [
+    "DELIVER_AFTER_MS",
+    "DELIVER_AT",
+    "MAX_DELAY_MS",
+    "ONLY_FOR",
+    "Delivery",
+    "accepted_headers",
+    "delivery_of",
+    "requested_delivery",
+]
 
 DELIVER_AFTER_MS: Final = "ayder-deliver-after-ms"
 """Header that delays delivery by a number of milliseconds, counted from when the record was appended."""
@@ -74,17 +83,26 @@ def delivery_of(headers: bytes, log_time_ms: int, correction_ms: int) -> Deliver
     """Read the delivery constraints from a record's encoded headers.
 
     ``log_time_ms`` is the time at which the record was appended. Subtracting ``correction_ms`` converts a wall-clock time to
-    that clock. Release 0.2.0 stored delay headers without validating them, so a malformed one is possible, and is ignored.
+    that clock.
     """
-    until_ms, only_for = 0, ""
+    until_ms, wall_ms, only_for = requested_delivery(headers, log_time_ms)
+    return until_ms if wall_ms is None else max(until_ms, wall_ms - correction_ms), only_for
+
+
+def requested_delivery(headers: bytes, log_time_ms: int) -> tuple[int, int | None, str]:
+    """Return the log time at which a relative delay ends (or 0), the wall-clock time of an absolute one, and the only group.
+
+    Release 0.2.0 stored delay headers without validating them, so a malformed one is possible, and is ignored.
+    """
+    until_ms, wall_ms, only_for = 0, None, ""
     for name, value in decode_headers(headers):
         if name == DELIVER_AFTER_MS and value.isdigit() and len(value) <= _MAX_DIGITS:
             until_ms = max(until_ms, log_time_ms + int(value))
         elif name == DELIVER_AT:
             try:
-                until_ms = max(until_ms, parse_time(value.decode("latin-1")) - correction_ms)
+                wall_ms = max(wall_ms or 0, parse_time(value.decode("latin-1")))
             except ValueError:
                 continue
         elif name == ONLY_FOR:
             only_for = value.decode("latin-1")
-    return until_ms, only_for
+    return until_ms, wall_ms, only_for

@@ -14,6 +14,7 @@ import trio
 
 from ayder.broker.queues import limits
 from ayder.broker.queues.dead_letters import can_dead_letter, is_redrive_queue
+from ayder.broker.queues.stats import QueueStats
 from ayder.broker.state.in_flight import Chunk
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
@@ -28,9 +29,14 @@ FULL: Final = "full"
 STUCK: Final = "stuck"
 MISCONFIGURED: Final = "misconfigured"
 KINDS: Final = (FULL, STUCK, MISCONFIGURED)
+"""The problems that ``/ready`` and the metrics count. The next two may be intended, so only the queue's status has them."""
+PAUSED: Final = "paused"
+RETAINING: Final = "retaining"
 
 _STUCK_ATTEMPTS: Final = 10
 """Deliveries after which a record with no attempt limit counts as stuck. They take 7 minutes with the default backoff."""
+_FORGOTTEN_MS: Final = 3_600_000
+"""How long a due record must have waited before a pause counts as a problem."""
 _INTERVAL_S: Final = 5.0
 _QUEUES_PER_INTERVAL: Final = 2_000
 _PARTITIONS_PER_REQUEST: Final = 64
@@ -77,14 +83,31 @@ def _misconfigured(
     for uid, records in queue.in_flight.items():
         if not records.chunks:
             continue
-        ttl_ms = catalogue.effective_retention(topic, partition_of(uid)).ttl_ms
+        ttl_ms = catalogue.job_ttl_ms(topic, partition_of(uid))
         if ttl_ms and any(_is_delayed_beyond(chunk, now_ms + ttl_ms) for chunk in (records.chunks[0], records.chunks[-1])):
             yield Problem(
                 MISCONFIGURED,
                 f"retention ({ttl_ms} ms) will delete records of partition {partition_of(uid)} before their delay expires; "
-                "raise the topic's ttl_ms",
+                "raise the topic's ttl_ms, or set keep_unfinished",
             )
             return
+
+
+def _overdue(queue: Queue, topic: Topic, catalogue: TopicCatalogue, stats: QueueStats) -> Iterator[Problem]:
+    if queue.is_paused and stats.lag_ms >= _FORGOTTEN_MS:
+        yield Problem(PAUSED, f"a due record has waited for {stats.lag_ms // 60_000} minutes; resume or purge the queue")
+    if topic.keep_unfinished and stats.oldest_ms:
+        limits = (
+            catalogue.effective_retention(topic, number).ttl_ms
+            for number, partition in enumerate(topic.partitions)
+            if queue.in_flight[partition.uid].floor < partition.next_offset
+        )
+        if stats.oldest_ms > (ttl_ms := min(filter(None, limits), default=stats.oldest_ms)):
+            yield Problem(
+                RETAINING,
+                f"an unfinished record is older than the topic's retention ({ttl_ms} ms), so keep_unfinished holds back the "
+                "deletion of that record and of all later ones in its partition",
+            )
 
 
 def _is_delayed_beyond(chunk: Chunk, time_ms: int) -> bool:
@@ -116,8 +139,8 @@ class QueueMonitor:
                 if time_slice.is_over:
                     await time_slice.next()
 
-    def problems(self, queue: Queue) -> list[Problem]:
-        """Return a queue's problems. Only the oldest and newest unfinished records of each partition are examined."""
+    def problems(self, queue: Queue, stats: QueueStats | None = None) -> list[Problem]:
+        """Return a queue's problems. Those that depend on the ages of its records need ``stats``."""
         catalogue, problems = self._state.catalogue, list[Problem]()
         topic = catalogue.by_id.get(queue.topic_id)
         if topic is None or is_redrive_queue(queue):
@@ -129,6 +152,8 @@ class QueueMonitor:
                 problems += _stuck(queue)
         if has_records or queue.settings.dead_letter:
             problems += _misconfigured(queue, topic, catalogue, self._settings, self._driver.clock_ms())
+        if stats is not None and queue.queue_id in self._state.queues.by_id:
+            problems += _overdue(queue, topic, catalogue, stats)
         return problems
 
     def count(self, kind: str) -> int:

@@ -129,15 +129,19 @@ class QueueLag:
         self._store = store
         self._scans: dict[int, dict[int, _UnreadScan]] = {}
         """By queue id and partition uid."""
+        self._correction_ms = 0
+        """The timestamp correction with which the scans converted absolute times."""
 
     async def measure(self, queues: Sequence[Queue]) -> dict[Queue, QueueAges]:
+        if self._correction_ms != self._state.timestamps.correction_ms:
+            self._correction_ms, self._scans = self._state.timestamps.correction_ms, {}
         time_slice, parts = TimeSlice(), list[_PartitionLag]()
         for queue in queues:
             parts += await self._unfinished_partitions(queue, time_slice)
             if time_slice.is_over:
                 await time_slice.next()
         if unscanned := [part for part in parts if part.needs_scan()]:
-            await trio.to_thread.run_sync(_Scanner(self._store, self._state.timestamps.correction_ms).scan_all, unscanned)
+            await trio.to_thread.run_sync(_Scanner(self._store, self._correction_ms).scan_all, unscanned)
         places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
         appended = await append_times(self._store.find_run, places)
         now_ms, ages = self._driver.clock_ms(), dict.fromkeys(queues, QueueAges(None, 0))

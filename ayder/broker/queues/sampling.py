@@ -76,9 +76,7 @@ class QueueSampler:
             if last is not None and queue in summed:
                 self._dead += max(0, stats.dead - last.sampled.stats.dead)
                 self._removed += max(0, stats.removed - last.sampled.stats.removed)
-            # The start of a lease is not stored. One that is new since the last measurement is assumed to have begun then.
-            begun_ms, known = (now_ms - 1, {}) if last is None else (last.at_ms, last.leases)
-            leases = {lease: known.get(lease, begun_ms) for lease in _first_leases(queue.in_flight.values(), now_ms)}
+            leases = _estimate_lease_starts(queue, last, now_ms)
             sampled = SampledQueue(stats, now_ms - min(leases.values(), default=now_ms))
             self._measured[queue.queue_id] = _Measured(sampled, now_ms, leases)
             if time_slice.is_over:
@@ -98,6 +96,16 @@ class QueueSampler:
             if time_slice.is_over:
                 await time_slice.next()
         return SampledQueue(QueueStats(ready, in_flight, delayed, self._dead, self._removed, oldest_ms, lag_ms=lag_ms), lease_ms)
+
+
+def _estimate_lease_starts(queue: Queue, last: _Measured | None, now_ms: int) -> dict[int, int]:
+    """Estimate when the lease of each partition's first leased record began, which is not stored. Return the times by lease.
+
+    A lease that is new since the ``last`` measurement is assumed to have begun at that measurement. If there is none, it is taken
+    to be 1 ms old, because an age of 0 means that no record is leased.
+    """
+    begun_ms, known = (now_ms - 1, {}) if last is None else (last.at_ms, last.leases)
+    return {lease: known.get(lease, begun_ms) for lease in _first_leases(queue.in_flight.values(), now_ms)}
 
 
 def _first_leases(partitions: Iterable[InFlightRecords], now_ms: int) -> list[int]:

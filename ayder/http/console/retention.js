@@ -5,8 +5,8 @@ import { bytes, count, duration, h, plural, sum } from "./dom.js";
 import { askToConfirm, field, form, notify } from "./parts.js";
 import { offsetAtTime } from "./reading.js";
 
-export const retentionText = ({ ttl_ms: age, max_bytes: size }) =>
-  [age ? duration(age) : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
+export const retentionText = ({ ttl_ms: age, max_bytes: size, keep_unfinished: keeps }) =>
+  [age ? duration(age) + (keeps ? " once finished" : "") : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
 
 /** Create the retention fields: age in hours and size in MiB. 0 means no limit, and an empty field gives undefined. */
 export function retentionFields(empty, { ttl_ms: age = 0, max_bytes: size = 0 } = {}) {
@@ -19,14 +19,19 @@ export function retentionFields(empty, { ttl_ms: age = 0, max_bytes: size = 0 } 
 
 export function retentionForm(topic, current, signal) {
   const [age, size] = retentionFields("no limit", current);
-  return form([h("h2", {}, "Retention"), h("div.fields", {}, age.field, size.field)], "Set retention", async () => {
+  const keep = h("input", { type: "checkbox", checked: Boolean(current?.keep_unfinished) });
+  const fields = h("div.fields", {}, age.field, size.field, field("Keep unfinished jobs", keep));
+  return form([h("h2", {}, "Retention"), fields], "Set retention", async () => {
     const limits = { ttl_ms: age.value() ?? 0, max_bytes: size.value() ?? 0 };
     const { partitions } = await get(["broker", "topics", topic], { signal });
-    if (partitions.some(({ retention }) => isStricter(limits, retention))) {
-      const consequence = await describeLoss(topic, partitions, limits, signal);
+    const wasKept = Boolean(partitions[0].retention.keep_unfinished);
+    if (partitions.some(({ retention }) => isStricter(limits, retention)) || (wasKept && !keep.checked && limits.ttl_ms)) {
+      const spared = keep.checked ? " The age limit spares any of them that a queue has not finished." : "";
+      const consequence = (await describeLoss(topic, partitions, limits, signal)) + spared;
       if (!(await askToConfirm(`Limit ${topic} to ${retentionText(limits)}?`, consequence, "Set retention"))) return;
     }
-    await call("POST", ["broker", "retention"], { body: { topic, ...limits } });
+    const changed = keep.checked === wasKept ? {} : { keep_unfinished: keep.checked };
+    await call("POST", ["broker", "retention"], { body: { topic, ...limits, ...changed } });
     notify("Retention updated.");
   });
 }

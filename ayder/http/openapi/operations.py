@@ -320,7 +320,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         response="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
         parameters=(
             *_PAGING, query("topic", text("List only the queues of this topic")),
-            query("problems", integer("1: list only queues that are full, stuck or misconfigured")),
+            query("problems", integer("1: list only queues that have a problem")),
         ),
     ),
     ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(

@@ -25,6 +25,7 @@ _BATCH_ID: Final = integer(
     "`last_synced_batch_id` reaches it",
     minimum=0,
 )
+_KEEP: Final = {"keep_unfinished": boolean("Present if the time limit spares records that a queue has not finished")}
 _LIMITS: Final = {"ttl_ms": nullable(integer("0: no limit")), "max_bytes": nullable(integer("0: no limit"))}
 _DURABLE: Final = {
     "partition": integer(minimum=0), "batch_id": _BATCH_ID, "sealed": boolean(), "durable": boolean("True if synced to disk"),
@@ -59,7 +60,7 @@ _KEY_FIELDS: Final = {
 }
 _NEXT_AFTER: Final = nullable(text("Pass this as `after` to get the next page; null on the last page"))
 _TOPIC: Final = {
-    "topic": text(), "storage": text(), "write_mode": nullable(text()), "retention": fields(_LIMITS),
+    "topic": text(), "storage": text(), "write_mode": nullable(text()), "retention": fields(_LIMITS, _KEEP),
 }  # fmt: skip
 _TOPIC_SCHEMA: Final = {
     "schema": described("The schema against which the topic's values are validated", fields({
@@ -117,7 +118,8 @@ _DEAD_LETTER_REST: Final = {
     "next_cursor": text("Send it as `cursor` to continue"), "failed": integer("Selected dead letters that were not handled"),
     **_REJECTED_JOBS,
 }  # fmt: skip
-_PROBLEMS: Final = {"problems": array(fields({"kind": text(choices=("full", "stuck", "misconfigured")), "message": text()}))}
+_PROBLEM_KINDS: Final = ("full", "stuck", "misconfigured", "paused", "retaining")
+_PROBLEMS: Final = {"problems": array(fields({"kind": text(choices=_PROBLEM_KINDS), "message": text()}))}
 _QUEUE_SETTINGS: Final = {
     "topic": text(), "group": text(), "order": text(choices=("none", "key", "partition")),
     "max_attempts": nullable(integer("Null means unlimited", minimum=1)), "dead_letter": nullable(text("Dead-letter topic")),
@@ -202,7 +204,7 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
     "TopicList": fields({
         **OK, "topics": array(fields({**_TOPIC, "partitions": integer(minimum=1)}, {
             **_TOPIC_SCHEMA, "records": integer(minimum=0), "bytes": integer(minimum=0),
-            "retention_applied": fields({"ttl_ms": integer(minimum=0), "max_bytes": integer(minimum=0)}),
+            "retention_applied": fields({"ttl_ms": integer(minimum=0), "max_bytes": integer(minimum=0)}, _KEEP),
         })), "next_after": _NEXT_AFTER,
     }),
     "Topic": fields({
@@ -210,7 +212,7 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
         "partition_count": integer(minimum=1),
         "partitions": array(fields({
             "partition": integer(minimum=0), "log_start_offset": _LOG_START, "high_watermark": _HIGH_WATERMARK,
-            "bytes": integer("Size of the retained values and keys", minimum=0), "retention": fields(_LIMITS),
+            "bytes": integer("Size of the retained values and keys", minimum=0), "retention": fields(_LIMITS, _KEEP),
         })),
     }, {**_EPOCH, **_TOPIC_SCHEMA}),
     "TopicSchemaSet": fields({

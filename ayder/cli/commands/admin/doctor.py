@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import json
 import time
+from contextlib import suppress
 from typing import Any, Final
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, Finding, findings
@@ -102,6 +103,11 @@ def _inspect_node(options: Options) -> dict[str, Any]:
                 data[name] = response
     except (NoResponse, ValueError) as error:
         raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
+    if not data["ready"]["reasons"]:  # this request needs a leader and a topic scope, so it is optional
+        with suppress(NoResponse, ValueError):
+            status, body = get(url, "/broker/queues?problems=1&limit=1000&forward=1", target.token, timeout_s=timeout_s)
+            if status == 200:
+                data["queues"] = json.loads(body)["queues"]
     if "nodes" in data:
         data["nodes"] = data["nodes"]["nodes"]
     about: dict[str, Any] = data.pop("checkup", {})

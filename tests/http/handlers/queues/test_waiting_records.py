@@ -2,7 +2,7 @@
 
 import pytest
 
-from ayder.broker.queues import erased_delays
+from ayder.broker.queues import delay_searches
 from tests.http.handlers.queues.queue_requests import QUEUE, create, keyed, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
@@ -26,7 +26,7 @@ async def test_erased_delayed_records_do_not_block_their_key(restart, tmp_path, 
         assert values(await receive(client)) == ["new"]
         assert (await client.get(QUEUE))["delayed"] == 4
 
-    monkeypatch.setattr(erased_delays, "_PAGE_RECORDS", 2)
+    monkeypatch.setattr(delay_searches, "_PAGE_RECORDS", 2)
     async with running(storage__log="aof", storage__data_dir=tmp_path) as client:
         await create(client, order="key")
         await send(client, *[{"key": key, "value": "later", "headers": HOUR} for key in ("bob", "ann") * 3])

@@ -12,7 +12,7 @@ SMALL_WINDOW = 8
 class Housekeeping(Feature):
     def steps(self):
         steps = [self.fill_and_empty, self.outlive_idempotency_keys, self.misconfigure_a_queue, self.set_the_clock, self.idle]
-        return dict.fromkeys([*steps, self.grow_old], 0.3)
+        return dict.fromkeys([*steps, self.abandon_a_job, self.grow_old], 0.3)
 
     async def wait_for_metric(self, name, condition):
         self.note("  waiting for", name)
@@ -81,6 +81,22 @@ class Housekeeping(Feature):
         await self.api("DELETE", "/broker/topics/brief")
         await self.wait_for_metric("ayder_queues_misconfigured", lambda count: count == 0)
         self.app.effects.add("queue_monitor")
+
+    async def abandon_a_job(self):
+        """The only attempt of a job expires, and retention keeps its record until the job is dead."""
+        path = "/broker/queue/spared/spared"
+        await self.client.topic("spared").create(1, retention={"ttl_ms": HOUR_MS // 2, "keep_unfinished": True})
+        await self.api("PUT", path, {"max_attempts": 1, "dead_letter": "spared.dead"})
+        await self.client.topic("spared").send("a job")
+        assert (await self.api("POST", f"{path}/receive", lease_ms=3 * HOUR_MS // 2))["messages"]
+        await self.app.pass_time(1)
+        assert [problem["kind"] for problem in (await self.api("GET", path))["problems"]] == ["retaining"]
+        await self.app.pass_time(1)
+        await self.app.wait_for("/broker/topics/spared", lambda info: info["partitions"][0]["log_start_offset"] == 1)
+        assert [(await self.api("GET", path))[count] for count in ("dead", "removed")] == [1, 0]
+        for topic in ("spared", "spared.dead"):
+            await self.api("DELETE", f"/broker/topics/{topic}")
+        self.app.effects.add("queue_sweeper")
 
     async def set_the_clock(self):
         """A wall clock that is wrong for a while changes neither retention nor expiry."""
