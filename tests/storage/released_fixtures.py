@@ -16,6 +16,7 @@ from tests.storage.write_fixture import (
     controlled_jobs,
     feature_contents,
     level_3_contents,
+    level_4_contents,
 )
 from tests.support.in_process import Client
 
@@ -59,3 +60,5 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
     if "controlled jobs" in expected:  # from feature level 3 on
         assert await controlled_jobs(client) == expected["controlled jobs"]
         assert await level_3_contents(client) == expected["level 3"]
+    if "level 4" in expected:
+        assert await level_4_contents(client, "kept") == expected["level 4"]

@@ -19,7 +19,8 @@ const timeText = (time) => (time ? dateTime(time).slice(0, 19) : "–");
 const ruleText = (item) => (item.cron ? `${item.cron} (${item.time_zone})` : `every ${duration(item.every_ms)}`);
 const valueText = ({ value }) => (value === undefined ? h("em", {}, "binary") : h("span.preview", {}, value.slice(0, PREVIEW)));
 const lines = (first, second) => [first, h("br"), h("small", {}, second)];
-const occurrences = (item) => lines(timeText(item.next_at_ms), item.last_at_ms ? timeText(item.last_at_ms) : "not fired yet");
+const nextText = (item) => (item.paused ? "paused" : timeText(item.next_at_ms));
+const occurrences = (item) => lines(nextText(item), item.last_at_ms ? timeText(item.last_at_ms) : "not fired yet");
 const nullIfMissing = (error) => (error.status === 404 ? null : Promise.reject(error));
 
 export async function schedulesView({ page, query, signal }) {
@@ -32,7 +33,7 @@ export async function schedulesView({ page, query, signal }) {
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },
       { title: "Produced", kind: "number", of: (item) => count(item.occurrences), by: (item) => item.occurrences },
       { title: "Missed", kind: "number", of: (item) => count(item.missed), by: (item) => item.missed },
-      { title: "", of: ({ schedule }) => action("Delete", () => remove(schedule), { kind: "danger small", where: outcome }) },
+      { title: "", of: (item) => buttons(item) },
     ],
     { key: (item) => item.schedule, empty: "No schedules found. A schedule produces a record at set times." },
   );
@@ -46,6 +47,20 @@ export async function schedulesView({ page, query, signal }) {
     const notice = (item) => h("div.notice", {}, h("strong", {}, `${item.schedule} cannot fire: `), item.problem);
     show(problems, schedules.filter((item) => item.problem).map(notice));
     show(more, pageLinks(listed.next_after));
+  };
+  const buttons = ({ schedule, paused }) => {
+    const button = (label, act, kind = "small") => action(label, () => act(schedule), { kind, where: outcome });
+    const toggle = paused ? button("Resume", control("resume", "was resumed")) : button("Pause", control("pause", "is paused"));
+    return h("div.buttons.in-row", {}, toggle, button("Run now", run), button("Delete", remove, "danger small"));
+  };
+  const control = (verb, result) => async (name) => {
+    await call("POST", ["schedules", name, verb]);
+    notify(`${name} ${result}.`);
+    await load();
+  };
+  const run = async (name) => {
+    const consequence = "One extra record will be produced. The next occurrence does not move.";
+    if (await askToConfirm(`Run ${name} now?`, consequence, "Run schedule")) await control("run", "produced a record")(name);
   };
   const remove = async (name) => {
     const item = await get(["schedules", name], { signal });
@@ -81,7 +96,7 @@ function newSchedule(load) {
     const info = await get(["broker", "topics", topic.value]).catch(nullIfMissing);
     const record = { ...(await valueField(topic.value, info?.schema, value.value)), ...(key.value && { key: key.value }) };
     const done = await call("PUT", ["schedules", name.value], { body: { topic: topic.value, ...record, ...timing.values() } });
-    notify(`${done.schedule} was saved. It next fires at ${timeText(done.next_at_ms)}.`);
+    notify(`${done.schedule} was saved. It ${done.paused ? "is paused" : `next fires at ${timeText(done.next_at_ms)}`}.`);
     sheet.open = false;
     await load();
   });

@@ -69,6 +69,7 @@ _TRACE: Final = (
 )
 _QUEUE_ERRORS: Final = (*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED)
 _RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.LEASE_LOST)
+_SCHEDULE_ERRORS: Final = (*_WRITE_ERRORS, *_JSON_ERRORS, _E.SCHEDULE_NOT_FOUND, _E.NOT_SUPPORTED, _E.KV_FULL)
 _JOB_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.WRONG_JOB_STATE)
 _PAUSE_OR_RESUME: Final = OperationSpec(response="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS))
 _PRODUCE_ERRORS: Final = (
@@ -374,6 +375,12 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/schedules"): OperationSpec(response="ScheduleList", parameters=(*_PAGING, _CONSISTENCY), errors=(_E.NO_QUORUM,)),
     ("GET", "/schedules/{name}"): OperationSpec(
         response="Schedule", parameters=(_CONSISTENCY,), errors=(_E.SCHEDULE_NOT_FOUND, _E.NO_QUORUM)
+    ),
+    ("POST", "/schedules/{name}/pause"): OperationSpec(response="Schedule", errors=_SCHEDULE_ERRORS),
+    ("POST", "/schedules/{name}/resume"): OperationSpec(response="Schedule", errors=_SCHEDULE_ERRORS),
+    ("POST", "/schedules/{name}/run"): OperationSpec(
+        response="ScheduleRun",
+        errors=(*_SCHEDULE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.SCHEMA_MISMATCH, _E.SCHEMA_NOT_FOUND),
     ),
     ("DELETE", "/schedules/{name}"): OperationSpec(response="ScheduleDeleted", errors=(*_WRITE_ERRORS, _E.SCHEDULE_NOT_FOUND)),
     ("PUT", "/streams/{name}"): OperationSpec(

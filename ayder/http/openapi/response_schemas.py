@@ -538,7 +538,8 @@ _SCHEDULE: Final = {
     "cron": nullable(text()),
     "time_zone": nullable(text()),
     "catch_up_ms": integer(minimum=0),
-    "next_at_ms": integer("Time of the next occurrence; in the past while the schedule is late"),
+    "paused": boolean(),
+    "next_at_ms": nullable(integer("Time of the next occurrence; in the past while the schedule is late, and null while paused")),
     "last_at_ms": nullable(integer("Time of the latest occurrence that was produced")),
     "occurrences": integer("Occurrences that were produced", minimum=0),
     "missed": integer("Occurrences that were skipped", minimum=0),
@@ -559,6 +560,7 @@ _SCHEDULE_RESPONSES: Final = {
     "ScheduleList": fields(
         {**OK, "schedules": array(fields(_SCHEDULE, _RECORD)), "next_after": nullable(text("Send it as `after` to continue"))}
     ),
+    "ScheduleRun": fields({**OK, "schedule": text(), "topic": text(), **_JOB, "scheduled_at_ms": integer()}),
     "ScheduleDeleted": fields({**OK, "schedule": text(), "deleted": boolean()}),
 }
 

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from ayder.client import AsyncClient, Client, Invalid
+from ayder.formats.rfc3339 import parse_time
 
 
 def test_put_list_show_and_delete(cli, node):
@@ -18,6 +19,20 @@ def test_put_list_show_and_delete(cli, node):
     assert (shown["every_ms"], shown["cron"], shown["catch_up_ms"], shown["headers"]) == (7_200_000, None, 0, {})
     assert cli("schedule", "delete", "report").code == 0
     assert cli("schedule", "rm", "report").code == 1
+
+
+def test_pause_run_and_resume_and_what_a_worker_learns(cli, node, tmp_path):
+    put = ("schedule", "put", "billing", "bills", "v", "--cron", "@annually")
+    cli(*put)
+    assert "is paused" in cli("schedule", "pause", "billing").err
+    assert "it is paused" in cli(*put).err and "paused" in cli("schedule", "ls").out.decode()
+    (run,) = cli("schedule", "run", "billing", "-o", "json").documents
+    cli("work", "bills", "g", "--drain", "--", "sh", "-c", f"echo $AYDER_SCHEDULE $AYDER_SCHEDULED_AT > {tmp_path}/seen")
+    name, moment = (tmp_path / "seen").read_text().split()
+    assert (name, parse_time(moment)) == ("billing", run["scheduled_at_ms"])
+    assert "finished" in cli("queue", "job", "bills", "g", f"{run['partition']}:{run['offset']}").out.decode()
+    assert "next fires" in cli("schedule", "resume", "billing").err
+    assert cli("schedule", "rm", "billing").code == 0
 
 
 @pytest.mark.parametrize("timing", [(), ("--every", "1s", "--cron", "@daily"), ("--every", "soon"), ("--cron", "x")])

@@ -1,4 +1,6 @@
-"""Pausing and cancelling apply to SQS queues."""
+"""Pausing and cancelling apply to SQS queues, and schedules can produce to them."""
+
+from ayder.formats.rfc3339 import parse_time
 
 
 async def test_a_paused_fifo_queue_keeps_its_groups_in_order_around_a_cancelled_message(sqs):
@@ -15,3 +17,14 @@ async def test_a_paused_fifo_queue_keeps_its_groups_in_order_around_a_cancelled_
         (message,) = await sqs.receive("q.fifo")
         assert message["Body"] == body
         await sqs.ok("DeleteMessage", "q.fifo", ReceiptHandle=message["ReceiptHandle"])
+
+
+async def test_a_scheduled_message_has_the_time_of_its_occurrence(sqs):
+    await sqs.create("q")
+    schedule = {"topic": "q", "value": "v", "cron": "@yearly", "headers": {"ayder-deliver-after-ms": "0"}}
+    await sqs.client.call("PUT", "/schedules/s", schedule, ok=200)
+    run = await sqs.client.post("/schedules/s/run")
+    (message,) = await sqs.receive("q", MessageAttributeNames=["All"])
+    attributes = {name: attribute["StringValue"] for name, attribute in message["MessageAttributes"].items()}
+    assert parse_time(attributes.pop("ayder-scheduled-at")) == run["scheduled_at_ms"]
+    assert attributes == {"ayder-schedule": "s"}

@@ -28,3 +28,26 @@ def delete_schedule(api, name):
     schedule = api.name(min(name, NAME))
     api.ok("PUT", f"/schedules/{schedule}", {"topic": api.shared_topic(), "value": "v", "every_ms": TEN_YEARS_MS})
     return Request(f"/schedules/{schedule.ljust(name, '_')}", watch=("/schedules",))
+
+
+def _control(api, name, verb, watch=("/schedules",)):
+    schedule = api.name(min(name, NAME))
+    api.ok("PUT", f"/schedules/{schedule}", {"topic": api.shared_topic(), "value": "v", "every_ms": TEN_YEARS_MS})
+    if verb == "resume":
+        api.ok("POST", f"/schedules/{schedule}/pause")
+    return Request(f"/schedules/{schedule.ljust(name, '_')}/{verb}", watch=watch)
+
+
+@case("POST /schedules/{name}/pause", name=Range(NAME, 8))
+def pause_schedule(api, name):
+    return _control(api, name, "pause")
+
+
+@case("POST /schedules/{name}/resume", name=Range(NAME, 8))
+def resume_schedule(api, name):
+    return _control(api, name, "resume")
+
+
+@case("POST /schedules/{name}/run", name=Range(NAME, 8))
+def run_schedule(api, name):
+    return _control(api, name, "run", watch=(f"/broker/topics/{api.shared_topic()}",))

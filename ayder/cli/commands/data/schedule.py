@@ -1,4 +1,4 @@
-"""``ayder schedule``: create, list, show and delete schedules, which produce a record at an interval or on a cron expression."""
+"""``ayder schedule``: manage schedules, which produce a record at an interval or on a cron expression."""
 
 from __future__ import annotations
 
@@ -32,7 +32,27 @@ def _put(options: Options) -> None:
     outcome = "is unchanged"
     if response["changed"]:
         outcome = "was created" if response["created"] else "was replaced"
-    report_result(options, response, f"schedule {options.name} {outcome}; it next fires at {_time(response['next_at_ms'])}")
+    report_result(options, response, f"schedule {options.name} {outcome}; {_outlook(response)}")
+
+
+def _outlook(schedule: dict[str, Any]) -> str:
+    return "it is paused" if schedule.get("paused") else f"it next fires at {_time(schedule['next_at_ms'])}"
+
+
+def _pause(options: Options) -> None:
+    response = Node(options).json(json_call("POST", path_of("schedules", options.name, "pause"), {}))
+    report_result(options, response, f"schedule {options.name} is paused")
+
+
+def _resume(options: Options) -> None:
+    response = Node(options).json(json_call("POST", path_of("schedules", options.name, "resume"), {}))
+    report_result(options, response, f"schedule {options.name} is running; {_outlook(response)}")
+
+
+def _run(options: Options) -> None:
+    call = json_call("POST", path_of("schedules", options.name, "run"), {})
+    response = Node(options).json(call._replace(is_repeatable=False))
+    report_result(options, response, "schedule {schedule} produced {partition}:{offset} in {topic}".format_map(response))
 
 
 def _list(options: Options) -> None:
@@ -48,7 +68,7 @@ def _list(options: Options) -> None:
 
 def _row(schedule: dict[str, Any]) -> tuple[object, ...]:
     counts = amount(schedule["occurrences"]), amount(schedule["missed"])
-    return schedule["schedule"], schedule["topic"], _timing(schedule), _time(schedule["next_at_ms"]), *counts
+    return schedule["schedule"], schedule["topic"], _timing(schedule), _time(schedule["next_at_ms"]) or "paused", *counts
 
 
 def _show(options: Options) -> None:
@@ -61,7 +81,7 @@ def _show(options: Options) -> None:
         "headers": ", ".join(f"{name}={text}" for name, text in schedule["headers"].items()) or None,
         "when": _timing(schedule),
         "catch up": duration_text(schedule["catch_up_ms"]) if schedule["catch_up_ms"] else "only the latest occurrence",
-        "next": _time(schedule["next_at_ms"]),
+        "next": _time(schedule["next_at_ms"]) or "paused",
         "last": _time(schedule["last_at_ms"]),
         "occurrences": amount(schedule["occurrences"]),
         "missed": amount(schedule["missed"]),
@@ -132,5 +152,8 @@ ACTIONS = {
     "put": Action("create or replace a schedule", _put, _put_flags),
     "ls": Action("list schedules, and say which cannot fire", _list),
     "show": Action("show a schedule and its progress", _show, _name),
+    "pause": Action("stop a schedule from firing", _pause, _name),
+    "resume": Action("continue a paused schedule with its next occurrence", _resume, _name),
+    "run": Action("produce a schedule's record now, in addition to its occurrences", _run, _name),
     "rm": Action("delete a schedule", _remove, _name),
 }

@@ -1,4 +1,4 @@
-"""A schedule that fires about every five hours and is put again, replaced and recreated."""
+"""A schedule that fires about every five hours and is put again, replaced, paused and recreated."""
 
 from ayder.formats.rfc3339 import parse_time
 from tests.system.aging.application import DAY_MS, HOUR_MS, Feature
@@ -14,12 +14,12 @@ class Schedules(Feature):
         self.value = "first"
         self.first_offset = 0
         """The offset of the current schedule's first record."""
-        self.before_restart = 0
-        """The number of its occurrences before the clock was last set back."""
+        self.before_pause = 0
+        """The number of its occurrences before it was last paused."""
         await self.put()
 
     def steps(self):
-        return {self.put: 1, self.replace: 1, self.recreate: 0.5, self.wait_for_an_occurrence: 1}
+        return {self.put: 1, self.replace: 1, self.recreate: 0.5, self.pause_and_run: 0.5, self.wait_for_an_occurrence: 1}
 
     async def put(self):
         schedule = self.client.schedule("reminder")
@@ -31,36 +31,43 @@ class Schedules(Feature):
 
     async def recreate(self):
         self.first_offset += (await self.caught_up())["occurrences"]
-        self.before_restart = 0
+        self.before_pause = 0
         assert await self.client.schedule("reminder").delete()
         await self.put()
 
+    async def pause_and_run(self):
+        await self.check()
+        schedule = self.client.schedule("reminder")
+        self.before_pause = (await schedule.pause())["occurrences"]
+        await self.app.pass_time(6)
+        assert (await schedule.run())["offset"] == self.first_offset + self.before_pause
+        self.first_offset += 1
+        assert (await schedule.resume())["occurrences"] == self.before_pause
+
     async def wait_for_an_occurrence(self):
         before = await self.caught_up()
-        await self.app.pass_time(6)
+        await self.app.pass_time(1 + (before["next_at_ms"] - self.now) // HOUR_MS)
         assert (await self.caught_up())["occurrences"] > before["occurrences"]
         await self.check()
         self.app.effects.add("schedules")
 
     async def caught_up(self):
         """Wait until nothing is due, and return the status."""
-        return await self.app.wait_for(PATH, lambda status: status["next_at_ms"] > self.now)
+        return await self.app.wait_for(PATH, lambda status: status["paused"] or status["next_at_ms"] > self.now)
 
     async def time_passed(self):
         await self.caught_up()
 
     async def clock_set(self, change_ms):
-        if change_ms < 0:
-            status = await self.app.wait_for(PATH, lambda status: status["next_at_ms"] <= self.now + EVERY_MS)
-            self.before_restart = status["occurrences"]
         await self.check()
 
     async def check(self):
         status = await self.caught_up()
         assert await self.client.schedules() == ["reminder"]
-        assert (status["value"], status["missed"], status["problem"]) == (self.value, 0, None)
-        offset = self.first_offset + self.before_restart
+        assert (status["value"], status["missed"]) == (self.value, 0)
+        assert bool(status["problem"]) == (status["next_at_ms"] > self.now + EVERY_MS), "it waits only after a clock change"
+        offset = self.first_offset + self.before_pause
         page = await self.api("GET", "/broker/topics/reminders/0/records", offset=offset, limit=10_000)
         times = [parse_time(record["headers"]["ayder-scheduled-at"]) for record in page["messages"]]
-        first_ms = status["next_at_ms"] - (status["occurrences"] - self.before_restart) * EVERY_MS
+        first_ms = status["next_at_ms"] - (status["occurrences"] - self.before_pause) * EVERY_MS
         assert times == list(range(first_ms, status["next_at_ms"], EVERY_MS)), "an occurrence is missing or repeated"
