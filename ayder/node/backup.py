@@ -236,14 +236,15 @@ class Backups:
                 with self._cleaner.keeping_records():
                     await self.snapshot()  # an earlier snapshot may refer to records that have been deleted since
                     return await trio.to_thread.run_sync(partial(snapshots.pin, reread=reread))
-            except CorruptLog as damage:
-                repair_deadline = min(repair_deadline, trio.current_time() + _REPAIR_S)
-                with trio.move_on_at(repair_deadline):
-                    await self._cleaner.repairer.repair_all()
-                remaining = [f"{segment_name(number)}: {found}" for number, found in known_damage.segments().items()]
-                if remaining or str(damage) == previous:
-                    raise _refusal("; ".join(remaining[:3]) or damage) from damage
-                previous = str(damage)
+            except CorruptLog as error:
+                damage = str(error)
+            repair_deadline = min(repair_deadline, trio.current_time() + _REPAIR_S)
+            with trio.move_on_at(repair_deadline):
+                await self._cleaner.repairer.repair_all()
+            remaining = [f"{segment_name(number)}: {found}" for number, found in known_damage.segments().items()]
+            if remaining or damage == previous:
+                raise _refusal("; ".join(remaining[:3]) or damage)
+            previous = damage
 
     def require_idle(self) -> None:
         """Raise ``AyderError`` (overloaded) if a backup is being streamed."""

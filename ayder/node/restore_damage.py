@@ -43,7 +43,7 @@ def remove_damage(directory: str, manifest: Manifest, identity: MetaState, *, sk
     """
     checkpoint, log = read_file(REAL_FILES, f"{directory}/{manifest.checkpoint}"), f"{directory}/{LOG}"
     image = decode_image(read_checkpoint(checkpoint)[1])
-    log_starts = {
+    log_starts: dict[int, int] = {
         partition_uid(topic.topic_id, number): partition.log_start_offset
         for topic in image.topics
         for number, partition in enumerate(topic.partitions)
