@@ -110,6 +110,20 @@ async def test_a_leader_repairs_its_damage_before_it_fills_a_new_disk(virtual_ti
         await assert_converges(cluster, name, values)
 
 
+@pytest.mark.parametrize("damaged", [in_soak(1), 2])
+async def test_an_idle_leader_replaces_damaged_checkpoints_for_a_new_disk(virtual_time, tmp_path, damaged):
+    async with three_nodes(tmp_path, **SETTINGS) as cluster:
+        leader, name = cluster.leader, name_of(cluster.followers[0])
+        await fill(leader, 1)
+        await pack(cluster)
+        for path in sorted((tmp_path / name_of(leader)).glob("checkpoints/*.ckp"))[-damaged:]:
+            path.write_bytes(path.read_bytes()[:-1] + b"?")
+        await wipe(cluster, name)
+        await cluster.start(name)
+        await until_ready(cluster, name, 20)
+        assert cluster.clients[name].node.driver.snapshots.counts.installed == 1
+
+
 async def test_a_segment_that_is_damaged_after_its_arrival_is_fetched_again_alone(virtual_time, tmp_path, monkeypatch):
     def damage_first(incoming, manifest):
         monkeypatch.setattr(IncomingSet, "check", check)
