@@ -23,6 +23,7 @@ from tests.support.waiting import until
 RECORD_BYTES, BATCH = 1000, 1000
 SETTINGS = {
     "storage__tail_cache_bytes": 0, "storage__read_cache_bytes": 0, "storage__scrub_interval_hours": 0,
+    "storage__pack_after_ms": 1,
     "raft__tick_ms": 100, "raft__heartbeat_interval_ms": 200, "raft__election_timeout_ms": 5000,
 }  # fmt: skip
 
@@ -36,10 +37,13 @@ async def write_packed_log(cluster, megabytes):
     for _ in range(megabytes):
         await leader.produce("t", *(choose.randbytes(RECORD_BYTES).replace(b"\n", b" ") for _ in range(BATCH)))
     written = leader.node.broker.applied_index
-    for client in cluster.clients.values():
-        while client.node.broker.store.first_index <= written:
-            await leader.produce("filler", b"x")
-            await client.node.cleaner.packer.pack_all()
+    nodes = [client.node for client in cluster.clients.values()]
+    while any(node.broker.store.first_index <= written for node in nodes):
+        await leader.produce("filler", b"x")
+        for node in nodes:
+            await until(lambda node=node: node.broker.applied_index >= leader.node.broker.applied_index)
+            await node.cleaner.sealer.seal_until(node.broker.applied_index)
+        await trio.sleep(1)
 
 
 async def measure(directory, megabytes):
@@ -49,8 +53,8 @@ async def measure(directory, megabytes):
         store, consensus, offset = leader.node.broker.store, leader.node.driver.consensus, megabytes * BATCH // 2
         partition = leader.node.broker.state.catalogue.by_name["t"].partitions[0]
         target = f"/broker/topics/t/0/records?offset={offset}&limit=1&encoding=b64"
-        expected, entry = await leader.get(target), store.find_run(partition.uid, offset)
-        segment, _ = next(_runs_from(store._views.current, partition.uid, offset))
+        expected = (await cluster.followers[0].get(f"{target}&consistency=local"))["messages"]
+        segment, entry = next(_runs_from(store._views.current, partition.uid, offset))
         with (Path(leader.node.config.storage.data_dir) / "log" / segment.name).open("r+b") as file:
             file.seek(entry.position + entry.length // 2)
             byte = file.read(1)[0]
@@ -60,7 +64,7 @@ async def measure(directory, megabytes):
         await leader.get(target, ok=503)
         await until(lambda: leader.node.cleaner.repairer.repaired, seconds=600)
         fetched = received_bytes(leader) - before
-        assert await leader.get(target) == expected
+        assert (await leader.get(target))["messages"] == expected
         packed_bytes = sum(info.size_bytes for info in store.segments() if info.packed)
         print(
             f"one flipped bit in {packed_bytes / 1e6:.0f} MB of packed log: {fetched / 1e6:.3f} MB fetched (target 1 MB), "
