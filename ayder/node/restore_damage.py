@@ -17,10 +17,9 @@ from ayder.kv.exports import KvExports
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
-from ayder.model.records import partition_of, partition_uid, topic_of
+from ayder.model.records import RecordRange, partition_of, partition_uid, topic_of
 from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, read_file
 from ayder.storage.interface import Packing
-from ayder.storage.known_damage import RecordRange
 from ayder.storage.meta import MetaState
 from ayder.storage.segments.compaction import write_segment
 from ayder.storage.segments.handles import FileHandles

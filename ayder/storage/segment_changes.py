@@ -27,9 +27,9 @@ import attrs
 
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
+from ayder.model.records import RecordRange
 from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, open_file, remove_if_exists
 from ayder.storage.interface import Packing, StorageFull
-from ayder.storage.known_damage import RecordRange
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
 from ayder.storage.reserve import Reserve

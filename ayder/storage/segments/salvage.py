@@ -28,10 +28,9 @@ from ayder.model.entries import EntryKind
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.model.joined_runs import JoinedRecords
-from ayder.model.records import Record
+from ayder.model.records import Record, RecordRange
 from ayder.model.runs import Run, encode_records
 from ayder.storage.interface import Packing, RunEntry, RunRead
-from ayder.storage.known_damage import RecordRange
 from ayder.storage.segments.chunk import Chunk, encode_chunk
 from ayder.storage.segments.compaction import NewFrames, encode_command
 from ayder.storage.segments.footer import RUNS, page_of, page_span
