@@ -29,7 +29,8 @@ async def test_an_absent_member_holds_back_packing_only_within_the_limit(virtual
 
 @pytest.mark.parametrize("as_snapshot", [False, True], ids=["entries", "snapshot"])
 async def test_the_log_crosses_a_slow_link_once(virtual_time, tmp_path, as_snapshot):
-    sent, log_bytes = await bytes_on_a_slow_link(tmp_path, 2, 300_000, 100_000, as_snapshot=as_snapshot)
+    count, size, bytes_per_s = (2, 300_000, 100_000) if as_snapshot else (3, 600_000, 400_000)  # each message outlasts a timeout
+    sent, log_bytes = await bytes_on_a_slow_link(tmp_path, count, size, bytes_per_s, as_snapshot=as_snapshot)
     assert log_bytes * 0.99 < sent < log_bytes * 1.1
 
 
