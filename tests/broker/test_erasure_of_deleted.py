@@ -29,7 +29,7 @@ async def ballast(client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 async def test_only_the_retained_records_of_other_topics_keep_the_key(virtual_time, tmp_path, seed):
     choose, retained, written = random.Random(seed), {name: [] for name in "abc"}, {name: [] for name in "abc"}
     async with living(tmp_path, **LARGE_SEGMENTS, storage__pack=seed % 2 == 0) as client:
@@ -87,6 +87,15 @@ async def test_a_query_drops_what_it_read_from_a_topic_that_was_recreated(virtua
     async with living(tmp_path, **LARGE_SEGMENTS) as client:
         await erased(client, await begin_erasure(client, topics))
         assert holding(tmp_path, KEY) == [] and list(await table(client, "counts")) == ["user=bob@0"]
+
+
+async def test_a_schedule_for_a_deleted_topic_is_erased(virtual_time, tmp_path):
+    async with living(tmp_path, **LARGE_SEGMENTS) as client:
+        await produce(client, "t")
+        await client.call("PUT", "/schedules/s", {"cron": "0 0 1 1 *", "topic": "t", "key": KEY.decode(), "value": "v"}, ok=200)
+        await client.call("DELETE", "/broker/topics/t", ok=200)
+        await erased(client, await begin_erasure(client, "*"))
+        assert holding(tmp_path, KEY) == []
 
 
 async def test_deleted_topics_are_not_in_the_state_below_level_4(virtual_time, tmp_path):

@@ -11,13 +11,16 @@ from ayder.model.errors import AyderError
 from ayder.node import backup
 from ayder.node.verify import verify
 from ayder.storage.snapshots import snapshot_set
+from tests.support import lives
 from tests.support.archiving import archived, archiving, command
 from tests.support.backups import backups_of, download, restored
 from tests.support.lives import living, put
 from tests.support.packed_logs import cover
 from tests.support.stored_bytes import revealed
+from tests.support.three_nodes import name_of, three_nodes
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
 VALUES = [random.Random(number).randbytes(15_000) for number in range(12)]
 SETTINGS = {"storage__segment_blocks": 1000, "storage__segment_bytes": 1 << 20, "storage__tail_cache_bytes": 0}
 BOTH_FORMATS = pytest.mark.parametrize("is_packed", [False, True])
@@ -116,6 +119,14 @@ async def test_a_damaged_checkpoint_or_export_is_replaced_for_a_backup(virtual_t
     assert await lost_offsets(restored(tmp_path / "b.tar", tmp_path / "b")) == []
 
 
+async def test_a_member_repairs_its_damage_from_the_others_for_a_backup(virtual_time, tmp_path):
+    async with three_nodes(tmp_path, **lives.SETTINGS | SETTINGS) as cluster:
+        await fill(cluster.leader)
+        damage(tmp_path / name_of(cluster.leader), 6)
+        await download(cluster.leader, tmp_path / "b.tar")
+    assert await lost_offsets(restored(tmp_path / "b.tar", tmp_path / "restored", new_cluster=True)) == []
+
+
 # -- restores --
 @BOTH_FORMATS
 @pytest.mark.parametrize("source", ["b.tar", "a"])
@@ -181,7 +192,6 @@ def archive_holds(tmp_path, data):
     return any(data in revealed(path.read_bytes()) for path in tmp_path.glob("archive/*/[lp]*/**/*") if path.is_file())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("was_verified", [False, True])
 async def test_the_archive_reports_damage_and_continues_once_it_is_gone(virtual_time, tmp_path, was_verified):
     pytest.importorskip("obstore")
