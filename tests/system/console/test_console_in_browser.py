@@ -129,17 +129,17 @@ def test_kv_edits_use_compare_and_set(browser: Browser, node: Node) -> None:
 def test_the_editor_preserves_unedited_bytes(browser: Browser, node: Node) -> None:
     """A text area converts line endings to LF, and a decoder drops the byte-order mark by default."""
     saved = b"\xef\xbb\xbf[limits]\r\ndaily = 10\r\nweekly = 70\r\n"
-    node.call("PUT", "/kv/app/settings", saved)
+    node.call("PUT", "/kv/editor/settings", saved)
     sign_in(browser, node)
-    go(browser, "#/keys/app/settings")
+    go(browser, "#/keys/editor/settings")
     field = "document.querySelector('textarea')"
     browser.until(f"{field}?.value.includes('weekly = 70')")
     for edit, expected in (("", saved), (".replace('10', '11\\nhourly = 1')", saved.replace(b"10", b"11\r\nhourly = 1"))):
         browser.evaluate(f"{field}.value = {field}.value{edit}")
-        version = node.call("GET", "/kv/app/settings")["cas"]
+        version = node.call("GET", "/kv/editor/settings")["cas"]
         browser.click("button", "Save")
         browser.see(f"Version\n{version + 1}")
-        assert base64.b64decode(node.call("GET", "/kv/app/settings")["value"]) == expected
+        assert base64.b64decode(node.call("GET", "/kv/editor/settings")["value"]) == expected
 
 
 def test_a_query_runs_once_and_continuously(browser: Browser, node: Node) -> None:
