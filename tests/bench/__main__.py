@@ -1,79 +1,140 @@
-"""Run the benchmarks: ``python -m tests.bench [--only NAME,NAME]``.
+"""Measure the figures of the benchmarks page and the README, and write them there: ``python -m tests.bench [--only NAME,NAME]``.
 
-By default this runs the scripts whose results are on the manual's benchmarks page, which is written from a single run.
+Each section is written as soon as it is finished. One that fails leaves its part of the page as it was, and ``--only`` repeats
+it. The README's figures come from several sections, so the results are also kept in ``results.json`` under ``--data-root``.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib.metadata
+import json
 import os
+import platform
+import re
+import shutil
+import signal
 import subprocess
 import sys
 import time
+import traceback
+from pathlib import Path
+from typing import Any
 
-PUBLISHED = {
-    "produce": "produce --rounds 7",
-    "commits": "commits --seconds 1 --rounds 5",
-    "instructions": "instructions",
-    "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
-    "frontends": "frontends",
-    "latency_by_rate": "latency_by_rate --chart data/latency.svg",
-    "restart": "restart",
-    "kv": "kv --seconds 1",
-    "queues": "queues --seconds 1 --rounds 3",
-    "webhooks": "webhooks",
-    "sqs": "sqs",
-    "client": "client",
-    "fan_out": "fan_out --seconds 5",
-    "streams": "streams --rounds 1",
-    "sql": "sql",
-    "sql_pipeline": "sql_pipeline",
-    "whole_topic": "whole_topic",
-    "whole_topics": "whole_topics",
-    "packing": "packing",
-    "packing_backlog": "packing_backlog",
-    "start_up": "start_up",
-}
-DIAGNOSTIC = {
-    "peers": "best_case --seconds 4",
-    "slow_disk": "best_case --no-peers --only produce,batch --seconds 4",
-    "archive": "archive",
-    "lost_leader": "lost_leader",
-    "catch_up": "catch_up",
-    "repair": "repair",
-    "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
-    "cold_reads": "cold_reads --rates 10,40,0",
-    "wide_topics": "wide_topics",
-    "history": "history",
-    "queue_scaling": "queue_scaling",
-    "schedules": "schedules",
-    "rocket": "rocket",
-    "continuous": "continuous",
-    "continuous_state": "continuous_state",
-    "stalls": "stalls",
-    "pauses": "pauses",
-    "holds": "holds",
-}
-SCRIPTS = PUBLISHED | DIAGNOSTIC
-SLOWER_MS = "10"
+from ayder import __version__
+from tests.bench import page
+from tests.bench.cluster import machine_line
+from tests.bench.node import REPOSITORY, fresh_directory
+from tests.bench.requirements import require
+from tests.bench.sections import SECTIONS, Scale
+
+SECTION_LIMIT_S = 150
 
 
-def main() -> int:
-    """Return the number of scripts that failed."""
+class OutOfTime(BaseException):
+    """Not an ``Exception``, so that no retry loop catches it."""
+
+
+def out_of_time(*_: object) -> None:
+    raise OutOfTime
+
+
+def busy_share() -> float:
+    """Return the share of the machine's CPU time that is in use during one second."""
+
+    def idle_s() -> float:
+        return float(Path("/proc/uptime").read_text().split()[1])
+
+    before, began = idle_s(), time.perf_counter()
+    time.sleep(1)
+    return 1 - (idle_s() - before) / (time.perf_counter() - began) / (os.cpu_count() or 1)
+
+
+def output_of(*words: str) -> str:
+    return subprocess.run(words, cwd=REPOSITORY, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def setup_table(root: Path) -> str:
+    redis, nats = (re.findall(r"v=?(\d[\d.]+)", output_of(name, "--version"))[0] for name in ("redis-server", "nats-server"))
+    duckdb, redis_py = map(importlib.metadata.version, ("duckdb", "redis"))
+    rows = [
+        ("Release", f"{__version__}, at commit `{output_of('git', 'log', '-1', '--format=%h')}`"),
+        ("Machine", f"{machine_line(root)}; {platform.system()}"),
+        ("Software", f"CPython {platform.python_version()}, Redis {redis}, redis-py {redis_py}, NATS {nats}, DuckDB {duckdb}"),
+    ]
+    return page.table(("Item", "Setup"), rows)
+
+
+def measure(name: str, root: Path, *, is_trial: bool, limit_s: float) -> dict[str, Any] | None:
+    """Return a section's result, or ``None`` after printing why there is none."""
+    started = time.monotonic()
+    print(f"== {name}", flush=True)
+    try:
+        with fresh_directory(root) as directory:
+            signal.alarm(max(1, int(limit_s)))
+            try:
+                section = SECTIONS[name](Scale(directory, is_trial))
+            finally:
+                signal.alarm(0)
+    except (Exception, OutOfTime):
+        traceback.print_exc()
+        return None
+    print(f"{section.text}\n({time.monotonic() - started:.0f} s)\n", flush=True)
+    return section._asdict()
+
+
+def write(output: Path, results: dict[str, Any]) -> str:
+    """Write all results. Return the name of a figure that the README still lacks, if there is one."""
+    page.fill(output / page.PAGE, {name: result["text"] for name, result in results.items()})
+    headlines = {}
+    for result in results.values():
+        headlines |= result.get("headlines", {})
+        if result.get("chart"):
+            (output / page.CHART).write_text(result["chart"])
+    try:
+        page.fill(output / page.README, {"headlines": page.readme_table(headlines)})
+    except KeyError as missing:
+        return str(missing)
+    return ""
+
+
+def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--only", default=",".join(PUBLISHED), help=", ".join(SCRIPTS))
-    failed = 0
-    print(subprocess.run(["git", "log", "-1", "--format=%h %cs"], capture_output=True, text=True, check=False).stdout)
-    for name in parser.parse_args().only.split(","):
-        started = time.monotonic()
-        module, *options = SCRIPTS[name].split(" ")
-        environment = os.environ | ({"BENCH_SYNC_MS": SLOWER_MS} if name == "slow_disk" else {})
-        print(f"== {name}: python -m tests.bench.{SCRIPTS[name]}", flush=True)
-        done = subprocess.run([sys.executable, "-m", f"tests.bench.{module}", *options], env=environment, check=False)
-        failed += done.returncode != 0
-        print(f"({time.monotonic() - started:.0f} s)\n", flush=True)
-    return failed
+    parser.add_argument("--only", help=f"keep the other results of the previous run, and measure some of: {', '.join(SECTIONS)}")
+    parser.add_argument("--trial", action="store_true", help="measure very little, and write to copies under --data-root")
+    parser.add_argument("--minutes", type=float, default=11, help="stop after this time (default: %(default)s)")
+    parser.add_argument("--data-root", type=Path, default=Path("data"))
+    options = parser.parse_args()
+    names = options.only.split(",") if options.only else list(SECTIONS)
+    if unknown := set(names) - SECTIONS.keys():
+        parser.error(f"unknown sections: {', '.join(unknown)}")
+    require("wrk", "nginx", "redis-server", "redis-benchmark", "nats-server", packages=("duckdb", "hiredis", "redis"))
+    deadline, root, output = time.monotonic() + 60 * options.minutes, options.data_root.resolve(), REPOSITORY
+    if options.trial:
+        root = output = root / "trial"
+        (output / page.PAGE).parent.mkdir(parents=True, exist_ok=True)
+        for path in (page.PAGE, page.README):
+            shutil.copy(REPOSITORY / path, output / path)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", REPOSITORY / "ayder"], check=True)
+    signal.signal(signal.SIGALRM, out_of_time)
+    saved, failed, lacking = root / "results.json", [], ""
+    results = json.loads(saved.read_text()) if options.only and saved.exists() else {}
+    results["setup"] = {"text": setup_table(root)}
+    for name in names:
+        left_s = deadline - time.monotonic()
+        if left_s > 0 and (busy := busy_share()) > 0.2:
+            print(f"WARNING: other work uses {busy:.0%} of the CPUs. Do not publish the next section.")
+        result = measure(name, root, is_trial=options.trial, limit_s=min(left_s, SECTION_LIMIT_S)) if left_s > 0 else None
+        if result is None:
+            failed.append(name)
+            continue
+        results[name] = result
+        saved.write_text(json.dumps(results))
+        lacking = write(output, results)
+    print(f"The results are in {output / page.PAGE}." + (f" The README is unchanged: {lacking} is missing." if lacking else ""))
+    if failed:
+        sys.exit(f"Not measured; repeat with --only {','.join(failed)}")
 
 
 if __name__ == "__main__":
-    sys.exit(min(main(), 1))
+    main()

@@ -21,13 +21,11 @@ from pathlib import Path
 from tests.bench import wrk
 from tests.bench.node import free_port
 
-__all__ = ["Etcd", "Redis", "etcd", "redis"]
-
 
 class Redis:
     def __init__(self, port: int, pid: int) -> None:
         self.pid = pid
-        self._port = port
+        self.port = port
         self._guess: dict[tuple[int, int], float] = {}
 
     def xadd(self, *, connections: int, seconds: float, pipeline: int = 1) -> wrk.Seen:
@@ -43,7 +41,7 @@ class Redis:
         words = [
             "redis-benchmark",
             "-p",
-            str(self._port),
+            str(self.port),
             "-c",
             str(connections),
             "-P",
@@ -80,7 +78,7 @@ def redis(directory: Path) -> Iterator[Redis | None]:
         return
     port = free_port()
     flags = ["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir", str(directory)]
-    with _process(["redis-server", "--port", str(port), "--bind", "127.0.0.1", *flags], directory / "redis.log") as pid:
+    with process(["redis-server", "--port", str(port), "--bind", "127.0.0.1", *flags], directory / "redis.log") as pid:
         time.sleep(1)
         yield Redis(port, pid)
 
@@ -94,20 +92,20 @@ def etcd(directory: Path) -> Iterator[Etcd | None]:
     clients, peers = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     flags = ["--listen-client-urls", clients, "--advertise-client-urls", clients, "--listen-peer-urls", peers]
     flags += ["--initial-advertise-peer-urls", peers, "--initial-cluster", f"default={peers}"]
-    with _process(["etcd", "--data-dir", str(directory / "etcd"), *flags], directory / "etcd.log"):
+    with process(["etcd", "--data-dir", str(directory / "etcd"), *flags], directory / "etcd.log"):
         _wait_serving(f"{clients}/health")
         yield Etcd(clients)
 
 
 @contextmanager
-def _process(words: list[str], log_path: Path) -> Iterator[int]:
+def process(words: list[str], log_path: Path) -> Iterator[int]:
     with log_path.open("wb") as log:
-        process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        started = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
-        yield process.pid
+        yield started.pid
     finally:
-        process.kill()
-        process.wait()
+        started.kill()
+        started.wait()
 
 
 def _wait_serving(url: str) -> None:

@@ -37,6 +37,12 @@ def send(client: Client, count: int) -> None:
         topic.send(VALUE)
 
 
+def send_batched(client: Client, count: int) -> None:
+    with client.topic("sent").producer() as producer:
+        for _ in range(count):
+            producer.send(VALUE)
+
+
 async def send_async(url: str, count: int) -> None:
     async with AsyncClient(url, token="dev") as client:
         topic = client.topic("sent")
@@ -60,6 +66,13 @@ def worker(client: Client, batch: int, _count: int) -> None:
 def xadd(redis: Any, stream: str, count: int) -> None:
     for _ in range(count):
         redis.xadd(stream, {"v": VALUE})
+
+
+def xadd_pipelined(redis: Any, count: int) -> None:
+    for first in range(0, count, 1000):
+        pipeline = redis.pipeline(transaction=False)
+        xadd(pipeline, "sent", min(1000, count - first))
+        pipeline.execute()
 
 
 def xreadgroup(redis: Any, batch: int, _count: int) -> None:
@@ -102,7 +115,7 @@ def main() -> None:
         Node(directory) as node,
         baselines.redis(directory) as server,
         Client(node.url, token="dev") as client,
-        importlib.import_module("redis").Redis("127.0.0.1", server._port, protocol=2) as redis,
+        importlib.import_module("redis").Redis("127.0.0.1", server.port, protocol=2) as redis,
     ):
         client.topic("jobs").send_batch([VALUE] * options.records, partition=0)
         xadd(redis, "jobs", options.records)

@@ -58,7 +58,7 @@ def machine_line(root: Path) -> str:
         os.close(fd)
         probe.unlink()
     times.sort()
-    return f"{os.cpu_count()} x {model}, {memory:.0f} GB, fdatasync of 4 KiB p50 {times[100]:.2f} ms, p99 {times[198]:.2f} ms"
+    return f"{os.cpu_count()} CPUs ({model}), {memory:.0f} GB, a disk that syncs 4 KiB in {times[100]:.2f} ms (median)"
 
 
 @attrs.define(eq=False)
@@ -85,6 +85,10 @@ class Nodes:
                     return name
             time.sleep(0.02)
         raise RuntimeError("nobody leads")
+
+    def leader_and_follower(self) -> tuple[Node, Node]:
+        leader = self.nodes[self.leader()]
+        return leader, next(node for node in self.nodes.values() if node is not leader)
 
     def healthy(self, name: str) -> bool:
         """Return whether the node is ready and has nearly caught up with the leader."""
@@ -166,8 +170,7 @@ def measure_idle(nodes: Nodes, seconds: float) -> None:
 
 def measure_forwarding(nodes: Nodes, seconds: float) -> None:
     """Compare the CPU time of all three nodes per forwarded and per direct write, as the median of three rounds."""
-    leader = nodes.nodes[nodes.leader()]
-    follower = next(node for node in nodes.nodes.values() if node is not leader)
+    leader, follower = nodes.leader_and_follower()
 
     def cpu_us(node: Node, connections: int, pause_ms: int) -> float:
         used, written = sum(one.cpu_s() for one in nodes.nodes.values()), leader.end_offset("bench")
@@ -185,7 +188,7 @@ def measure_forwarding(nodes: Nodes, seconds: float) -> None:
         )
 
 
-def measure_fail_over(nodes: Nodes, kills: int) -> None:
+def failover_times(nodes: Nodes, kills: int) -> list[float]:
     """Time SIGKILL of the leader to the next acknowledged write. The killed node is restarted each time."""
     times = []
     for _ in range(kills):
@@ -199,7 +202,11 @@ def measure_fail_over(nodes: Nodes, kills: int) -> None:
         first_acknowledged(others)
         times.append(time.perf_counter() - began)
         nodes.nodes[leader].spawn()
-    times.sort()
+    return sorted(times)
+
+
+def measure_fail_over(nodes: Nodes, kills: int) -> None:
+    times = failover_times(nodes, kills)
     late = sum(one > 2 * ELECTION_TIMEOUT_S for one in times)
     print(
         f"fail-over, {kills} kills: {times[0]:.2f} … {times[-1]:.2f} s, median {statistics.median(times):.2f} s; "

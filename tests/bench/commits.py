@@ -1,8 +1,8 @@
-"""This tree against an earlier commit: ``python -m tests.bench.commits [--commit 0195812f] [--only one,three]``.
+"""This tree against an earlier commit: ``python -m tests.bench.commits [--commit 01ca8af7] [--only one,three]``.
 
 Measures typical ("app") produce requests, batches and reads, on one node and on three. The two versions take turns, each time on
 a new data directory, and the medians are compared. The earlier commit runs on today's libraries. ``--source FOLDER`` replaces
-this tree with an unpacked wheel, such as a compiled one.
+this tree with another.
 
 The results are invalid if the data directory is on a RAM disk or a line says FAILED. On a busy machine only the ratio of CPU
 times is meaningful.
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tests.bench import wrk
 from tests.bench.cluster import cluster
-from tests.bench.node import REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
+from tests.bench.node import PREVIOUS_RELEASE, REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
 
 Figures = dict[str, tuple[wrk.Seen, float]]
 Load = Callable[[str, float], wrk.Seen]
@@ -73,7 +73,7 @@ def on_three(root: Path, seconds: float) -> Figures:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--commit", default="0195812f")
+    parser.add_argument("--commit", default=PREVIOUS_RELEASE)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=2)
     parser.add_argument("--only", default="one,three")

@@ -1,4 +1,4 @@
-"""Instructions per request, against earlier commits: ``python -m tests.bench.instructions [--commits 0195812f,HEAD~1]``.
+"""Instructions per request, against earlier commits: ``python -m tests.bench.instructions [--commits 01ca8af7,HEAD~1]``.
 
 Timings on a shared machine vary by a quarter between runs, which hides small regressions and suggests false ones. This script
 runs a node under Valgrind's Callgrind, and counts the instructions that all its threads execute outside the kernel. It says
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.bench import wrk
-from tests.bench.node import AUTH, REPOSITORY, Node, checkout, fresh_directory, running
+from tests.bench.node import AUTH, PREVIOUS_RELEASE, REPOSITORY, Node, checkout, fresh_directory, running
 from tests.bench.requirements import require
 
 Request = tuple[str, str, str | None, dict[str, str]]
@@ -108,7 +108,7 @@ def measure(root: Path, source: Path) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--commits", default="0195812f")
+    parser.add_argument("--commits", default=PREVIOUS_RELEASE)
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     require("wrk", "valgrind")

@@ -25,9 +25,6 @@ from tests.bench.node import Node, fresh_directory, interpreter_line
 from tests.bench.produce import UNLIMITED, tokens_setting
 from tests.bench.replay import TOPIC
 
-CPU_TARGET = 1.2
-"""The target for the leader's CPU time per request at the highest rate, relative to that of Redis per XADD."""
-
 
 class Point(NamedTuple):
     rate: int
@@ -57,8 +54,7 @@ def replayed(leader: Node, rate: int, seconds: float) -> tuple[float, float]:
 
 
 def measure(nodes: Nodes, send, rate: int, seconds: float) -> Point:
-    leader = nodes.nodes[nodes.leader()]
-    follower = next(node for node in nodes.nodes.values() if node is not leader)
+    leader, follower = nodes.leader_and_follower()
     before = leader.cpu_s(), follower.cpu_s()
     latencies = send(leader, rate, seconds)
     per_request = 1e6 / (rate * seconds)
@@ -75,18 +71,19 @@ def chart(series: dict[str, list[Point]]) -> str:
     """Return an SVG image of p50 and p99, on a logarithmic axis, against the request rate."""
     points = [point for line in series.values() for point in line]
     max_rate, decades = max(point.rate for point in points), math.ceil(math.log10(max(11, *(point.p99_ms for point in points))))
+    lowest = min(0, math.floor(math.log10(min(point.p50_ms for point in points))))
 
     def x(rate: float) -> int:
         return round(70 + 600 * rate / max_rate)
 
     def y(ms: float) -> int:
-        return round(330 - 260 * math.log10(max(1, ms)) / decades)
+        return round(330 - 260 * (math.log10(ms) - lowest) / (decades - lowest))
 
     parts = [
         '<rect width="720" height="380" fill="white"/>',
         '<text x="370" y="370" text-anchor="middle">Requests per second</text>',
     ]
-    for ms in (10**decade for decade in range(decades + 1)):
+    for ms in (10**decade for decade in range(lowest, decades + 1)):
         parts.append(f'<path d="M70 {y(ms)}H670" stroke="#ddd"/><text x="62" y="{y(ms) + 4}" text-anchor="end">{ms:,} ms</text>')
     for rate in range(0, max_rate + 1, 10_000 if max_rate > 20_000 else 2000):
         parts.append(f'<text x="{x(rate)}" y="348" text-anchor="middle">{rate:,}</text>')
@@ -115,7 +112,7 @@ def redis_us(root: Path) -> float | None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.latency_by_rate", description=__doc__)
     parser.add_argument("--seconds", type=float, default=3)
-    parser.add_argument("--chart", type=Path, help="the manual's chart is docs/reference/latency.svg")
+    parser.add_argument("--chart", type=Path)
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     print(interpreter_line(), flush=True)
@@ -132,7 +129,7 @@ def main() -> None:
         shared = [measure(nodes, replayed, rate, options.seconds) for rate in (10_000, 30_000, 50_000, 70_000)]
     if (baseline_us := redis_us(options.data_root)) is not None:
         ratios = ", ".join(f"{point.leader_us / baseline_us:.2f} at {point.rate:,}/s" for point in shared[-2:])
-        print(f"Redis {baseline_us:.1f} µs per XADD; the leader x {ratios} (target {CPU_TARGET})")
+        print(f"Redis {baseline_us:.1f} µs per XADD; the leader x {ratios}")
     if options.chart:
         options.chart.write_text(chart({"One process per node, over HTTP": alone, "Simulated frontends, without HTTP": shared}))
 

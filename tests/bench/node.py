@@ -24,10 +24,9 @@ from typing import Any, Self
 
 from tests.support.server import Launch, Server, by_serve, hypercorn_environment
 
-__all__ = ["AUTH", "REPOSITORY", "Node", "checkout", "free_port", "fresh_directory", "interpreter_line", "running"]
-
 REPOSITORY = Path(__file__).parents[2]
 AUTH = {"Authorization": "Bearer dev"}
+PREVIOUS_RELEASE = "01ca8af7"
 START_S = 120.0
 
 
@@ -216,8 +215,7 @@ class Node:
 
     def cpu_s(self) -> float:
         """CPU time used so far by all threads, in seconds."""
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return time.clock_gettime(~self.pid << 3 | 2)  # what clock_getcpuclockid() returns on Linux
 
     def disk_mb(self) -> float:
         """Size of all its files, megabytes."""

@@ -4,7 +4,7 @@ Every request carries one record. Redis (``appendfsync always``), an earlier com
 in an order that alternates between rounds. The script prints the median of the ratios within each round, which stays stable when
 the speed of the machine drifts. Redis always runs without TLS.
 
-``--compiled FOLDER`` adds an unpacked compiled wheel, and ``--python PATH`` adds this tree on another interpreter.
+``--python PATH`` adds this tree on another interpreter.
 
 The results are invalid if the data directory is on a RAM disk or the machine is busy.
 """
@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from tests.bench import wrk
 from tests.bench.baselines import Redis, redis
-from tests.bench.node import REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
+from tests.bench.node import PREVIOUS_RELEASE, REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
 from tests.bench.requirements import require
 
 TOPICS = 20
@@ -53,10 +53,6 @@ WORKLOADS = {
     "tls": Workload("request_id", tls=True),
     "everything": Workload(f"{wrk.APP},idempotency_key", LIMITED, TOPICS),
 }
-
-
-TARGETS = {"app": 0.5, "idempotency-key": 0.4, "app-idempotent": 0.4, "everything": 0.35}
-"""The request rate that one process should reach, relative to Redis."""
 
 
 def tokens_setting() -> str:
@@ -109,8 +105,7 @@ def compare(name: str, nodes: dict[str, Node], peer: Redis, options: argparse.Na
         for label in list(nodes)[:: 1 if number % 2 else -1]:
             seen, cpu_us = measure(nodes[label], WORKLOADS[name], options.connections, seconds)
             results[label].append((seen.records_per_s, seen.records_per_s / baseline[-1], seen.p50_ms, seen.p99_ms, cpu_us))
-    target = f"; target {TARGETS[name]:.2f} x Redis" if name in TARGETS else ""
-    print(f"{name}, {options.connections} connections (Redis {median(baseline):,.0f}/s{target})")
+    print(f"{name}, {options.connections} connections (Redis {median(baseline):,.0f}/s)")
     for label, rounds in results.items():
         rate, ratio, p50, p99, cpu_us = map(median, zip(*rounds, strict=True))
         spread = f"{min(one[1] for one in rounds):.2f} to {max(one[1] for one in rounds):.2f}"
@@ -121,8 +116,7 @@ def compare(name: str, nodes: dict[str, Node], peer: Redis, options: argparse.Na
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default=",".join(WORKLOADS), help="default: %(default)s")
-    parser.add_argument("--commit", default="0195812f", help="the commit to compare with; empty for none")
-    parser.add_argument("--compiled", type=Path)
+    parser.add_argument("--commit", default=PREVIOUS_RELEASE, help="the commit to compare with; empty for none")
     parser.add_argument("--python", action="append", default=[])
     parser.add_argument("--connections", type=int, default=64)
     parser.add_argument("--rounds", type=int, default=5)
@@ -136,8 +130,6 @@ def main() -> None:
         builds = {"this tree": (REPOSITORY, sys.executable), **{python: (REPOSITORY, python) for python in options.python}}
         if options.commit:
             builds[options.commit] = stack.enter_context(checkout(root, options.commit)), sys.executable
-        if options.compiled:
-            builds["compiled"] = options.compiled.resolve(), sys.executable
         peer = stack.enter_context(redis(stack.enter_context(fresh_directory(root))))
         for name in options.only.split(","):
             with ExitStack() as fresh:

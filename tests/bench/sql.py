@@ -48,13 +48,17 @@ def _timed(node: Node, arguments: list[str], output: Path) -> tuple[float, float
     return time.perf_counter() - began, cpu_s() - cpu_before
 
 
-def _measure(node: Node, file: Path, records: int, rounds: int) -> None:
+def compare(node: Node, file: Path) -> tuple[tuple[float, float], tuple[float, float]]:
+    """Return the elapsed and CPU seconds of ``ayder sql``, and those of DuckDB."""
     ours_csv, theirs_csv = file.with_name("ayder.csv"), file.with_name("duckdb.csv")
-    ours, theirs = [], []
-    for _ in range(rounds):
-        ours.append(_timed(node, ["-m", "ayder", "sql", _QUERY.format("orders"), "-o", "csv", "-s", node.url], ours_csv))
-        theirs.append(_timed(node, ["-c", _DUCKDB, _QUERY.format(f"'{file}'"), str(theirs_csv)], Path(os.devnull)))
+    ours = _timed(node, ["-m", "ayder", "sql", _QUERY.format("orders"), "-o", "csv", "-s", node.url], ours_csv)
+    theirs = _timed(node, ["-c", _DUCKDB, _QUERY.format(f"'{file}'"), str(theirs_csv)], Path(os.devnull))
     assert sorted(ours_csv.read_bytes().splitlines()) == sorted(theirs_csv.read_bytes().splitlines()), "the results differ"
+    return ours, theirs
+
+
+def _measure(node: Node, file: Path, records: int, rounds: int) -> None:
+    ours, theirs = zip(*(compare(node, file) for _ in range(rounds)), strict=True)
     (wall, cpu), (their_wall, their_cpu) = (map(min, zip(*times, strict=True)) for times in (ours, theirs))
     print(
         f"{records:,} records: ayder sql {wall:.2f} s ({cpu:.2f} CPU s), DuckDB {their_wall:.2f} s ({their_cpu:.2f} CPU s); "

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import argparse
 import hmac
+import itertools
 import json
 import secrets
 import statistics
 import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.bench import wrk
 from tests.bench.node import Node, free_port, fresh_directory, interpreter_line
@@ -20,6 +24,7 @@ from tests.bench.records import Loader
 from tests.bench.requirements import require
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
 from tests.support.nginx import running_nginx
+from tests.support.waiting import wait_for
 
 SCRIPT = Path(__file__).with_name("webhooks.lua")
 BODY = json.dumps({"action": "opened", "text": "x" * 990})
@@ -30,51 +35,53 @@ HEADS = {
 }
 
 
-def inbound(directory: Path, seconds: float, rounds: int) -> None:
+def inbound(directory: Path, seconds: float, rounds: int, names: Sequence[str] = tuple(HEADS)) -> dict[str, list[float]]:
+    """Return the median rate and CPU time per request, in microseconds, of each kind of request."""
     hook = inline(name="a", topic="in", scheme="github", secret_files=[secret_file(directory, "secret", SECRET)])
-    found: dict[str, list[tuple[float, float]]] = {name: [] for name in HEADS}
+    found: dict[str, list[tuple[float, float]]] = {name: [] for name in names}
     with Node(directory, webhooks__in=hook) as node:
         node.create_topic("in", 8)
         for _ in range(rounds):
-            for name, head in HEADS.items():
+            for name in names:
                 rest = f"Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {len(BODY)}\r\n\r\n{BODY}"
-                (directory / "request").write_bytes(f"{head}: {secrets.token_hex(14)}########\r\n{rest}".encode())
+                (directory / "request").write_bytes(f"{HEADS[name]}: {secrets.token_hex(14)}########\r\n{rest}".encode())
                 environment = {"REQUEST": str(directory / "request"), "LOAD_LUA": str(wrk.LUA)}
                 before = node.cpu_s()
                 seen = wrk.Run(node.url, ["/"], 64, seconds, environment, SCRIPT).result()
                 assert not seen.failed, seen
                 found[name].append((seen.requests_per_s, (node.cpu_s() - before) * 1e6 / seen.requests))
-    medians = {name: [statistics.median(column) for column in zip(*runs, strict=True)] for name, runs in found.items()}
-    for name, (rate, spent_us) in medians.items():
-        print(
-            f"{name:8} {rate:>8,.0f}/s, {rate / medians['produce'][0]:.2f} × produce, {spent_us:.1f} µs of CPU each", flush=True
-        )
+    return {name: [statistics.median(column) for column in zip(*runs, strict=True)] for name, runs in found.items()}
 
 
-def outbound(directory: Path, seconds: float, backlog: int) -> None:
-    files, port = [secret_file(directory, "secret", SECRET)], free_port()
+class Delivered(NamedTuple):
+    per_s: float
+    cpu_us: float
+    memory_mb: float
+
+
+@contextmanager
+def backlog(directory: Path, records: int) -> Iterator[Callable[[int, float], Delivered]]:
+    """Yield a function that starts a node with a new hook of some concurrency, and measures it for some seconds."""
+    require("nginx")
+    files, port, groups = [secret_file(directory, "secret", SECRET)], free_port(), itertools.count()
     with Node(directory) as node:
         node.create_topic("out", 8)
-        Loader(node.port, "out", range(8), lines=1000, connections=8).load(backlog)
-    with Node(directory) as node:
-        print(f"{backlog:,} records, no hook: {node.rss_mb():.0f} MB", flush=True)
+        Loader(node.port, "out", range(8), lines=1000, connections=8).load(records)
+
+    def deliver(concurrency: int, seconds: float) -> Delivered:
+        url = f"http://127.0.0.1:{port}/"
+        hook = inline(topic="out", group=f"g{next(groups)}", url=url, secret_files=files, concurrency=concurrency)
+        with Node(directory, webhooks__out=hook) as node:
+            wait_for(lambda: status(node)["delivered"] > 2 * concurrency, "nothing is delivered", 60)
+            first, cpu_s, started = status(node)["delivered"], node.cpu_s(), time.perf_counter()
+            time.sleep(seconds)
+            last = status(node)
+            assert last["pending"] and not last["failed"], last
+            count = last["delivered"] - first
+            return Delivered(count / (time.perf_counter() - started), (node.cpu_s() - cpu_s) * 1e6 / count, node.rss_mb())
+
     with running_nginx(directory, f"server {{ listen 127.0.0.1:{port}; keepalive_requests 1000000; return 204; }}", port):
-        for concurrency in (8, 64):
-            url = f"http://127.0.0.1:{port}/"
-            hook = inline(topic="out", group=f"g{concurrency}", url=url, secret_files=files, concurrency=concurrency)
-            with Node(directory, webhooks__out=hook) as node:
-                time.sleep(0.5)
-                first, cpu_s, started = status(node)["delivered"], node.cpu_s(), time.perf_counter()
-                time.sleep(2 * seconds)
-                last = status(node)
-                assert not last["failed"], last
-                count = last["delivered"] - first
-                print(
-                    f"outbound, concurrency {concurrency:2}: {count / (time.perf_counter() - started):>6,.0f}/s, "
-                    f"{(node.cpu_s() - cpu_s) * 1e6 / count:.0f} µs of CPU each, {node.rss_mb():.0f} MB, "
-                    f"{last['pending']:,} waiting",
-                    flush=True,
-                )
+        yield deliver
 
 
 def status(node: Node) -> dict:
@@ -91,10 +98,14 @@ def main() -> None:
     require("wrk", "nginx")
     print(interpreter_line(), flush=True)
     with fresh_directory(options.data_root.resolve()) as directory:
-        inbound(directory, options.seconds, options.rounds)
+        medians = inbound(directory, options.seconds, options.rounds)
+    for name, (rate, spent_us) in medians.items():
+        print(f"{name:8} {rate:>8,.0f}/s, {rate / medians['produce'][0]:.2f} × produce, {spent_us:.1f} µs of CPU each")
     if options.backlog:
-        with fresh_directory(options.data_root.resolve()) as directory:
-            outbound(directory, options.seconds, options.backlog)
+        with fresh_directory(options.data_root.resolve()) as directory, backlog(directory, options.backlog) as deliver:
+            for concurrency in (8, 64):
+                per_s, cpu_us, memory_mb = deliver(concurrency, 2 * options.seconds)
+                print(f"outbound, concurrency {concurrency:2}: {per_s:>6,.0f}/s, {cpu_us:.0f} µs of CPU each, {memory_mb:.0f} MB")
 
 
 if __name__ == "__main__":

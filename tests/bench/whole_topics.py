@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import duckdb
 
@@ -54,7 +54,14 @@ def load_join(node: Node, directory: Path, records: int, encodings: tuple[str, s
                 node.call("POST", target, body)
 
 
-def measure_join(node: Node, directory: Path, name: str, encodings: tuple[str, str]) -> None:
+class Joined(NamedTuple):
+    rows: int
+    cpu_s: float
+    duckdb_cpu_s: float
+    added_mb: float
+
+
+def measure_join(node: Node, directory: Path, encodings: tuple[str, str]) -> Joined:
     """Read the join in pages, and compare it with DuckDB."""
     body: dict[str, Any] = {
         "on": {"left_key": "k", "right_key": "k"},
@@ -86,11 +93,7 @@ def measure_join(node: Node, directory: Path, name: str, encodings: tuple[str, s
         ).fetchall()
         theirs_s = time.process_time() - began
     assert sorted(pairs) == sorted(expected)
-    print(
-        f"{name}: {len(pairs):,} rows in {len(memory)} pages, CPU {ours_s:.2f} s, {ours_s / theirs_s:.1f} times DuckDB's "
-        f"{theirs_s:.2f} s; memory +{memory[0]:.0f} MB after the first page, at most +{max(memory):.0f} MB",
-        flush=True,
-    )
+    return Joined(len(pairs), ours_s, theirs_s, max(memory))
 
 
 def measure_window(node: Node, records: int) -> None:
@@ -126,7 +129,8 @@ def main() -> None:
                 continue
             encodings = ("json", "json") if name == "join" else ("avro", "proto")
             load_join(node, directory, options.records, encodings)
-            measure_join(node, directory, name, encodings)
+            rows, ours_s, theirs_s, added_mb = measure_join(node, directory, encodings)
+            print(f"{name}: {rows:,} rows, CPU {ours_s:.2f} s, {ours_s / theirs_s:.1f} times DuckDB's; memory +{added_mb:.0f} MB")
 
 
 if __name__ == "__main__":

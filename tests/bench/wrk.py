@@ -43,6 +43,12 @@ class Seen:
     failed: int
     requests: int = 0
 
+    def checked(self) -> Seen:
+        """Return these figures, or raise ``RuntimeError`` if a request failed or none was made."""
+        if self.failed or not self.records_per_s:
+            raise RuntimeError(f"the load failed: {self}")
+        return self
+
     def __str__(self) -> str:
         unit = "/s" if self.records_per_s == self.requests_per_s else "records/s"
         failed = f"  FAILED {self.failed}" if self.failed else ""
@@ -108,15 +114,15 @@ def produce(url: str, *, connections: int, seconds: float, topic: str = "bench",
     return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=VALUE)
 
 
-def produce_app(url: str, *, connections: int, seconds: float) -> Seen:
+def produce_app(url: str, *, connections: int, seconds: float, is_idempotent: bool = False, query: str = "") -> Seen:
     """Produce one record per request, as a typical application does."""
     return fire(
         url,
-        ["/broker/topics/bench/produce"],
+        [f"/broker/topics/bench/produce{query}"],
         connections=connections,
         seconds=seconds,
         METHOD="POST",
-        FEATURES=APP,
+        FEATURES=f"{APP},idempotency_key" if is_idempotent else APP,
         BODY_LINE=VALUE,
     )
 
