@@ -57,7 +57,8 @@ class _AliasLoader:
 
 def _resolve(module: str, name: str) -> Any:
     """Return the object that an earlier release had as ``name`` in ``module``."""
-    for (old_module, new_module), names in MOVED_NAMES.items():
+    # Every ``from module import ...`` looks for ``__path__``, which is not in the table.
+    for (old_module, new_module), names in MOVED_NAMES.items() if name != "__path__" else ():
         if old_module != module:
             continue
         for entry in names.split():  # "old=new", or a single name if it is unchanged
