@@ -55,7 +55,12 @@ async def test_only_the_retained_records_of_other_topics_keep_the_key(virtual_ti
         assert holding(tmp_path, *written["a"], *written["b"]) == []
         page = await client.get("/broker/topics/c/0/records?from=earliest")
         assert [message["value"].encode() for message in page["messages"]] == retained["c"]
+        await produce(client, "c", b"secret-last")
+        await ballast(client)
+        await cover(client)
+        await client.post("/admin/compact")
         await client.call("DELETE", "/broker/topics/c", ok=200)
+        assert holding(tmp_path, b"secret-last")
         await erased(client, await begin_erasure(client, "*"))
         assert holding(tmp_path, KEY, b"secret") == []
 
