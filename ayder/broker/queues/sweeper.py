@@ -75,7 +75,7 @@ class QueueSweeper:
                     self._clock_corrected()
                 sweep_at = trio.current_time() + _INTERVAL_S
                 unfinished = list(self._state.queues.by_id.values())
-                while unfinished and self._driver.ready and trio.current_time() < sweep_at:
+                while unfinished and trio.current_time() < sweep_at:
                     unfinished = await self._sweep_each(unfinished)
 
     async def _sweep_each(self, queues: list[Queue]) -> list[Queue]:
