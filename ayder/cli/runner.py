@@ -8,6 +8,7 @@ on success. To exit with another code, it returns that code or raises ``CommandE
 from __future__ import annotations
 
 import argparse
+import gc
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -58,7 +59,10 @@ def run(name: str, arguments: list[str]) -> int:
     """Run the command ``name`` with the given arguments and return its exit code."""
     prepare_streams()
     try:
-        options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), arguments)
+        gc.disable()  # the imports create many objects and little garbage
+        module = import_module(f"ayder.cli.{module_of(name)}")
+        gc.enable()
+        options = _parse(name, module, arguments)
         with ExitStack() as options.closing:
             code: int = options.run(options) or DONE
         sys.stdout.flush()

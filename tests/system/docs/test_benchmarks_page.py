@@ -1,0 +1,30 @@
+"""The benchmarks can write every table of their page, and the README's."""
+
+import pytest
+
+from tests.bench import page
+from tests.bench.node import REPOSITORY
+from tests.bench.sections import SECTIONS
+
+
+def regions(path):
+    return sorted(match[2] for match in page.REGION.finditer(path.read_text()))
+
+
+def test_each_section_has_one_region():
+    assert regions(REPOSITORY / page.PAGE) == sorted([*SECTIONS, "setup"])
+    assert regions(REPOSITORY / page.README) == ["headlines"]
+
+
+def test_only_the_named_regions_are_replaced(tmp_path):
+    text = "<!-- measured: a -->\n\n{}\n\n<!-- end -->\nprose\n<!-- measured: b -->\n\nkept\n\n<!-- end -->\n"
+    (path := tmp_path / "page.md").write_text(text.format("old"))
+    page.fill(path, {"a": "new"})
+    assert path.read_text() == text.format("new")
+
+
+@pytest.mark.parametrize(
+    ("value", "digits", "text"), [(21_437, 3, "21,400"), (0.4149, 2, "0.41"), (9.96, 2, "10"), (4, 2, "4.0")]
+)
+def test_figures_are_rounded(value, digits, text):
+    assert page.figure(value, digits) == text
