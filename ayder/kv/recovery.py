@@ -32,9 +32,10 @@ from ayder.kv.lmdb.backend import LmdbKv
 from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex
-from ayder.model.errors import CorruptLog, LostBytes, NewerFormat
+from ayder.model.errors import CorruptLog, DamagedSegment, LostBytes, NewerFormat
 from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import CheckpointStore, LogStore, StorageFull
+from ayder.storage.segments.record_copy import repairs_segments
 
 logger = logging.getLogger("ayder.kv_recovery")
 
@@ -336,17 +337,37 @@ def _chunks(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]
         yield chunk
 
 
-def catch_up(store: KvStateMachine, log: LogStore, until: LogIndex, log_time_ms: int = 0) -> None:
-    """Apply the log up to ``until``, whose log time is ``log_time_ms``, to the KV store alone. Raises ``CorruptLog``."""
-    first = max(store.applied_index + 1, log.first_index)
+def catch_up(
+    store: KvStateMachine, log: LogStore, until: LogIndex, log_time_ms: int = 0, checkpoints: CheckpointStore | None = None
+) -> None:
+    """Apply the log up to ``until``, whose log time is ``log_time_ms``, to the KV store alone. Raises ``CorruptLog``.
+
+    With ``checkpoints``, a damaged entry is skipped, provided that the store then matches the fingerprint in the checkpoint at
+    ``until``. The entry cannot have changed a key in that case.
+    """
+    first, skipped = max(store.applied_index + 1, log.first_index), None
+    last = until
     while first <= until:
-        entries = log.read_entries(first, until, _REPLAY_BYTES)
+        try:
+            entries = log.read_entries(first, max(first, last), _REPLAY_BYTES)
+        except DamagedSegment as damage:
+            if checkpoints is None:
+                raise
+            if last > first:
+                last = first  # read one entry at a time, to find the damaged one
+            else:
+                first, last, skipped = first + 1, until, skipped or damage
+            continue
         for entry in entries:
             store.replay(entry)
-        if store.dirty_bytes >= _FLUSH_BYTES and not store.backend.shortage:
+        if store.dirty_bytes >= _FLUSH_BYTES and not store.backend.shortage and skipped is None:
             _try_flush(store)
         first = entries[-1].index + 1
     store.skip_to(until, log_time_ms)
+    if skipped is not None and checkpoints is not None and store.mark_at(until) != checkpoints.keys_mark(until):
+        if repairs_segments(log):
+            log.give_up_repair(str(skipped))
+        raise skipped
     _try_flush(store)
 
 

@@ -105,7 +105,7 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
     """
     log, checkpoints = data.log, data.checkpoints
     checkpoint_index = load_checkpoint(state, log, checkpoints)
-    catch_up(data.kv, log, checkpoint_index, state.log_time_ms)
+    catch_up(data.kv, log, checkpoint_index, state.log_time_ms, checkpoints)
     require_matching_kv(data.kv, log, checkpoints, checkpoint_index)
     memberships = logged_memberships(config, log, checkpoint_index)
     is_member = members.check_identity(config, log, state.membership, memberships, data.member_file)
