@@ -13,8 +13,8 @@ from ayder.node.restore import restore
 from tests.system.aging.application import Feature
 from tests.system.aging.nodes import ENTRY
 
-EXPECTED_WARNINGS = ("queue", "continuous query", "the clock was set")
-"""The application does let queues and queries fall behind, and does set the clock."""
+EXPECTED_WARNINGS = ("queue", "continuous query", "the clock was set", "schedules cannot fire")
+"""The application does let queues and queries fall behind, and does set the clock, for which a schedule then waits."""
 
 
 class Restarts(Feature):
