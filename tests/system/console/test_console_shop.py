@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.server import Server
+from tests.support.waiting import wait_for
 from tests.system.console.chromium import CHROMIUM
 from tests.system.console.helpers import Node, go, sign_in
 from tests.system.console.shop import add_jobs
@@ -297,6 +298,9 @@ def test_deletions_ask_first_and_say_how_much(browser, shop, snap):
     snap("retention")
     browser.click("dialog button", "Set retention")
     browser.see("Records\n104")
+    browser.click("label", "Keep unfinished jobs")
+    browser.click("button", "Set retention")
+    wait_for(lambda: shop.call("GET", "/broker/topics/blobs")["retention"].get("keep_unfinished"))
 
 
 def test_a_result_that_lost_records_to_retention_is_marked_incomplete(browser, shop):

@@ -31,6 +31,7 @@ _ENDPOINTS: Final = {
     "history": "/metrics/history",
     "streams": "/streams?consistency=local",
 }
+QUEUE_PROBLEMS: Final = "/broker/queues?problems=1&limit=1000&forward=1"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -105,7 +106,7 @@ def _inspect_node(options: Options) -> dict[str, Any]:
         raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
     if not data["ready"]["reasons"]:  # this request needs a leader and a topic scope, so it is optional
         with suppress(NoResponse, ValueError):
-            status, body = get(url, "/broker/queues?problems=1&limit=1000&forward=1", target.token, timeout_s=timeout_s)
+            status, body = get(url, QUEUE_PROBLEMS, target.token, timeout_s=timeout_s)
             if status == 200:
                 data["queues"] = json.loads(body)["queues"]
     if "nodes" in data:
