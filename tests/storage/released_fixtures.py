@@ -61,4 +61,4 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert await controlled_jobs(client) == expected["controlled jobs"]
         assert await level_3_contents(client) == expected["level 3"]
     if "level 4" in expected:
-        assert await level_4_contents(client, "kept") == expected["level 4"]
+        assert await level_4_contents(client) == expected["level 4"]
