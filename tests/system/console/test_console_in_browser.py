@@ -103,6 +103,7 @@ def test_records_are_merged_by_timestamp_and_tailed_live(browser: Browser, node:
 
 def test_kv_edits_use_compare_and_set(browser: Browser, node: Node) -> None:
     node.call("PUT", "/kv/app/limits%2Fdaily", b"10")
+    first = node.call("GET", "/kv/app/limits/daily")["cas"]
     sign_in(browser, node)
     browser.click("nav a", "KV store")
     browser.click("td a", "app")
@@ -110,13 +111,13 @@ def test_kv_edits_use_compare_and_set(browser: Browser, node: Node) -> None:
     browser.fill("Value", "11")
     browser.click("button", "Save")
     browser.see("limits/daily was saved.")
-    browser.see("Version\n2")
-    assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTE=", "cas": 2}
+    browser.see(f"Version\n{first + 1}")
+    assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTE=", "cas": first + 1}
     node.call("PUT", "/kv/app/limits%2Fdaily", b"12")
     browser.fill("Value", "13")
     browser.click("button", "Save")
     browser.see("cas_mismatch")
-    assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTI=", "cas": 3}
+    assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTI=", "cas": first + 2}
     browser.click("button", "Reload")
     browser.until("document.querySelector('textarea').value === '12'")
     browser.click("button", "Delete key")
