@@ -18,8 +18,8 @@ from ayder.model.work_meter import WorkMeter
 
 MAX_INLINE_BYTES: Final = 256 << 10
 """Maximum size of a JSON body that is decoded on the event loop, which takes at most about 20 ms."""
-_MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
-"""Maximum size of a queue request body that is decoded on the event loop. It fits an acknowledgement of 10,000 receipts."""
+_MAX_INLINE_QUEUE_BYTES: Final = 96 << 10
+"""Maximum size of a queue request body that is decoded on the event loop. It fits about 2,800 receipts, which take 8 ms."""
 
 _Decode = Callable[[bytes], Any]
 Handler = Callable[[Context, Request, tuple[bytes, ...]], HandlerResult]

@@ -40,8 +40,17 @@ SLACK = 16 * MIB
 STATED_BUDGETS = {
     "/decode ": 192 * MIB,  # 64 MiB of decoded values, which are escaped and then copied into the response
     "value_of_many_items['proto', 'binary'": 128 * MIB,  # the Protobuf library allocates every field of an empty message
+    " csv_": 128 * MIB,  # every row repeats the column names, up to the maximum size of a write, which is then copied
+    " transaction_of_cursors": 8 * MIB,  # a cursor stands for a commit in every partition, up to 10,000 in all
+    " many_dead_letters": 96 * MIB,  # the records that are moved, which the body only names
+    " redrive_of_": 96 * MIB,
+    " /schemas/": 8 * MIB,  # a compiled schema of up to 2,000 parts
 }
 """The memory that one request may take regardless of its size, by a part of its label. The manual states these."""
+LONGER_STEPS_S = {
+    " transaction_of_": 0.3,  # a transaction is checked in one step and applied in one step, which makes it atomic
+}
+"""The exceptions to ``MAX_STEP_S``, by a part of the request's label."""
 _MAX_VARIANTS = 16
 
 
@@ -106,13 +115,13 @@ class CostRunner:
         with ThreadPoolExecutor(copies) as pool:
             statuses = set(pool.map(self._send, [wire] * copies))
         cost = Cost(statuses=statuses, **self._report())
-        alone = max([MAX_FACTOR * sample.size, *(size for part, size in STATED_BUDGETS.items() if part in sample.label)])
+        alone = _limit(sample, MAX_FACTOR * sample.size, STATED_BUDGETS)
         allowed = SLACK + min(copies * alone, alone + SHARED_BUDGET)
         summary = (
             f"{copies} x {sample.label}: {sample.size // KIB} KiB, {statuses}, {cost.memory // MIB} MiB of {allowed // MIB}, "
             f"step of {cost.step_s * 1000:.0f} ms in {cost.task.rpartition('.')[2]}"
         )
-        is_too_costly = cost.memory > allowed or cost.step_s > MAX_STEP_S or 500 in statuses
+        is_too_costly = cost.memory > allowed or cost.step_s > _limit(sample, MAX_STEP_S, LONGER_STEPS_S) or 500 in statuses
         print("TOO COSTLY" if is_too_costly else "ok", summary, flush=True)
         if is_too_costly:
             self.findings.append(summary)
@@ -162,6 +171,10 @@ class CostRunner:
             connection.settimeout(TIMEOUT_S)
             connection.connect(address_of(self._server.pid))
             return json.loads(connection.recv(4096))
+
+
+def _limit(sample: Sample, usual: float, exceptions: dict[str, float]) -> float:
+    return max([usual, *(limit for part, limit in exceptions.items() if part in sample.label)])
 
 
 def variants(case: Case) -> list[dict]:
