@@ -106,6 +106,11 @@ class Flip(NamedTuple):
     def is_in_index(self):
         return self.span in self.layout.indexes
 
+    def is_in(self, content):
+        """Return whether ``content`` is the damaged file, or a copy of it."""
+        is_same_file = content is not None and content[-TRAILER_BYTES:] == self.trailer
+        return is_same_file and content[self.position] == self.damaged_byte
+
     def __repr__(self):
         kind = "index" if self.is_in_index else "chunk" if self.layout.is_packed else "frame"
         records = self.span.records
@@ -121,15 +126,10 @@ class BitRot:
 
     def remaining(self, member=None):
         """Return the flips that are still in the files, of all members or of one."""
-        present = [flip for flip in self._flips if self._is_present(flip)]
+        present = [flip for flip in self._flips if flip.is_in(self._read(flip.path))]
         replaced = sorted({(flip.member, flip.path) for flip in self._flips} - {(flip.member, flip.path) for flip in present})
         self._flips = present + [hole for file in replaced for hole in self._holes(*file)]
         return [flip for flip in self._flips if member in (None, flip.member)]
-
-    def _is_present(self, flip):
-        content = self._read(flip.path)
-        is_same_file = content is not None and content[-TRAILER_BYTES:] == flip.trailer
-        return is_same_file and content[flip.position] == flip.damaged_byte
 
     def _holes(self, member, path):
         content = self._read(path)

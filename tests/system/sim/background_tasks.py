@@ -164,6 +164,7 @@ class BackgroundTasks:
             may_be_damaged = world.spoils or world.key_losses or (world.knobs.rot and world.knobs.wipe < 1)
             assert may_be_damaged, ("R-15: an undamaged snapshot was rejected", self._node, error)
             raise
+        world.decay.snapshot_accepted(self._node, *snapshot)
 
     def check_bounds(self) -> None:
         """Check that the memory used by the KV store and by snapshot transfers stays within its limits."""
