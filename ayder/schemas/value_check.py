@@ -20,7 +20,7 @@ import trio
 
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import run_schema_work
+from ayder.schemas.codecs import run_schema_work, without_traceback
 from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
 from ayder.schemas.errors import SchemaRefused, Undecodable
@@ -137,7 +137,7 @@ class SchemaCheck:
             if checker.codec is None and len(value) <= SMALL_BYTES:
                 checker.codec = await run_schema_work(checker.build, checker.registered.content.text)
             if not checker.is_cheap(value):
-                await trio.to_thread.run_sync(checker.check_in_worker, value)
+                await trio.to_thread.run_sync(without_traceback, partial(checker.check_in_worker, value))
                 return
         checker.check(value)
 

@@ -334,6 +334,7 @@ class QueryMachine(QueryTally):
                     results.append(accumulator.result())
             self.aggregates.add(group_row(keys, names, group, results))
             if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
+                self.aggregates = JsonArrayChunks()  # the error's traceback keeps this object until a garbage collection
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE,
                     f"the groups exceed {_MAX_RENDERED_BYTES} bytes; select the top groups with order by and limit, use "

@@ -44,11 +44,14 @@ STATED_BUDGETS = {
     " transaction_of_cursors": 8 * MIB,  # a cursor stands for a commit in every partition, up to 10,000 in all
     " many_dead_letters": 96 * MIB,  # the records that are moved, which the body only names
     " redrive_of_": 96 * MIB,
+    " /broker/query ": 80 * MIB,  # the working memory of a query, of which four run at once, and the records that it reads
+    " /streams/": 80 * MIB,
     " /schemas/": 8 * MIB,  # a compiled schema of up to 2,000 parts
 }
 """The memory that one request may take regardless of its size, by a part of its label. The manual states these."""
 LONGER_STEPS_S = {
     " transaction_of_": 0.3,  # a transaction is checked in one step and applied in one step, which makes it atomic
+    "{name} one_value_in_many_groups": 0.2,  # the new query, which runs in the background, processes a record in one step
 }
 """The exceptions to ``MAX_STEP_S``, by a part of the request's label."""
 _MAX_VARIANTS = 16

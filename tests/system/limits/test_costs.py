@@ -38,6 +38,7 @@ REPRESENTATIVES = [
     ("hook_form", "POST /hooks/{name}", {"filler": "accents", "size": 3 * MIB}),
     ("structured_cloud_event", "POST /hooks/{name}/{secret}", {"filler": "nesting", "field": "source"}),
     ("value_of_many_items", f"{TOPIC}/produce", {"kind": "proto", "encoding": "binary", "fields": 900, "size": 16 * KIB}),
+    ("value_of_many_items", f"{TOPIC}/decode", {"kind": "proto", "encoding": "binary", "fields": 900, "size": 16 * KIB}),
     ("values_with_a_long_field_name", f"{TOPIC}/decode", {"length": 60_000}),
     ("decoded_filler", f"{TOPIC}/decode", {"filler": "nesting", "size": 5 * MIB}),
 ]
@@ -51,7 +52,7 @@ def test_the_cost_of_representative_requests(tmp_path):
         samples = [runner.build(cases[name, route], values)[0] for name, route, values in REPRESENTATIVES]
         statuses = [runner.measure(sample).statuses for sample in samples]
         assert 200 in runner.measure(samples[0], AT_ONCE).statuses
-    assert statuses == [{200}, {400}, {400}, {200}, {200}, {200}, {200}, {200}]
+    assert statuses == [{200}, {400}, {400}, *[{200}] * 6]
     assert not runner.findings, "\n".join(runner.findings)
 
 
