@@ -45,6 +45,11 @@ def app(number: int) -> Request:
     return "POST", f"/broker/topics/bench/produce?key=user{number}%40example.org", "x" * (40 + number * 37 % 200), headers
 
 
+def idempotent(number: int) -> Request:
+    method, target, body, headers = app(number)
+    return method, target, body, headers | {"Idempotency-Key": f"{number:032x}"}
+
+
 def batch(_number: int) -> Request:
     return "POST", "/broker/topics/bench/produce-ndjson?partition=0", f"{wrk.LINE}\n" * 100, {}
 
@@ -57,6 +62,7 @@ WORKLOADS = {
     "pages of 100, 8 connections": Workload(page, 8, 40),
     "app, 1 connection": Workload(app, 1, 400),
     "app, 64 connections": Workload(app, 64, 20),
+    "idempotent app, 64 connections": Workload(idempotent, 64, 20),
     "batches of 100, 8 connections": Workload(batch, 8, 50),
 }
 
