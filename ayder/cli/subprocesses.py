@@ -128,19 +128,26 @@ class Supervisor:
         self._closing.close()
 
     def run(
-        self, program: Sequence[str], value: bytes | None, variables: Mapping[str, str], is_held: Callable[[], bool], ttl_s: float
+        self,
+        program: Sequence[str],
+        value: bytes | None,
+        variables: Mapping[str, str],
+        is_held: Callable[[], bool],
+        ttl_s: float,
+        must_stop: Callable[[], bool] = lambda: False,
     ) -> int:
         """Run a program until its whole process group has exited, and return the program's shell-style exit code.
 
         ``value`` is its standard input, and ``variables`` are added to its environment. It runs under a lock or lease that lasts
         ``ttl_s`` seconds. If renewals fail, ``is_held`` returns false while a third of that time is left. The program then gets
         SIGTERM, and SIGKILL at most a quarter of ``ttl_s`` later, so that it is gone before the lock or lease expires.
+        It is also stopped, with the usual grace period, once ``must_stop`` returns true.
         """
 
         def grace() -> float | None:
             if not is_held():
                 return min(self._grace_s, ttl_s / 4)
-            return self._grace_s if self.is_terminating else None
+            return self._grace_s if must_stop() or self.is_terminating else None
 
         process = _spawn(program, value, variables, 0)
         job = _Job(process, self._grace_s)

@@ -6,6 +6,7 @@ A plan is a client operation written as a generator. It yields the requests and 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import ssl
 import sys
@@ -23,15 +24,19 @@ from ayder.client.errors import AyderError
 from ayder.client.plans import (
     Effect,
     Exchange,
+    LeasedPages,
     Pages,
     Pause,
     Plan,
     PlanRunner,
+    RunPool,
     StopSignal,
     Wait,
     ending_signal,
     next_page_until_closed,
 )
+from ayder.client.pool import Attempt, Pool
+from ayder.client.stop_signals import stop_signals
 
 T = TypeVar("T")
 
@@ -59,10 +64,10 @@ class AsyncBackend:
                 runner.result = await self._wait_for(runner.effect)
         return runner.returned
 
-    async def run_or_clean_up(self, plan: Plan[None], cleanup: Callable[[BaseException], Plan[None]]) -> None:
+    async def run_or_clean_up(self, plan: Plan[T], cleanup: Callable[[BaseException], Plan[None]]) -> T:
         """Run a plan. If it is cancelled or interrupted, run ``cleanup`` briefly, ignoring its errors, and re-raise."""
         try:
-            await self.run(plan)
+            return await self.run(plan)
         except BaseException as error:
             if not isinstance(error, Exception | GeneratorExit):
                 with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(AyderError):
@@ -70,13 +75,13 @@ class AsyncBackend:
             raise
 
     async def close(self, flush: Plan[None] | None = None) -> None:
-        """Run ``flush``. Then, even if cancelled, end the iterators that wait for new data and close the connections."""
+        """End the iterators that wait for new data, run ``flush``, and close the connections even if cancelled."""
+        closed, self._closed = self._closed, StopSignal()
+        closed.set()
         try:
             if flush is not None:
                 await self.run(flush)
         finally:
-            closed, self._closed = self._closed, StopSignal()
-            closed.set()
             with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
                 await self.http.close()
 
@@ -149,9 +154,49 @@ class AsyncBackend:
                 await wakeup.wait(seconds)
             case Wait():
                 raise TypeError("the event belongs to a different backend")
+            case RunPool(pool, stops_on_signals):
+                with stop_signals.stopping(pool) if stops_on_signals else nullcontext():
+                    await self._run_pool(pool)
             case _:
                 assert_never(effect)
         return None
+
+    async def _run_pool(self, pool: Pool) -> None:
+        """Run a pool. Its tasks are shielded, so that a cancellation stops it in order, as if the grace period had ended."""
+        scopes = [anyio.CancelScope(shield=True) for _ in pool.sources]
+
+        async def loop(source: Any, scope: anyio.CancelScope) -> None:
+            with scope:  # when asyncio shuts down, it cancels even shielded tasks
+                await self.run_or_clean_up(pool.loop(source, start), source.interrupted)
+
+        def start(attempt: Attempt) -> None:
+            scope = anyio.CancelScope(shield=True)
+            attempt.cancel = scope.cancel
+            tasks.start_soon(_call_handler, pool, attempt, scope)
+
+        async with anyio.create_task_group() as tasks:
+            for source, scope in zip(pool.sources, scopes, strict=True):
+                tasks.start_soon(loop, source, scope)
+            try:
+                await self.run(pool.supervise())
+            finally:
+                pool.stop(at_once=True)
+                with anyio.CancelScope(shield=True):
+                    await self.run(pool.supervise())
+                for scope in scopes:
+                    scope.cancel()
+
+
+async def _call_handler(pool: Pool, attempt: Attempt, scope: anyio.CancelScope) -> None:
+    outcome: BaseException | None = None
+    with scope:
+        try:
+            if inspect.isawaitable(result := pool.handler(attempt.job)):
+                await result
+        except BaseException as error:
+            # If the attempt has not ended yet, CancelledError comes from awaiting a cancelled task: an ordinary failure.
+            outcome = RuntimeError("the handler was cancelled") if isinstance(error, asyncio.CancelledError) else error
+    attempt.returned(outcome)
 
 
 class _AsyncItems(Generic[T]):
@@ -171,7 +216,10 @@ class _AsyncItems(Generic[T]):
         if self._ended.is_set:
             raise StopAsyncIteration
         while not self._page:
-            page = await self._backend.run(next_page_until_closed(self._items, self._closed))
+            backend, items, plan = self._backend, self._items, next_page_until_closed(self._items, self._closed)
+            page = await (
+                backend.run_or_clean_up(plan, items.interrupted) if isinstance(items, LeasedPages) else backend.run(plan)
+            )
             if page is None:
                 raise StopAsyncIteration
             self._page.extend(page)

@@ -9,7 +9,7 @@ import ssl
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -19,6 +19,7 @@ import anyio.lowlevel
 
 from ayder.client.connections import (
     CHECK_INTERVAL_S,
+    LATE_REPLY_S,
     READ,
     Connection,
     ConnectionPool,
@@ -30,7 +31,7 @@ from ayder.client.connections import (
     tls_context,
 )
 from ayder.client.http1 import encode_request
-from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
+from ayder.client.plans import Broken, Exchange, Plan, PlanRunner, Reply, Unreachable
 
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], Awaitable[bool]] | None
@@ -84,15 +85,22 @@ class AsyncTransport:
         connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop, is_gone)
         if not exchange.is_repeatable:  # giving up early is useless for a request that must not be sent again
             is_gone = None
+        steps, on_late_reply = connection.exchange(exchange.method, request), exchange.on_late_reply
+        end = connection.half_close if on_late_reply else connection.abort
         try:
-            with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
-                steps = connection.exchange(exchange.method, request)
+            with exchange.stop.calling(end) if exchange.stop else nullcontext():
                 reply = await _run(steps, connection.socket, exchange.silence_s, loop, is_gone)
         except OSError as error:
             connection.close()
             raise broken(error) from None
-        except BaseException:
-            connection.close()  # a late response, as after a cancellation, must never be taken for that of the next request
+        except BaseException as error:
+            with closing(connection), suppress(OSError, Broken):  # a late response must never be taken for the next one
+                if on_late_reply and not isinstance(error, Exception | GeneratorExit):
+                    connection.half_close()
+                    with anyio.move_on_after(LATE_REPLY_S, shield=True):
+                        late: Reply | None = await _run(steps, connection.socket, LATE_REPLY_S, loop, None)
+                        if late is not None:  # Ctrl-C may have ended ``steps``
+                            on_late_reply(late)
             raise
         self._pool.release(connection)
         return reply

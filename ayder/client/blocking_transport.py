@@ -10,12 +10,13 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
 from typing import TypeAlias, TypeVar
 
 from ayder.client.connections import (
     CHECK_INTERVAL_S,
+    LATE_REPLY_S,
     READ,
     Connection,
     ConnectionPool,
@@ -27,7 +28,7 @@ from ayder.client.connections import (
     tls_context,
 )
 from ayder.client.http1 import encode_request
-from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
+from ayder.client.plans import Broken, Exchange, Plan, PlanRunner, Reply, Unreachable
 
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], bool] | None
@@ -48,14 +49,21 @@ class BlockingTransport:
         connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s, is_gone)
         if not exchange.is_repeatable:  # giving up early is useless for a request that must not be sent again
             is_gone = None
+        steps, on_late_reply = connection.exchange(exchange.method, request), exchange.on_late_reply
+        end = connection.half_close if on_late_reply else connection.abort
         try:
-            with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
-                reply = _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, is_gone)
+            with exchange.stop.calling(end) if exchange.stop else nullcontext():
+                reply = _run(steps, connection.socket, exchange.silence_s, is_gone)
         except OSError as error:
             connection.close()
             raise broken(error) from None
-        except BaseException:
-            connection.close()  # a late response must never be taken for that of the next request
+        except BaseException as error:
+            with closing(connection), suppress(OSError, Broken):  # a late response must never be taken for the next one
+                if on_late_reply and not isinstance(error, Exception):
+                    connection.half_close()
+                    late: Reply | None = _run(steps, connection.socket, LATE_REPLY_S, None)
+                    if late is not None:  # the interrupt may have ended ``steps``
+                        on_late_reply(late)
             raise
         self._pool.release(connection)
         return reply

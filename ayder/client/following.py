@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from ayder.client.errors import NotFound, Unavailable
@@ -38,15 +40,27 @@ class Following:
         self._has_missed_topic = False
         self._idle_until: float | None = None
         """When the idle timeout expires; ``None`` while the iterator is not waiting."""
+        self._running: set[object] = set()
 
     def wait_s(self, maximum: float = LONG_POLL_S) -> float:
         """Return the seconds to wait for new data next, at most ``maximum``. Starts the idle timeout if it is not running."""
         if not self.is_enabled:
             return 0.0
         now = self._policy.now()
-        if self._idle_until is None:
-            self._idle_until = now + self._idle_s
-        return max(0.001, min(maximum, self._idle_until - now))
+        until = self._idle_until  # read once, because another thread may reset it
+        if until is None or self._running:
+            until = self._idle_until = now + self._idle_s
+        return max(0.001, min(maximum, until - now))
+
+    @contextmanager
+    def busy(self, job: object) -> Iterator[None]:
+        """Suspend the idle timeout for all loops that share this object, while one of them processes a job."""
+        self._running.add(job)
+        try:
+            yield
+        finally:
+            self.received()
+            self._running.discard(job)
 
     def received(self) -> None:
         """Note that an item has arrived. The time that the caller spends on it does not count as idle."""
@@ -55,7 +69,8 @@ class Following:
     @property
     def is_over(self) -> bool:
         """Whether the iterator should end if the node has just reported that there is nothing new."""
-        return not self.is_enabled or (self._idle_until is not None and self._policy.now() >= self._idle_until)
+        until = None if self._running and self._idle_s else self._idle_until
+        return not self.is_enabled or (until is not None and self._policy.now() >= until)
 
     def execute(self, call: Call[T]) -> Plan[T]:
         """Send a request. With ``follow`` and no idle timeout, retry it until a node is available."""

@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol, cast
 
 from ayder.client.acks import AckBuffer, Messages
-from ayder.client.background import CLEANUP_TIMEOUT_S
 from ayder.client.errors import AyderError, NotFound
 from ayder.client.plans import Pause, Plan
 from ayder.client.records import as_bytes
@@ -30,6 +29,8 @@ from ayder.client.session import Session
 
 logger = logging.getLogger("ayder.client")
 
+RELEASE_S = 5.0
+"""Seconds for which a loop that is stopping tries to release its records. This allows for a leader failover."""
 _CLOSING_POLL_S = 0.005
 _abandoned: dict[JobBatch, float] = {}
 """The batches of async iterators that were dropped before their end, each with the time when its leases expire anyway."""
@@ -87,6 +88,15 @@ class JobBatch:
         except KeyError:
             return None
 
+    def put_back(self, message: Mapping[str, Any]) -> None:
+        """Undo ``take``."""
+        self._waiting[message["receipt"]] = message
+
+    def abandon_with(self, message: Mapping[str, Any]) -> None:
+        """Close the batch, and also release a record that the caller took but never started."""
+        self.put_back(message)
+        self.abandon()
+
     def check_before_next(self) -> None:
         """Make the next ``take`` verify the leases. With ordering by partition, a nack ends the leases of later records."""
         self._needs_check = True
@@ -118,14 +128,14 @@ class JobBatch:
             yield from self._post("release", timeout, receipts=list(waiting)[::-1], worker=worker)
             if leave:
                 self.owns_partitions = False
-        except (NotFound, GeneratorExit) as error:
-            # The request was cancelled, or the server is version 0.2.0, which has no such endpoint. Keep the records.
+        except (AyderError, GeneratorExit) as error:
+            # Keep the records, so that a later call can try again.
             self._waiting.update(waiting)
             self.check_before_next()
             if isinstance(error, GeneratorExit):
                 raise
-        except AyderError as error:
-            logger.warning("cannot release %d prefetched record(s), so their leases must expire: %s", len(waiting), error)
+            if not isinstance(error, NotFound):  # version 0.2.0 has no such endpoint
+                logger.warning("cannot release %d prefetched record(s), so their leases may expire: %s", len(waiting), error)
 
     def discard(self, timeout: float) -> Plan[None]:
         """Return the records to the queue, and forget them even if that fails.
@@ -140,11 +150,11 @@ class JobBatch:
         # Wait for any concurrent call. Otherwise our caller's next receive request might arrive before the records are back.
         while self.session.policy.now() < self._closing_until:
             yield Pause(_CLOSING_POLL_S)
-        self._closing_until = self.session.policy.now() + CLEANUP_TIMEOUT_S
+        self._closing_until = self.session.policy.now() + RELEASE_S
         try:
             if self.owns_partitions and self._acks is not None and self._pid == os.getpid():
                 yield from self._acks.flush()  # a worker keeps a partition as long as it holds a lease on it
-            yield from self.release(CLEANUP_TIMEOUT_S, leave=True)
+            yield from self.release(RELEASE_S, leave=True)
             _abandoned.pop(self, None)
         finally:
             self._closing_until = -math.inf
@@ -160,10 +170,10 @@ class JobBatch:
                 if expires_at < now:
                     _abandoned.pop(batch, None)
             _abandoned[self] = now + self._lease
-            cast("_AsyncBackend", backend).run_soon(self.close, CLEANUP_TIMEOUT_S)
+            cast("_AsyncBackend", backend).run_soon(self.close, RELEASE_S)
             return
         try:  # in another thread, because a garbage collection can interrupt code that holds the client's locks
-            backend.start(self._close_in_background()).join(2 * CLEANUP_TIMEOUT_S)
+            backend.start(self._close_in_background()).join(2 * RELEASE_S)
         except RuntimeError:  # the interpreter is shutting down
             backend.run(self.close())
 

@@ -6,7 +6,8 @@ from contextlib import suppress
 
 import anyio
 import pytest
-from opentelemetry import baggage, context, trace
+from opentelemetry import baggage, context, propagate, trace
+from opentelemetry.propagators.textmap import TextMapPropagator, default_getter
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -44,6 +45,40 @@ SENDS = {
     "batch": lambda client, name, **more: client.topic(name).send_batch(["x"], **more),
     "transaction": in_transaction,
 }
+
+
+class Capitals(TextMapPropagator):
+    fields = frozenset({"X-Span"})
+
+    def inject(self, carrier, context=None, setter=None):
+        span = trace.get_current_span(context).get_span_context()
+        carrier["X-Span"] = f"{span.trace_id}-{span.span_id}"
+
+    def extract(self, carrier, context=None, getter=default_getter):
+        assert "X-Span" in getter.keys(carrier)
+        span = trace.SpanContext(*map(int, getter.get(carrier, "X-Span")[0].split("-")), True, trace.TraceFlags(1))
+        return trace.set_span_in_context(trace.NonRecordingSpan(span), context)
+
+
+@pytest.mark.parametrize("way", [*SENDS, "producer"])
+def test_a_handler_continues_the_trace_with_any_propagator(ayder, spans, monkeypatch, way):
+    monkeypatch.setattr(propagate, "_HTTP_TEXT_FORMAT", Capitals())
+    name, seen = f"capitals-{way}", []
+    ayder.topic(name).create(1)
+    SENDS.get(way, with_producer)(ayder, name)
+    ayder.queue(name, "g").run(lambda job: seen.append(trace.get_current_span().get_span_context()), follow=False)
+    sent, processed = spans()
+    assert (seen, processed.parent.span_id) == ([processed.context], sent.context.span_id)
+
+
+@pytest.mark.parametrize("way", SENDS)
+def test_no_propagator_affects_deduplication(ayder, spans, monkeypatch, way):
+    monkeypatch.setattr(propagate, "_HTTP_TEXT_FORMAT", Capitals())
+    name = f"capitals-twice-{way}"
+    ayder.topic(name).create(1)
+    for _ in range(2):
+        SENDS[way](ayder, name, idempotency_key=name)
+    assert len(list(ayder.topic(name).read())) == 1
 
 
 @pytest.mark.parametrize("way", [*SENDS, "producer"])

@@ -42,6 +42,7 @@ class Jobs(Feature):
             self.produce: 10, self.work: 12, self.crash_a_worker: 3, self.redrive: 4, self.read_with_cursor: 3,
             self.read_as_group: 2, self.add_partitions: 1.5, self.erase: 1, self.delete_before: 1, self.expire_records: 0.5,
             self.limit_size: 0.5, self.check_query: 0.5, self.recreate: 0.7, self.drain: 0.5, self.manage_a_queue: 0.5,
+            self.run_handlers: 3,
         }  # fmt: skip
 
     async def interrupt(self, *more):
@@ -199,6 +200,41 @@ class Jobs(Feature):
             await self.collect_dead_letters()
             queue.assert_nothing_due(self.now)
 
+    async def run_handlers(self):
+        """Process jobs with ``run``, failing some, and close the client after a few of them."""
+        queue, left, problems = self.random.choice(self.queues), self.random.randint(1, 6), []
+
+        def is_last(job):
+            """Update the model. The worker would only log a failed assertion, so it is kept for later."""
+            nonlocal left
+            try:
+                entry = self.topic.at(job.record.partition, job.record.offset)
+                self.note(" ", queue.group, entry, "attempt", job.attempt)
+                assert not entry.is_erased and job.json() == entry.value
+                queue.deliver(entry, job.attempt, self.now)
+            except AssertionError as problem:
+                problems.append(problem)
+                return True
+            if self.random.random() < 0.3:
+                queue.fail(entry, self.now)
+                job.retry(after=0)
+            else:
+                queue.finished.add(entry)
+            left -= 1
+            return not left
+
+        async def handle(job):
+            if is_last(job):
+                await client.close()
+
+        options = {"follow": False, "batch": self.random.choice([1, 3]), "lease": DELAY_S, "grace": DELAY_S, "signals": False}
+        async with self.connect() as client:
+            blocking = getattr(client, "wrapped", None)
+            handler = (lambda job: is_last(job) and blocking.close()) if blocking else handle
+            await client.queue(TOPIC, queue.group).run(handler, **options)
+        assert not problems and left >= 0
+        await self.assert_no_owners(queue)
+
     async def assert_no_owners(self, queue):
         if queue.order == "partition":
             info = await self.client.queue(TOPIC, queue.group).info()
@@ -221,7 +257,7 @@ class Jobs(Feature):
                 entry = self.topic.at(job.record.partition, job.record.offset)
                 (outcome,) = self.random.choices(list(outcomes), list(outcomes.values()))
                 self.note("   ", outcome, entry, "attempt", job.attempt)
-                job.lacks_block = False  # or a failed assertion would also cause a warning in the next test
+                job.mark_started()  # or a failed assertion would also cause a warning in the next test
                 assert entry not in erased and job.record.value, f"{queue.group} received the erased {entry}"
                 assert job.json() == entry.value
                 queue.deliver(entry, job.attempt, self.now)

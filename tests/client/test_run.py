@@ -1,0 +1,236 @@
+"""``Queue.run``: outcomes, timeouts, the grace period and signals, in threads and in tasks."""
+
+import asyncio
+import contextvars
+import os
+import signal
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import anyio
+import pytest
+
+from ayder.client import AsyncClient, Client, NotFound
+from tests.support.waiting import wait_for
+
+BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
+
+
+@pytest.fixture(autouse=True)
+def _short_polls(monkeypatch):
+    monkeypatch.setattr("ayder.client.pool.POLL_S", 0.005)
+
+
+@pytest.fixture
+def queue(ayder):
+    """A queue with the jobs a, b and c, each of which has one attempt."""
+    name = uuid.uuid4().hex
+    ayder.topic(name).create(1)
+    ayder.topic(name).send_batch(["a", "b", "c"])
+    queue = ayder.queue(name, "g")
+    queue.configure(max_attempts=1, dead_letter=f"{name}.dead")
+    return queue
+
+
+def dead(queue):
+    return {job.preview: job.reason for job in queue.list_jobs("dead")}
+
+
+def remaining(queue):
+    found = []
+    queue.run(lambda job: found.append((job.text, job.attempt)), follow=False)
+    return "".join(sorted(text * attempt for text, attempt in found))
+
+
+def run_async(node, queue, backend, handler, **options):
+    async def main():
+        async with AsyncClient(node.url) as client:
+            await client.queue(queue.topic, "g").run(handler, **options)
+
+    anyio.run(main, backend=backend)
+
+
+def test_an_exception_is_logged_and_the_worker_continues(queue, caplog):
+    queue.run(lambda job: {"a": 1, "c": 1}[job.text], follow=False, batch=3)
+    assert (dead(queue), remaining(queue)) == ({"b": "KeyError: 'b'"}, "")
+    assert "job 0:1 of topic" in caplog.text and "Traceback" in caplog.text
+
+
+def test_jobs_run_concurrently_in_the_callers_context(queue):
+    barrier, variable = threading.Barrier(3, timeout=60), contextvars.ContextVar("variable")
+    variable.set(1)
+    queue.run(lambda job: (variable.get(), barrier.wait()), concurrency=3, follow=False, worker="named")
+    assert (dead(queue), remaining(queue)) == ({}, "")
+
+
+def test_a_thread_is_reused_until_it_hangs(queue):
+    may_return, jobs, threads = threading.Event(), [], []
+
+    def handler(job):
+        jobs.append(job)
+        threads.append(threading.current_thread())
+        if job.text == "a":
+            may_return.wait(60)
+
+    queue.run(handler, timeout=0.5, follow=False)
+    assert threads[0].is_alive() and threads[0] is not threads[1] is threads[2]
+    assert [job.lost for job in jobs] == [True, False, False]
+    may_return.set()
+    wait_for(lambda: not any(thread.is_alive() for thread in threads), "a thread was left", 60)
+    assert dead(queue) == {"a": "TimeoutError: the handler did not return within 0.5 s"}
+
+
+@BACKENDS
+def test_a_task_that_times_out_ends_before_the_next_job_starts(ayder_node, queue, backend):
+    events = []
+
+    async def handler(job):
+        try:
+            if job.text == "a":
+                await anyio.sleep_forever()
+        finally:
+            events.append(job.text)
+
+    run_async(ayder_node, queue, backend, handler, timeout=0.2, follow=False)
+    assert (events, list(dead(queue))) == (["a", "b", "c"], ["a"])
+
+
+def test_awaiting_a_cancelled_task_is_an_ordinary_failure(ayder_node, queue):
+    async def handler(job):
+        (task := asyncio.create_task(asyncio.sleep(60))).cancel()
+        await task
+
+    run_async(ayder_node, queue, "asyncio", handler, follow=False)
+    assert len(dead(queue)) == 3
+
+
+@pytest.mark.parametrize(("error", "left"), [(SystemExit(1), "bc"), (SystemExit(0), "abc"), (KeyboardInterrupt(), "abc")])
+@pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
+def test_a_base_exception_stops_the_worker(ayder_node, queue, backend, error, left):
+    def handler(job):
+        raise error
+
+    with pytest.raises(type(error)):
+        queue.run(handler) if backend == "threads" else run_async(ayder_node, queue, backend, handler)
+    assert remaining(queue) == left
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
+def test_a_signal_lets_the_running_job_finish(ayder_node, queue, backend, number):
+    before = signal.getsignal(number)
+
+    def handler(job):
+        os.kill(os.getpid(), number)
+        (pool,) = signal.getsignal(number).__self__._pools
+        wait_for(lambda: pool.stopped.is_set, "the signal was ignored", 60)
+
+    queue.run(handler) if backend == "threads" else run_async(ayder_node, queue, backend, handler)
+    assert (remaining(queue), signal.getsignal(number)) == ("bc", before)
+
+
+@BACKENDS
+def test_a_second_signal_ends_the_grace_period_of_every_worker(ayder_node, queue, backend):
+    before, started = signal.getsignal(signal.SIGTERM), []
+
+    async def handler(job):
+        started.append(job)
+        if len(started) == 2:
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGINT)
+        await anyio.sleep_forever()
+
+    async def main():
+        async with AsyncClient(ayder_node.url) as client, anyio.create_task_group() as tasks:
+            for _ in range(2):
+                tasks.start_soon(lambda: client.queue(queue.topic, "g").run(handler, grace=3600))
+
+    anyio.run(main, backend=backend)
+    assert (remaining(queue), signal.getsignal(signal.SIGTERM)) == ("abc", before)
+
+
+def test_a_job_that_outlasts_the_grace_period_uses_no_attempt(ayder, queue):
+    may_return = threading.Event()
+    with ThreadPoolExecutor() as other_thread:
+        other_thread.submit(queue.run, lambda job: (ayder.close(), may_return.wait(60)), grace=0.01).result(60)
+    may_return.set()
+    assert remaining(queue) == "abc"
+
+
+def test_prefetched_jobs_are_released_while_the_last_job_runs(ayder, queue):
+    queue.configure()  # the last attempt of a job is never prefetched
+
+    def handler(job):
+        assert queue.info()["in_flight"] == 3
+        ayder.close()
+        wait_for(lambda: queue.info()["in_flight"] == 1, "the prefetched jobs are still leased", 60)
+
+    queue.run(handler, batch=3, lease=3600, grace=3600)
+    assert remaining(queue) == "bc"
+
+
+@BACKENDS
+def test_cancelling_the_worker_releases_its_jobs(ayder_node, queue, backend):
+    async def main():
+        async def handler(job):
+            asyncio_task.cancel() if backend == "asyncio" else scope.cancel()
+            await anyio.sleep_forever()
+
+        asyncio_task = asyncio.current_task() if backend == "asyncio" else None
+        async with AsyncClient(ayder_node.url) as client:
+            with anyio.CancelScope() as scope:
+                await client.queue(queue.topic, "g").run(handler)
+
+    try:
+        anyio.run(main, backend=backend)
+    except asyncio.CancelledError:
+        assert backend == "asyncio"
+    assert remaining(queue) == "abc"
+
+
+def test_the_idle_timeout_runs_only_while_no_job_does(ayder, queue):
+    queue.run(lambda job: None, follow=False)
+    ayder.topic(queue.topic).send("slow")
+    followed = threading.Event()
+
+    def handler(job):
+        if job.text == "slow":
+            followed.wait(0.2)
+            ayder.topic(queue.topic).send("next")
+            assert followed.wait(60)
+        followed.set()
+
+    queue.run(handler, concurrency=2, idle_timeout=0.05)
+    assert dead(queue) == {}
+
+
+def test_an_error_of_the_queue_is_raised(ayder):
+    with pytest.raises(NotFound):
+        ayder.queue("no-such-topic", "g").run(print, concurrency=2, follow=False)
+
+
+def test_a_handler_that_cannot_have_run_acknowledges_nothing(queue):
+    async def handler(job):
+        pass
+
+    with pytest.raises(TypeError, match="AsyncClient"):
+        queue.run(handler)
+    queue.run(lambda job: handler(job) if job.text == "a" else job.__enter__(), follow=False)
+    assert [reason.split(":")[0] for reason in dead(queue).values()] == ["TypeError", "RuntimeError", "RuntimeError"]
+
+
+@pytest.mark.parametrize("options", [{"concurrency": 0}, {"timeout": 0}, {"grace": -1}, {"timeout": float("nan")}])
+def test_invalid_options_are_rejected(options):
+    with pytest.raises(ValueError):
+        Client().queue("t", "g").run(print, **options)
+
+
+@pytest.mark.slow
+def test_jobs_are_released_through_a_failover(ayder_cluster):
+    with Client(ayder_cluster.urls) as client:
+        client.topic("t").create(1)
+        client.topic("t").send_batch(["a", "b", "c"])
+        queue = client.queue("t", "g")
+        queue.run(lambda job: (ayder_cluster.leader().kill(), client.close()), batch=3, lease=600)
+        assert remaining(queue) == "bc"
