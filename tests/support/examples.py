@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import pathlib
 import re
 import subprocess
@@ -27,7 +28,8 @@ def run(example: Example, prelude: Example, url: str, directory: pathlib.Path) -
         first = prelude.code.replace("http://127.0.0.1:1109", url)
         assert url in first
         command = ["sh", "-eu", "-c", first + example.code]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=30, check=False)
+    env = {**os.environ, "AYDER_URL": url} if example.language == "python" else None
+    done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done
     return done.stdout
 
