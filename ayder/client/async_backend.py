@@ -188,15 +188,9 @@ class AsyncBackend:
 
 
 async def _call_handler(pool: Pool, attempt: Attempt, scope: anyio.CancelScope) -> None:
-    outcome: BaseException | None = None
-    with scope:
-        try:
-            if inspect.isawaitable(result := pool.handler(attempt.job)):
-                await result
-        except BaseException as error:
-            # If the attempt has not ended yet, CancelledError comes from awaiting a cancelled task: an ordinary failure.
-            outcome = RuntimeError("the handler was cancelled") if isinstance(error, asyncio.CancelledError) else error
-    attempt.returned(outcome)
+    with scope, attempt:
+        if inspect.isawaitable(result := pool.handler(attempt.job)):
+            await result
 
 
 class _AsyncItems(Generic[T]):
