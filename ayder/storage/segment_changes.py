@@ -177,13 +177,13 @@ class SegmentChanges:
     ) -> list[RecordRange]:
         """Rewrite a damaged segment, replacing lost records with their ``copies``. Returns the records that are still lost.
 
-        The segment is removed if it retains nothing. Raises like ``rewrite``.
+        Even an empty result is kept, because a snapshot may have to end with it. Raises like ``rewrite``.
         """
         with self._sources_lock:
             self._poison.check()
             survey = self._survey(segment_id, log_starts).with_copies(copies)
             segment, files, packing = survey.segment, self._reserve.for_copies, self.packing
-            if not survey.pieces:
+            if segment_id in self._views.current.copied:
                 with self._lock:
                     self._drop(segment)
                 return []

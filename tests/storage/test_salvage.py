@@ -155,7 +155,7 @@ def test_a_rewrite_for_other_records_keeps_the_damaged_bytes():
     assert log.store.known_damage.has_segment(2)
 
 
-def test_a_segment_that_retains_nothing_is_removed_even_if_its_index_is_damaged():
+def test_a_segment_that_retains_nothing_is_emptied_even_if_its_index_is_damaged():
     log = log_in_form("packed")
     content(log, 1)[Trailer.decode(bytes(content(log, 1)[-TRAILER_BYTES:])).parts[RUNS].position] ^= 1
     restart(log)
@@ -163,7 +163,7 @@ def test_a_segment_that_retains_nothing_is_removed_even_if_its_index_is_damaged(
         log.store.repair_segment(1, log.starts, Mask(), {})
     log.starts = {uid: offset_in_second_segment(log, uid) for uid in UIDS}
     log.store.repair_segment(1, log.starts, Mask(), {})
-    assert log.sealed == [2, 3]
+    assert log.store.live_bytes(1, log.starts) == 0
     log.check(searches=False)
 
 
