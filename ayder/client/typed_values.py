@@ -2,19 +2,23 @@
 
 Such types are recognised by their attributes, so neither attrs nor pydantic is imported. Types and validators can change a value
 in too many ways to predict, so an instance is read back before it is sent, and rejected unless the result is equal.
+The exception is a field that accepts any value. Like the items of a dict, it is plain JSON, so a change only causes a warning.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 from collections import abc
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from types import UnionType
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, overload
+
+logger = logging.getLogger("ayder.client")
 
 T = TypeVar("T")
 
@@ -121,30 +125,57 @@ def _verified(value: Any, plain: T) -> T:
     kind = getattr(value, "__orig_class__", type(value))
     if getattr(kind, "__parameters__", ()):  # a generic class, whose type arguments only the reader knows
         return plain
-    problem = f"this {type(value).__name__} was not sent, because"
     try:
         copy = _decode(json.dumps(plain, allow_nan=False).encode(), kind)
     except ValueError as error:
-        raise ValueError(f"{problem} it could not be read back: {error}") from None
+        if not isinstance(error.__context__, NameError):
+            raise ValueError(f"this {type(value).__name__} was not sent, because it could not be read back: {error}") from None
+        _warn_once(type(value), f"its annotations cannot be resolved ({error.__context__})")
+        return plain
     if not _is_same(copy, value):
         changed = [name for name in _fields(type(value)) or () if not _is_same(getattr(copy, name), getattr(value, name))]
-        raise ValueError(f"{problem} {', '.join(changed) or 'it'} would be read back changed: check the types, or send a dict")
+        problem = f"{', '.join(changed) or 'it'} would be read back changed"
+        if not _is_same(copy, value, only_typed=True):
+            raise ValueError(f"this {type(value).__name__} was not sent, because {problem}: check the types, or send a dict")
+        _warn_once(type(value), problem)
     return plain
 
 
-def _is_same(first: Any, second: Any) -> bool:
-    """Compare like ``==``, except that instances of a class that does not define it are compared by their fields."""
+@lru_cache(maxsize=256)
+def _warn_once(kind: type, problem: str) -> None:
+    logger.warning("%s is sent as plain JSON, although %s", kind.__name__, problem)
+
+
+def _is_same(first: Any, second: Any, *, only_typed: bool = False) -> bool:
+    """Compare like ``==``, except that instances of a class that does not define it are compared by their fields.
+
+    With ``only_typed``, ignore the fields that accept any value.
+    """
     if first == second or type(first) is not type(second):
         return bool(first == second)
+    is_same = partial(_is_same, only_typed=only_typed)
     if isinstance(first, list | tuple):
-        return len(first) == len(second) and all(map(_is_same, first, second))
+        return len(first) == len(second) and all(map(is_same, first, second))
     if isinstance(first, dict):
-        return first.keys() == second.keys() and all(_is_same(item, second[key]) for key, item in first.items())
+        return first.keys() == second.keys() and all(is_same(item, second[key]) for key, item in first.items())
     names = _fields(type(first))
     if names is None or getattr(first, "__pydantic_private__", None) != getattr(second, "__pydantic_private__", None):
         return False
     names += getattr(second, "__pydantic_extra__", None) or ()
-    return all(_is_same(getattr(first, name, None), getattr(second, name)) for name in names)
+    if only_typed:
+        hints = _annotations(type(first))
+        names = [name for name in names if not _accepts_anything(hints.get(name, Any))]
+    return all(is_same(getattr(first, name, None), getattr(second, name)) for name in names)
+
+
+def _annotations(kind: Any) -> dict[str, Any]:
+    if hasattr(kind, "model_fields"):
+        return {name: field.annotation for name, field in kind.model_fields.items()}
+    return get_type_hints(kind)
+
+
+def _accepts_anything(annotation: Any) -> bool:
+    return annotation in (Any, object, dict, list, tuple) or any(map(_accepts_anything, get_args(annotation)))
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
@@ -167,6 +198,8 @@ def _decode(value: bytes, into: Any) -> Any:
 
 
 def _decode_nested_model(kind: type, parsed: object) -> object:
+    if kind is object:
+        return parsed
     validator = getattr(kind, "__pydantic_validator__", None)
     if validator is None:
         raise NotImplementedError(f"JSON cannot be converted to {kind.__name__}")

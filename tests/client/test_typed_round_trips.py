@@ -91,10 +91,10 @@ SCALARS += [
 ]
 NOT_IN_MODELS = [(bytes, st.binary()), (Point | Pixel | Mail | int, st.sampled_from([Point(1), Pixel(1), Mail(), 1]))]
 LOSSY = [
-    (Any, st.dates() | st.tuples(st.integers()) | st.integers()),
     (str | date, st.dates() | st.text()),
     (float, st.floats()),
-    (dict, st.dictionaries(st.integers(), st.integers(), max_size=1)),
+    (int, st.none() | st.text()),
+    (list[int], st.tuples(st.integers())),
     (pydantic.SecretStr, st.text().map(pydantic.SecretStr)),
 ]
 
@@ -136,7 +136,21 @@ def test_an_attrs_field_needs_no_type():
 
 def test_the_error_names_the_field():
     with pytest.raises(ValueError, match="the_field would be read back changed"):
-        as_bytes([as_dataclass(Any)(date(2026, 1, 1))])
+        as_bytes([as_dataclass(str)(date(2026, 1, 1))])
+
+
+@pytest.mark.parametrize("make", [as_dataclass, as_attrs, as_model])
+@pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], dict[str, object] | None])
+def test_a_field_that_accepts_any_value_is_plain_json_with_one_warning(make, annotation, caplog):
+    value = make(annotation)(the_field={"day": date(2026, 1, 1)})
+    assert as_bytes(value) == as_bytes(value) == b'{"the_field":{"day":"2026-01-01"}}'
+    (warning,) = caplog.messages
+    assert "the_field would be read back changed" in warning
+
+
+def test_a_class_whose_annotations_cannot_be_resolved_is_sent_with_a_warning(caplog):
+    assert as_bytes(as_dataclass("OnlyForTypeCheckers")(1)) == b'{"the_field":1}'
+    assert "OnlyForTypeCheckers" in caplog.text
 
 
 def test_classes_without_equality_and_generic_classes_can_be_sent():
