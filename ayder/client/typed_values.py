@@ -130,20 +130,20 @@ def _verified(value: Any, plain: T) -> T:
     except ValueError as error:
         if not isinstance(error.__context__, NameError):
             raise ValueError(f"this {type(value).__name__} was not sent, because it could not be read back: {error}") from None
-        _warn_once(type(value), f"its annotations cannot be resolved ({error.__context__})")
+        _warn_once(type(value).__name__, f"its annotations cannot be resolved ({error.__context__})")
         return plain
     if not _is_same(copy, value):
         changed = [name for name in _fields(type(value)) or () if not _is_same(getattr(copy, name), getattr(value, name))]
         problem = f"{', '.join(changed) or 'it'} would be read back changed"
         if not _is_same(copy, value, only_typed=True):
             raise ValueError(f"this {type(value).__name__} was not sent, because {problem}: check the types, or send a dict")
-        _warn_once(type(value), problem)
+        _warn_once(type(value).__name__, problem)
     return plain
 
 
 @lru_cache(maxsize=256)
-def _warn_once(kind: type, problem: str) -> None:
-    logger.warning("%s is sent as plain JSON, although %s", kind.__name__, problem)
+def _warn_once(class_name: str, problem: str) -> None:
+    logger.warning("%s is sent as plain JSON, although %s", class_name, problem)
 
 
 def _is_same(first: Any, second: Any, *, only_typed: bool = False) -> bool:

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic.alias_generators import to_camel
 
-from ayder.client import Record
+from ayder.client import Record, typed_values
 from ayder.client.records import as_bytes
 from tests.support.drawn import drawn
 
@@ -142,6 +142,7 @@ def test_the_error_names_the_field():
 @pytest.mark.parametrize("make", [as_dataclass, as_attrs, as_model])
 @pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], dict[str, object] | None])
 def test_a_field_that_accepts_any_value_is_plain_json_with_one_warning(make, annotation, caplog):
+    typed_values._warn_once.cache_clear()
     value = make(annotation)(the_field={"day": date(2026, 1, 1)})
     assert as_bytes(value) == as_bytes(value) == b'{"the_field":{"day":"2026-01-01"}}'
     (warning,) = caplog.messages
@@ -149,6 +150,7 @@ def test_a_field_that_accepts_any_value_is_plain_json_with_one_warning(make, ann
 
 
 def test_a_class_whose_annotations_cannot_be_resolved_is_sent_with_a_warning(caplog):
+    typed_values._warn_once.cache_clear()
     assert as_bytes(as_dataclass("OnlyForTypeCheckers")(1)) == b'{"the_field":1}'
     assert "OnlyForTypeCheckers" in caplog.text
 
