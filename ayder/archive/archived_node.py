@@ -39,6 +39,10 @@ class ArchivedNode(Protocol):
     def is_erasing(self) -> bool:
         """Whether this node still has to remove erased data from its files."""
 
+    @property
+    def repairs(self) -> int:
+        """How many damaged files this node has repaired or deleted since it started, or 0 while a segment is still damaged."""
+
     def oldest_held(self) -> LogIndex:
         """Return the index after which unarchived entries are kept. Keeping older ones would exceed ``archive.max_lag_bytes``."""
 

@@ -4,7 +4,8 @@ All calls block and run in a worker thread, one at a time.
 
 A log segment that an earlier snapshot has uploaded is referenced instead of uploaded again. Its name is not enough to recognise
 it, because a rewritten segment keeps its name. Its *identity* is therefore a hash of its trailer, the last bytes of the file,
-which depend on all the file's checksums.
+which depend on all the file's checksums. The checksum of the whole file must match too, because a repaired segment can have the
+same trailer as a damaged one that an earlier release uploaded.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ An encrypted snapshot from that release may refer to unencrypted chunks, uploade
 archive therefore does not reuse its segments.
 """
 
-KnownSegments = dict[tuple[str, int, str], ChunkedFile]
-"""Sealed segments that are already in the archive, by name, size and the hash of their trailer."""
+KnownSegments = dict[tuple[BackupPart, str], ChunkedFile]
+"""Sealed segments that are already in the archive, by name, size, checksum and the hash of their trailer."""
 
 
 class PinnedParts(Protocol):
@@ -84,7 +85,7 @@ class SnapshotWriter:
         part = self._backup.parts[number]
         if not self._chunks:
             identity = self._identity(number)
-            known = self._known.get((part.name, part.size, identity))
+            known = self._known.get((part, identity))
             if identity and known is not None:
                 self._done.append(known)
                 return True
@@ -125,7 +126,7 @@ class SnapshotWriter:
 
 
 def _segments_among(files: Iterable[tuple[BackupPart, ChunkedFile]]) -> KnownSegments:
-    return {(file_info.name, file_info.size, chunked.identity): chunked for file_info, chunked in files if chunked.identity}
+    return {(file_info, chunked.identity): chunked for file_info, chunked in files if chunked.identity}
 
 
 def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:

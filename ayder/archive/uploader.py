@@ -21,7 +21,7 @@ from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
 from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.cursor import ArchiveCursor
-from ayder.archive.layout import HistoryId, SnapshotId
+from ayder.archive.layout import HistoryId, Position, SnapshotId
 from ayder.archive.pruner import Pruner
 from ayder.archive.pruning_rules import GRACE_PERIOD_MS
 from ayder.archive.snapshot_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
@@ -68,6 +68,8 @@ class SnapshotUploader:
         self._last_attempt_segments: KnownSegments = {}
         """The segments that the last attempt uploaded, whether or not it completed."""
         self._pruned_at: float | None = None
+        self._repairs = 0
+        """The node's count of repairs when the last uploaded snapshot was taken."""
         self.busy = False
         """Set by the caller before it starts ``upload`` or ``prune`` as a task, and cleared when that task ends."""
         self.problem = ""
@@ -76,6 +78,12 @@ class SnapshotUploader:
     @property
     def unrelated(self) -> list[HistoryId]:
         return self._pruner.unrelated
+
+    def is_due(self, cursor: ArchiveCursor, applied: Position) -> bool:
+        """Return whether to upload a snapshot: on schedule, or after a repair, because the newest one may have the damage."""
+        has_new_entries = cursor.snapshot is None or applied.index > cursor.snapshot.index
+        is_repaired = self._node.repairs > self._repairs
+        return (is_repaired and has_new_entries) or cursor.snapshot_is_due(applied.timestamp_ms, applied.index)
 
     def report_snapshot(self) -> None:
         """If an upload has completed, record it in the ``cursor`` that ``upload`` was given. No thread may be using that."""
@@ -108,6 +116,7 @@ class SnapshotUploader:
         if began - self._last_attempt_at < _LIMIT_S:  # the last attempt's segments cannot have been pruned yet, so reuse them
             known |= await self._in_thread(partial(intact_segments, self._catalog, self._last_attempt_segments))
         async with self._node.pinned() as (backup, pinned):
+            repairs = self._node.repairs
             timestamp_ms = backup.log_time_ms + self._node.position().correction_ms
             name = SnapshotId(backup.index, timestamp_ms, self._new_nonce())
             writer = SnapshotWriter(self._catalog, cursor.history_id, name, backup, pinned, known, self._clock_ms)
@@ -116,7 +125,7 @@ class SnapshotUploader:
             finally:
                 self._last_attempt_at, self._last_attempt_segments = began, writer.segments
         if is_complete:
-            self._completed = (cursor, name, log_bytes)
+            self._completed, self._repairs = (cursor, name, log_bytes), max(repairs, self._repairs)
             seconds = round(trio.current_time() - began, 1)
             logger.info("snapshot archived", extra={"index": name.index, "bytes": writer.written_bytes, "seconds": seconds})
             await self._prune(cursor)

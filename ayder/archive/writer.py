@@ -204,7 +204,7 @@ class ArchiveWriter:
                 self._restorable, self._complete_at = cursor.end.index, began
             elif self._restorable is None:
                 self._restorable = 0
-            self._eraser.should_yield = cursor.snapshot_is_due(applied.timestamp_ms, applied.index)
+            self._eraser.should_yield = self._uploader.is_due(cursor, applied)
             if not (self._uploader.busy or self._eraser.busy):
                 self._start_background_work(nursery, cursor)
 

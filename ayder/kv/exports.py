@@ -358,3 +358,10 @@ class ExportReader:
             at += _CHANGE.size
             yield revision, body[at : at + length]
             at += length
+
+
+def needs_log(export: ExportReader | None, index: int, keys_mark: int) -> bool:
+    """Return whether the log up to ``index`` may have KV changes that ``export`` lacks. ``keys_mark`` is the checkpoint's."""
+    if export is None:
+        return keys_mark != 0
+    return export.stats.applied_index < index and not export.stats.state_hash.startswith(keys_mark.to_bytes(4, "little"))

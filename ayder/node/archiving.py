@@ -34,6 +34,7 @@ from ayder.model.errors import AyderError
 from ayder.node.backup import Backups
 from ayder.raft.driver import Driver
 from ayder.storage.interface import LogStore
+from ayder.storage.known_damage import KnownDamage
 from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 from ayder.supervision import Supervisor
@@ -52,6 +53,7 @@ class _Archived:
     _erased: ErasedRecords
     _backups: Backups
     _eraser: Eraser
+    _known_damage: KnownDamage
 
     @property
     def node_id(self) -> str:
@@ -86,6 +88,11 @@ class _Archived:
     def is_erasing(self) -> bool:
         known = self._state.erasures.known
         return bool(known) and known[-1].index > self._erased.done_index
+
+    @property
+    def repairs(self) -> int:
+        damage = self._known_damage
+        return 0 if damage.segments() else damage.found - len(damage.files)
 
     def oldest_held(self) -> LogIndex:
         remaining = self._config.archive.max_lag_bytes
@@ -136,7 +143,9 @@ def node_archive(
             [f"archive.url: archiving needs snapshots, which the log store {broker.config.storage.log!r} does not support"]
         )
     catalog = open_archive(config.url, config)
-    node = _Archived(broker.config, broker.state, broker.driver, broker.store, broker.erased, backups, eraser)
+    node = _Archived(
+        broker.config, broker.state, broker.driver, broker.store, broker.erased, backups, eraser, broker.known_damage
+    )
     new_nonce = partial(secrets.token_hex, 4)
     schedule = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
     log = LogWriter(

@@ -147,7 +147,8 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
     is_done, removed_damage = False, list[str]()
 
     def finish() -> None:
-        removed_damage.extend(remove_damage(directory, files.set, identity, skip_damaged=request.skip_damaged))
+        later = entries_after(archived, snapshot, attrs.evolve(end), request.point.log_time_ms)
+        removed_damage.extend(remove_damage(directory, files.set, identity, later, skip_damaged=request.skip_damaged))
         appender.add()
 
     try:
@@ -259,7 +260,7 @@ class _LogAppender:
 
         replaced = []
 
-        def replace(name: str, write: Callable[[Files, str], None]) -> None:
+        def replace(name: str, write: Callable[[Files, str], object]) -> None:
             replaced.append(name)
             write(REAL_FILES, root + name + TEMPORARY_SUFFIX)
             os.rename(root + name + TEMPORARY_SUFFIX, root + name)

@@ -95,8 +95,9 @@ def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState, 
 
     def finish() -> None:
         if damages:
+            later = log.entries_after(start.index)
             try:
-                findings.report += remove_damage(config.storage.data_dir, files.set, identity, skip_damaged=skip_damaged)
+                findings.report += remove_damage(config.storage.data_dir, files.set, identity, later, skip_damaged=skip_damaged)
             except CorruptLog as damage:
                 raise CorruptLog(f"{source} is damaged: {damage}") from None
         _append_entries(log, start.index, config, identity)

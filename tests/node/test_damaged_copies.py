@@ -2,10 +2,13 @@
 
 import random
 import shutil
+from functools import partial
 
 import pytest
 import trio
 
+from ayder.archive.restore_point import time_text
+from ayder.archive.uploader import SnapshotUploader
 from ayder.cli.commands.local import serve
 from ayder.model.errors import AyderError
 from ayder.node import backup
@@ -241,3 +244,76 @@ async def test_an_archive_is_restored_without_records_only_if_no_snapshot_has_th
     assert command(tmp_path, "strict") == (0 if has_intact_snapshot else 1)
     assert command(tmp_path, "b", "--skip-damaged") == 0
     assert await lost_offsets(tmp_path / "b") == ([] if has_intact_snapshot else [6])
+
+
+async def archive_damage(tmp_path, monkeypatch, *, is_packed=False):
+    """Archive a snapshot in which offset 6 of ``t`` is damaged. ``people`` has two records in the same segment."""
+    pytest.importorskip("obstore")
+    async with living(tmp_path / "a", **SETTINGS) as client:
+        await client.post("/broker/topics", {"name": "people", "partitions": 1})
+        for name in ("ann", "bob"):
+            await client.post(f"/broker/topics/people/produce?key={name}", f"street of {name}".encode())
+        await fill(client, is_packed=is_packed)
+    _, damaged_bytes = damage(tmp_path / "a", 6)
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshot_set, "verify_segment_file", lambda *_: None)
+        async with archiving(tmp_path / "a", **SETTINGS) as client:
+            await archived(client)
+    assert archive_holds(tmp_path, damaged_bytes)
+    return damaged_bytes
+
+
+async def test_a_restore_judges_damage_by_the_records_retained_at_the_restored_point(virtual_time, tmp_path, monkeypatch, capsys):
+    await archive_damage(tmp_path, monkeypatch, is_packed=True)
+    monkeypatch.setattr(SnapshotUploader, "is_due", lambda *_: False)
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        await delete_before(client, 8)
+        state = client.node.broker.state
+        trimmed_at = time_text(state.log_time_ms + state.timestamps.correction_ms)
+        await trio.sleep(1)
+        await client.call("DELETE", "/broker/topics/t")
+        await archived(client)
+    assert command(tmp_path, "trimmed", "--until", trimmed_at) == 1
+    assert "offsets 8 to 9." in capsys.readouterr().err
+    assert command(tmp_path, "b") == 0 and "lost:" not in capsys.readouterr().out
+    async with living(tmp_path / "b") as client:
+        assert "t" not in client.node.broker.state.catalogue.by_name
+
+
+async def test_a_snapshot_is_uploaded_after_a_repair_without_the_damaged_objects(virtual_time, tmp_path, monkeypatch):
+    damaged_bytes = await archive_damage(tmp_path, monkeypatch, is_packed=True)
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        path = next(path for path in tmp_path.glob("a/log/seg-*.log") if damaged_bytes in path.read_bytes())
+        flip_at(path, path.read_bytes().find(damaged_bytes))  # a repair that leaves the trailer as it was
+        client.node.broker.known_damage.note(path.name, "damaged")
+        client.node.broker.known_damage.clear(path.name)
+        await trio.sleep(10)
+    assert len(list(tmp_path.glob("archive/*/copies/*"))) == 2
+    assert command(tmp_path, "b") == 0 and await lost_offsets(tmp_path / "b") == []
+
+
+@BOTH_FORMATS
+async def test_an_erasure_rewrites_a_damaged_archived_segment(virtual_time, tmp_path, monkeypatch, is_packed):
+    damaged_bytes = await archive_damage(tmp_path, monkeypatch, is_packed=is_packed)
+    monkeypatch.setattr(SnapshotUploader, "is_due", lambda *_: False)
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        for name, topics in (("ann", ["people"]), ("bob", "*")):
+            assert archive_holds(tmp_path, f"street of {name}".encode()) and archive_holds(tmp_path, damaged_bytes)
+            erasure = await client.post("/broker/erase", {"keys": [name], "topics": topics})
+            await until(partial(client.node.archive.has_erased, erasure["id"]))
+            assert not archive_holds(tmp_path, f"street of {name}".encode())
+    assert not archive_holds(tmp_path, damaged_bytes)  # their key is unknown
+    assert command(tmp_path, "strict") == 1 and command(tmp_path, "b", "--skip-damaged") == 0
+    assert await lost_offsets(tmp_path / "b") == ([5, 6, 7, 8, 9] if is_packed else [6])
+
+
+async def test_an_unreadable_archive_object_is_not_taken_for_damaged_records(virtual_time, tmp_path, monkeypatch):
+    damaged_bytes = await archive_damage(tmp_path, monkeypatch)
+    monkeypatch.setattr(SnapshotUploader, "is_due", lambda *_: False)
+    snapshots = list(tmp_path.glob("archive/*/copies/*"))
+    flip_at(next(path for path in tmp_path.glob("archive/*/pieces/*/*") if damaged_bytes in revealed(path.read_bytes())), 100)
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        erasure = await client.post("/broker/erase", {"keys": ["ann"], "topics": "*"})
+        (warning,) = await until(client.node.archive.warnings)
+        assert "still contains erased data" in warning and not client.node.archive.has_erased(erasure["id"])
+    assert list(tmp_path.glob("archive/*/copies/*")) == snapshots

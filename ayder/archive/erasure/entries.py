@@ -16,7 +16,7 @@ A *run* is a batch of one partition's records inside an entry. In a compressed (
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import attrs
@@ -27,10 +27,12 @@ from ayder.archive.log_object import LogObject
 from ayder.kv.erasure import Renamed, command_without, name_for
 from ayder.model.commands import KV_CLOCK_TICK, KV_EXPIRE, KV_TAGS, RUN, Erase, decode_block, encode_block
 from ayder.model.entries import EntryKind, LogIndex
-from ayder.model.erasure import DIGEST_BYTES, digest_of, emptied
+from ayder.model.erasure import DIGEST_BYTES, Erasure, digest_of, emptied
+from ayder.model.errors import CorruptLog
 from ayder.model.records import topic_of
 from ayder.model.runs import KEYS, Run
 from ayder.storage.segments.chunk import Chunk
+from ayder.storage.segments.footer import Trailer
 
 _RUN_HEAD: Final = struct.Struct("<4xxB2xI")
 """Unpacks the flags and topic id from the header of a run (a batch of one partition's records)."""
@@ -107,6 +109,7 @@ class EntryMask:
         self._records: _Digests = {}
         self._keys: _Digests = {}
         self._topics: set[int] = set()
+        self._limits: list[_Limit] = []
         self._last = 0
         """Entries after this index are unaffected."""
         for erasure in erasures:
@@ -119,6 +122,7 @@ class EntryMask:
             self._last = max(self._last, limit.index)
             self._topics |= topics
             if topics:
+                self._limits.append(limit)
                 for digest in erasure.digests:
                     self._records.setdefault(erasure.salt, {}).setdefault(digest, []).append(limit)
             for digest, deleted_at in erasure.keys.items():
@@ -197,6 +201,20 @@ class EntryMask:
             for place, limits in self._named_in(chunk.keys())
             if any(topic_id in limit.topics and limit.covers(last_index + 1, chunk.log_times[place]) for limit in limits)
         }
+
+    def erasures_after(self, segment: Trailer, ends: Mapping[int, int]) -> Iterator[Erasure]:
+        """Yield the erasures that follow a segment, in the form that a node applies. ``ends`` has its partitions' end offsets.
+
+        This history's earlier erasures are in the snapshot's checkpoint. Raises ``CorruptLog`` if an erasure of another history
+        covers only part of the segment, because its offsets are unknown.
+        """
+        for limit in self._limits:
+            erasure = limit.erasure
+            if limit.covers(segment.last_index + 1, segment.last_time_ms):
+                covered = {uid: end for uid, end in ends.items() if topic_of(uid) in limit.topics}
+                yield Erasure(erasure.index, erasure.timestamp_ms, erasure.salt, erasure.digests, covered)
+            elif limit.covers(segment.last_index + 1, segment.first_time_ms):
+                raise CorruptLog(f"segment {segment.segment_id} is damaged, and was being written at the time of the erasure")
 
     def _named_in(self, keys: list[bytes]) -> list[tuple[int, list[_Limit]]]:
         """Return the position of each record whose key appears in any erasure, with those erasures. Usually there are none."""

@@ -21,7 +21,7 @@ from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
 from ayder.storage.snapshots.snapshot_set import LOG, is_segment
 
-Replace = Callable[[str, Callable[[Files, str], None]], None]
+Replace = Callable[[str, Callable[[Files, str], object]], None]
 """Replaces a file. It takes the file's name and a function that writes the new contents sequentially to a given path."""
 
 

@@ -24,6 +24,7 @@ import msgspec
 from ayder.archive.bucket import MissingObject, ObjectInfo
 from ayder.archive.catalog import ArchiveCatalog, histories_of, snapshots_of
 from ayder.archive.chunked_files import ArchivedFiles, NewFile
+from ayder.archive.erasure.damaged import erase_damaged_segment
 from ayder.archive.erasure.entries import ArchivedErasure, EntryMasks
 from ayder.archive.erasure.files import clear_kv_checksum, erase_file
 from ayder.archive.layout import (
@@ -44,6 +45,7 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files
 from ayder.storage.snapshots.backup_tar import BackupPart
+from ayder.storage.snapshots.snapshot_set import is_segment
 
 _MAX_BATCH: Final = 4
 """Maximum number of small log objects that are read concurrently."""
@@ -183,15 +185,21 @@ class ErasurePass:
             rewriter.write(name, data)
             return name
 
-        def replace(name: str, write: Callable[[Files, str], None]) -> None:
+        def replace(name: str, write: Callable[[Files, str], object]) -> None:
             file = NewFile(upload_chunk)
             write(file, name)
             new[name] = file.described(name)
 
         for file_info, part in manifest.files:
             if (history_id, part) not in self._seen:
-                erase_file(files, "", file_info.name, mask, replace)
-                self._seen[history_id, part] = new.get(file_info.name)
+                try:
+                    erase_file(files, "", file_info.name, mask, replace)
+                    self._seen[history_id, part] = new.get(file_info.name)
+                except CorruptLog:
+                    if not is_segment(file_info.name):
+                        raise
+                    # The result depends on the snapshot's checkpoint, so other snapshots do not share it.
+                    erase_damaged_segment(manifest, self._catalog.read_content, file_info.name, mask, replace)
                 yield
             elif (described := self._seen[history_id, part]) is not None:
                 new[file_info.name] = described
