@@ -247,12 +247,13 @@ async def test_an_archive_is_restored_without_records_only_if_no_snapshot_has_th
 
 
 async def archive_damage(tmp_path, monkeypatch, *, is_packed=False):
-    """Archive a snapshot in which offset 6 of ``t`` is damaged. ``people`` has two records in the same segment."""
+    """Archive a snapshot in which offset 6 of ``t`` is damaged. The same segment has two people's records and KV keys."""
     pytest.importorskip("obstore")
     async with living(tmp_path / "a", **SETTINGS) as client:
         await client.post("/broker/topics", {"name": "people", "partitions": 1})
         for name in ("ann", "bob"):
             await client.post(f"/broker/topics/people/produce?key={name}", f"street of {name}".encode())
+            await put(client, name.encode(), f"street of {name}".encode())
         await fill(client, is_packed=is_packed)
     _, damaged_bytes = damage(tmp_path / "a", 6)
     with monkeypatch.context() as patch:
@@ -299,7 +300,8 @@ async def test_an_erasure_rewrites_a_damaged_archived_segment(virtual_time, tmp_
     async with archiving(tmp_path / "a", **SETTINGS) as client:
         for name, topics in (("ann", ["people"]), ("bob", "*")):
             assert archive_holds(tmp_path, f"street of {name}".encode()) and archive_holds(tmp_path, damaged_bytes)
-            erasure = await client.post("/broker/erase", {"keys": [name], "topics": topics})
+            stored = [{"namespace": "ns", "key": name}]
+            erasure = await client.post("/broker/erase", {"keys": [name], "topics": topics, "stored": stored})
             await until(partial(client.node.archive.has_erased, erasure["id"]))
             assert not archive_holds(tmp_path, f"street of {name}".encode())
     assert not archive_holds(tmp_path, damaged_bytes)  # their key is unknown
