@@ -444,7 +444,7 @@ def _damaged(partition: Partition, offset: int, damage: CorruptLog) -> AyderErro
         extra = {"partition": partition.uid, "offset": offset, "reason": str(damage)}
         logger.error("cannot read a record from the log", extra=extra)
     elif damage.awaits_repair:
-        text = f"offset {offset} is damaged on this node and is being fetched from another; retry, or use another node"
+        text = f"offset {offset} is damaged on this node until another supplies a copy (see /ready); retry, or use another node"
         return AyderError(ErrorCode.RECORDS_DAMAGED, text, offset=offset)
     return _lost(offset)
 

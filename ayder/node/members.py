@@ -278,7 +278,7 @@ def _damage_reason(consensus: Consensus) -> str:
             "majority of the other nodes"
         )
     if consensus.hears_leader:
-        return "this node lost data and is being repaired by the leader"
+        return "this node lost data and is being repaired by the leader; if this lasts, see the leader's warnings"
     reason = "this node's disk is new or has lost data, so it cannot vote until the other nodes elect a leader that repairs it"
     missing = ", ".join(consensus.repair.unheard_founders)
     has_begun = any(report.term or report.last_index for report in consensus.memory.reports.values())

@@ -37,8 +37,9 @@ from ayder.storage.meta import (
     MetaState,
     Watermark,
 )
-from ayder.storage.segments.footer import COMPACTED, corrected_trailer, read_trailer
+from ayder.storage.segments.footer import COMPACTED
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
+from ayder.storage.segments.lost_trailer import find_trailer
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, segment_id_in, segment_id_of, segment_name
@@ -198,7 +199,7 @@ def _valid_end(
         try:
             part = None
             if segment_id != ids[-1]:  # the newest segment is never sealed
-                part = _check_sealed(reader, segment_id, cluster_id, thorough=segment_id >= verified_from)
+                part = _check_sealed(reader, segment_id, ids, cluster_id, thorough=segment_id >= verified_from)
             if part is None:
                 part = _scan(reader, segment_id, cluster_id)
         except OSError as error:
@@ -214,12 +215,12 @@ def _valid_end(
     return end
 
 
-def _check_sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, thorough: bool) -> _ValidPart | None:
+def _check_sealed(
+    reader: SegmentReader, segment_id: int, ids: list[int], cluster_id: str, *, thorough: bool
+) -> _ValidPart | None:
     """Return where a sealed segment's valid data ends, or ``None`` if it has no valid trailer and must be scanned."""
     name = segment_name(segment_id)
-    path = f"{reader.directory}/{name}"
-    trailer, size = read_trailer(reader.files, path)
-    trailer = trailer or corrected_trailer(reader.files, path)
+    trailer, size, _ = find_trailer(reader, segment_id, ids)
     if trailer is None or (trailer.segment_id, trailer.cluster_id) != (segment_id, cluster_id):
         return None
     complete = not thorough or not verify_sealed(SealedSegment(reader, name, trailer, size))

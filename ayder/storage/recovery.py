@@ -22,6 +22,7 @@ import attrs
 
 from ayder.model.entries import HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
+from ayder.storage.damage_markers import is_damage_marker
 from ayder.storage.files import TEMPORARY_SUFFIX, open_file, remove_if_exists
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
@@ -33,8 +34,9 @@ from ayder.storage.meta import (
     MetaState,
 )
 from ayder.storage.reserve import RESERVE_FILE
-from ayder.storage.segments.footer import TRAILER_BYTES, corrected_trailer, read_trailer
+from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.segments.frame import HARD_STATE, decode_hard_state, scan_frames
+from ayder.storage.segments.lost_trailer import find_trailer
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place, rewrite_unsynced_tail
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment, segment_id_of, segment_name
@@ -131,7 +133,7 @@ class Listing:
                 listing.leftovers.append(name)
             elif segment_id is not None:
                 listing.segments.append(segment_id)
-            elif name not in _OTHER_LOG_FILES and not name.endswith(LOST_SUFFIX):
+            elif name not in _OTHER_LOG_FILES and not name.endswith(LOST_SUFFIX) and not is_damage_marker(name):
                 listing.unknown_files.append(name)
         return listing
 
@@ -170,7 +172,7 @@ class _Recovery:
         leftovers = list(listing.leftovers)
         for segment_id in ids:
             try:
-                is_sealed = segment_id != newest and self._read_sealed(segment_id)
+                is_sealed = segment_id != newest and self._read_sealed(segment_id, ids)
                 if is_sealed or self._read_unsealed(segment_id):
                     continue
             except OSError as error:
@@ -231,15 +233,17 @@ class _Recovery:
             raise self._lost(self._watermark.segment_id, "the newest segment is missing")
 
     # -- sealed ---------------------------------------------------------------------------------------------------
-    def _read_sealed(self, segment_id: int) -> bool:
+    def _read_sealed(self, segment_id: int, ids: list[int]) -> bool:
         """If the segment is sealed, add it to the log and return true."""
         name = segment_name(segment_id)
-        path = f"{self._directory}/{name}"
-        trailer, size = read_trailer(self._files, path)
+        trailer, size, damage = find_trailer(self._reader, segment_id, ids)
         if trailer is None:
-            if (trailer := corrected_trailer(self._files, path)) is None:
-                return False
-            self._log.damage[name] = f"{path}: one byte of the trailer is wrong"
+            return False
+        if damage:
+            self._log.damage[name] = damage
+            merged_until = max((segment.trailer.last_index for segment in self._log.sealed), default=0)
+            if trailer.first_index <= merged_until < trailer.last_index:  # the leftover of a merge must still look like one
+                trailer = attrs.evolve(trailer, last_index=merged_until)
         if self._log.unsealed:
             damaged = self._log.unsealed[-1].segment_id
             raise self._lost(damaged, "its trailer is damaged (it must have been sealed, because a newer segment is)")

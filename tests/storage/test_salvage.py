@@ -210,3 +210,86 @@ def test_an_unreadable_sector_is_repaired_like_other_damage(form, monkeypatch):
     assert copies
     log.store.repair_segment(2, log.starts, Mask(), copies)
     log.check()
+
+
+def destroy_end(log, segment_id, length):
+    content(log, segment_id)[-length:] = bytes(length)
+
+
+def packed_log_of_four_segments(**options):
+    return log_in_form("packed", segment_blocks=30, **options)
+
+
+@pytest.mark.parametrize("segment_ids", [[1], [2], [1, 2]])
+def test_a_packed_segment_needs_no_peer_to_replace_its_trailer(segment_ids):
+    log = packed_log_of_four_segments()
+    for segment_id in segment_ids:
+        destroy_end(log, segment_id, TRAILER_BYTES)
+    restart(log)
+    assert list(log.store.known_damage.segments()) == segment_ids
+    for segment_id in segment_ids:
+        assert not log.store.lost_records(segment_id, log.starts)
+        log.store.repair_segment(segment_id, log.starts, Mask(), {})
+    restart(log)
+    assert not log.store.known_damage.files and not log.store.verify()
+    log.check()
+
+
+@pytest.mark.parametrize(("form", "length"), [("packed", 230), ("packed", 512), ("packed", 2000), ("compacted", 100)])
+def test_a_segment_whose_end_is_destroyed_is_repaired_from_a_peer(form, length):
+    log = log_in_form(form, segment_blocks=30)
+    destroy_end(log, 2, length)
+    restart(log, is_packing=form == "packed")
+    log.store.repair_segment(2, log.starts, Mask(), copies_for(log, 2, log_in_form("plain")))
+    restart(log)
+    assert not log.store.known_damage.files and not log.store.verify()
+    log.check()
+
+
+def test_an_unreadable_last_sector_does_not_prevent_a_start(monkeypatch):
+    log, pread = packed_log_of_four_segments(), type(Log().disk).pread
+    bad = content(log, 2)
+
+    def fail_at_end(disk, fd, length, position):
+        if disk.inodes[disk._open[fd]] is bad and position + length > len(bad) - 512:
+            raise OSError(errno.EIO, "bad sector")
+        return pread(disk, fd, length, position)
+
+    monkeypatch.setattr(type(log.disk), "pread", fail_at_end)
+    restart(log)
+    log.store.repair_segment(2, log.starts, Mask(), copies_for(log, 2, log_in_form("plain")))
+    log.check()
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_merged_segment_that_lost_its_trailer_holds_no_record_twice(is_interrupted, monkeypatch):
+    log = packed_log_of_four_segments()
+    with monkeypatch.context() as patch:
+        if is_interrupted:
+            patch.setattr(type(log.store._segment_changes), "_drop", lambda *_: None)
+        log.store.join_segments([1, 2], log.starts)
+    destroy_end(log, 1, TRAILER_BYTES)
+    restart(log)
+    copies = copies_for(log, 1, log_in_form("plain"))
+    assert bool(copies) == is_interrupted
+    log.store.repair_segment(1, log.starts, Mask(), copies)
+    log.store.join_segments([segment.segment_id for segment in log.store.segments()[:2]], log.starts)
+    log.check()
+
+
+def test_a_restart_remembers_damage_even_on_a_full_disk_and_forgets_it_after_the_repair():
+    log = log_in_form("packed", wrap=FaultFiles)
+    log.store.repair_when(lambda info: info.sealed)
+    offset = offset_in_second_segment(log, UIDS[0])
+    damage_record(log, UIDS[0], offset)
+    log.files.fail_always("pwrite", errno.ENOSPC)
+    with pytest.raises(DamagedSegment):
+        log.store.read_runs(UIDS[0], offset, max_records=1, max_bytes=1)
+    log.files = log.disk
+    log.store = log.open(log.files)  # as after a kill
+    assert list(log.store.known_damage.segments()) == [2] and not log.store.report.warnings
+    log.store.repair_segment(2, log.starts, Mask(), copies_for(log, 2, log_in_form("plain")))
+    log.store = log.open(log.files)
+    assert not log.store.known_damage.files
+    log.store.idle()
+    assert not [name for name in log.disk.listdir("/d") if name.startswith("damaged")]

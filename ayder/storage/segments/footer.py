@@ -159,8 +159,7 @@ def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
 def corrected_trailer(files: Files, path: str) -> Trailer | None:
     """Return the trailer of a file in which one byte of it is wrong, or else ``None``. Raises ``OSError``.
 
-    Nothing else in a rewritten segment says where its indexes are. The chance that worse damage is mistaken for one wrong
-    byte is about 1 in 80,000.
+    The chance that worse damage is mistaken for one wrong byte is about 1 in 80,000.
     """
     with open_file(files, path, write=False) as fd:
         data = bytearray(files.pread(fd, TRAILER_BYTES, max(0, files.size(fd) - TRAILER_BYTES)))
@@ -237,6 +236,20 @@ def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, o
 def page_of(part: int, element: int) -> int:
     """Return the number of the page that holds an element of a footer index. ``part`` is BLOCKS, TERMS, RUNS or DIRECTORY."""
     return element // (_PAGE_CAPACITY // ELEMENT_BYTES[part])
+
+
+def part_bytes(part: int, count: int) -> int:
+    """Return the stored size of a footer index with ``count`` elements."""
+    if not count:
+        return 0
+    position, length, _ = page_span(Part(0, count, 0, 0), part, page_of(part, count - 1))
+    return position + length
+
+
+def part_count(part: int, length: int) -> int:
+    """Return the number of elements in a footer index whose stored size is ``length``."""
+    pages, rest = divmod(length, _PAGE_BYTES)
+    return pages * (_PAGE_CAPACITY // ELEMENT_BYTES[part]) + rest // ELEMENT_BYTES[part]
 
 
 def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
