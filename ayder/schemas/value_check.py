@@ -174,7 +174,7 @@ class SchemaCheck:
         if registered is None:
             raise Undecodable(f"no schema has the id {number}")
         if registered.name != schema.name:
-            raise Undecodable(f"schema {number} is a version of {registered.name!r}, not of {schema.name!r}")
+            raise Undecodable(f"schema {number} is not a version of {schema.name!r}")  # the producer may not see the other
         if schema.version not in (0, registered.version):
             raise Undecodable(f"schema {number} is version {registered.version}, but the topic requires version {schema.version}")
         return registered
