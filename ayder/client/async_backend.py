@@ -35,7 +35,7 @@ from ayder.client.plans import (
     ending_signal,
     next_page_until_closed,
 )
-from ayder.client.pool import Attempt, Pool
+from ayder.client.pool import Attempt, Pool, reject_unfinished
 from ayder.client.stop_signals import stop_signals
 
 T = TypeVar("T")
@@ -190,7 +190,9 @@ class AsyncBackend:
 async def _call_handler(pool: Pool, attempt: Attempt, scope: anyio.CancelScope) -> None:
     with scope, attempt:
         if inspect.isawaitable(result := pool.handler(attempt.job)):
-            await result
+            result = await result
+        reject_unfinished(result)
+        pool.check_timeout(attempt)  # the supervisor cannot do this while a handler blocks the event loop
 
 
 class _AsyncItems(Generic[T]):

@@ -5,6 +5,7 @@ import contextvars
 import os
 import signal
 import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
@@ -218,6 +219,37 @@ def test_a_handler_that_cannot_have_run_acknowledges_nothing(queue):
         queue.run(handler)
     queue.run(lambda job: handler(job) if job.text == "a" else job.__enter__(), follow=False)
     assert [reason.split(":")[0] for reason in dead(queue).values()] == ["TypeError", "RuntimeError", "RuntimeError"]
+
+
+@pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
+def test_generators_and_unawaited_coroutines_acknowledge_nothing(ayder_node, queue, backend):
+    def generator(job):
+        yield
+
+    async def async_generator(job):
+        yield
+
+    async def forgets_await(job):
+        return anyio.sleep(0)
+
+    def run(handler):
+        return (
+            queue.run(handler, follow=False)
+            if backend == "threads"
+            else run_async(ayder_node, queue, backend, handler, follow=False)
+        )
+
+    for handler in (generator, async_generator):
+        with pytest.raises(TypeError, match="generator"):
+            run(handler)
+    run(lambda job: {"a": generator, "b": async_generator, "c": forgets_await}[job.text](job))
+    assert [reason.split(":")[0] for reason in dead(queue).values()] == ["TypeError"] * 3
+
+
+@BACKENDS
+def test_a_handler_that_blocks_the_event_loop_fails_if_it_returns_late(ayder_node, queue, backend):
+    run_async(ayder_node, queue, backend, lambda job: time.sleep(0.02), timeout=0.01, follow=False)
+    assert [reason.split(":")[0] for reason in dead(queue).values()] == ["TimeoutError"] * 3
 
 
 @pytest.mark.parametrize("options", [{"concurrency": 0}, {"timeout": 0}, {"grace": -1}, {"timeout": float("nan")}])

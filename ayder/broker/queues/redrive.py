@@ -91,6 +91,8 @@ class RedriveResult:
     looked_at: int = 0
     failed: int = 0
     """Number of selected dead letters that could not be moved. They stay available to a later redrive."""
+    schema_mismatches: int = 0
+    """How many of ``failed`` the topic's schema rejects."""
     cursor: RedriveCursor | None = None
     """Where to continue, or ``None`` if the redrive is complete."""
 
@@ -180,6 +182,7 @@ class _Redrive:
             else:
                 self._selected[min(selected[0] for selected in self._selected if selected).partition].popleft()
                 result.failed += 1
+                result.schema_mismatches += 1
                 await trio.lowlevel.checkpoint()
         starts = [selected[0].offset if selected else at for selected, at in zip(self._selected, self._read_to, strict=True)]
         if starts != self._ends:

@@ -28,15 +28,17 @@ function redriveForm({ path, reload, signal }) {
       const filter = reason.value ? { filter: { field: "reason", op: "prefix", value: reason.value } } : {};
       const requestFor = (fields) => ["POST", [...path, "redrive"], { body: JSON.stringify({ ...filter, ...fields }) }];
       const maximum = Number(limit.value);
-      let [redriven, failed, done] = [0, 0, {}];
+      let [redriven, failed, mismatches, done] = [0, 0, 0, {}];
       do {
         done = await call(...requestFor({ limit: maximum - redriven, cursor: done.next_cursor }));
         redriven += done.redriven;
         failed += done.failed ?? 0;
+        mismatches += done.schema_mismatches ?? 0;
       } while (done.next_cursor && redriven < maximum && !signal.aborted);
       const text = [
         `${plural(redriven, "record")} sent back to the queue.`,
         failed ? ` ${plural(failed, "record")} could not be moved.` : "",
+        mismatches ? ` The topic's schema rejects ${plural(mismatches, "record")}.` : "",
         done.more ? " More may remain; redrive again to continue." : "",
       ];
       outcome.replaceChildren(h("div.notice.done", {}, text.join(""), curlDetails(...requestFor({ limit: maximum }))));

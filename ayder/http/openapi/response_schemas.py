@@ -110,13 +110,14 @@ _JOB_DETAILS: Final = {
 }  # fmt: skip
 _DEAD_LETTER: Final = {"dead_letter": described("The position of a dead job in the dead-letter topic", fields(_JOB))}
 _REJECTED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
+_LONG_DELAY: Final = {"warning": text("Present if the delay is longer than the retention")}
 _DEAD_LETTER_SCAN: Final = {
     "looked_at": integer("Number of dead letters examined", minimum=0),
     "more": boolean("Whether there may be more dead letters that this request did not examine"),
 }
 _DEAD_LETTER_REST: Final = {
     "next_cursor": text("Send it as `cursor` to continue"), "failed": integer("Selected dead letters that were not handled"),
-    **_REJECTED_JOBS,
+    "schema_mismatches": integer("How many of the `failed` the topic's schema rejects"), **_REJECTED_JOBS,
 }  # fmt: skip
 _PROBLEM_KINDS: Final = ("full", "stuck", "misconfigured", "paused", "retaining")
 _PROBLEMS: Final = {"problems": array(fields({"kind": text(choices=_PROBLEM_KINDS), "message": text()}))}
@@ -307,11 +308,11 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
         "paused": boolean("Present if the response is empty and the queue is paused"),
         "order": text("Present if the worker owns partitions, which it should release when it exits", choices=("partition",)),
         "incomplete": boolean("True if the response is empty although records may be due; send the request again")}),
-    "RecordsReleased": fields({**OK, "released": integer(minimum=0), **_REJECTED}),
+    "RecordsReleased": fields({**OK, "released": integer(minimum=0), **_REJECTED}, _LONG_DELAY),
     "Acked": fields({**OK, "acked": integer(minimum=1), **_REJECTED, "batch_id": _BATCH_ID}),
     "Nacked": fields(
         {**OK, "nacked": integer(minimum=1), **_REJECTED},
-        {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0)},
+        {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0), **_LONG_DELAY},
     ),
     "Extended": fields({**OK, "extended": integer(minimum=1), **_REJECTED, "batch_id": _BATCH_ID}),
     "QueuePut": fields({**OK, **_QUEUE_SETTINGS}, {"warning": text("Present if the retry delays exceed the retention")}),

@@ -190,7 +190,7 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
         topic, queue = queue_in_path(context, parameters)
         if state == DEAD:  # ``listed`` is the topic that the cursor points into, here the dead-letter topic
             if queue.settings.dead_letter:
-                request.principal.require_on_stored("read", queue.settings.dead_letter)
+                request.principal.require_on_stored("read", queue.settings.dead_letter, "the dead-letter topic")
             listed = context.queues.dead_letters.topic_of(queue) or topic
             start = _parse_cursor(cursor, listed)
             jobs, following = await dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)

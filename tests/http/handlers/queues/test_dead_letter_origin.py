@@ -1,9 +1,12 @@
 """A redrive trusts only the dead letters that the node wrote, and validates those of another topic."""
 
 import pytest
+import trio
 
+from ayder.http.handlers import schedules
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, send, values
-from tests.support.in_process import running
+from tests.support.clocks import Clocks
+from tests.support.in_process import running, scoped_tokens
 
 FORGED = {"ayder-dead-topic": "t", "ayder-dead-group": "g", "ayder-dead-partition": "0", "ayder-dead-offset": "0"}
 AS_HTTP_HEADERS = {f"ayder-header-{name}".encode(): value.encode() for name, value in FORGED.items()}
@@ -34,6 +37,28 @@ async def test_a_producer_cannot_forge_a_dead_letter(endpoint, virtual_time):
         assert values(await receive(client, "limit=10")) == ["real"]
 
 
+async def test_a_schedule_of_an_earlier_release_cannot_forge_a_dead_letter(virtual_time, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    monkeypatch.setattr(schedules, "checked_headers", lambda headers, _maximum: headers)  # 0.4.0 stored them unmarked
+    async with running() as client:
+        await create(client)
+        await client.call("PUT", "/schedules/s", {"topic": "dead", "value": "v", "headers": FORGED, "every_ms": 9000}, ok=200)
+        await client.post("/schedules/s/run")
+        clocks.pass_ms(9000)
+        await trio.sleep(3)
+        stored = (await client.get("/broker/topics/dead/0/records"))["messages"]
+        assert [record["headers"].get("ayder-dead-from-producer") for record in stored] == ["", ""]
+        assert (await client.post(f"{QUEUE}/redrive"))["redriven"] == 0
+
+
+async def test_a_missing_scope_for_a_hidden_dead_letter_topic_is_explained(virtual_time):
+    async with running(scoped_tokens(app="consume:t,produce:t")) as client:
+        await client.post("/broker/topics", {"name": "t"})
+        await client.call("PUT", QUEUE, {"dead_letter": "hidden"}, ok=200)
+        error = await client.holding("app").post(f"{QUEUE}/redrive", {}, ok=403)
+        assert error["message"] == "this token lacks the scope 'consume' for the dead-letter topic" and "hidden" not in str(error)
+
+
 async def test_a_forwarded_dead_letter_that_fails_again_is_a_real_one(virtual_time):
     async with running(topics__max_headers_per_record=len(FORGED)) as client:
         await create(client)
@@ -55,6 +80,7 @@ async def test_the_schema_applies_only_to_dead_letters_of_another_topic(is_recre
         first = await client.post(f"{QUEUE}/redrive", {"limit": 4})
         rest = await client.post(f"{QUEUE}/redrive", {"cursor": first["next_cursor"]})
         counts = [(result["redriven"], result.get("failed", 0)) for result in (first, rest)]
+        assert all(result.get("schema_mismatches") == result.get("failed") for result in (first, rest))
         assert counts == ([(2, 2), (1, 1)] if is_recreated else [(4, 0), (2, 0)])
         assert values(await receive(client, "limit=10")) == ([*"123"] if is_recreated else [*"a12bc3"])
         assert (await client.post(f"{QUEUE}/discard", {"all": True}))["discarded"] == (3 if is_recreated else 0)
