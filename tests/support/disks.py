@@ -54,7 +54,7 @@ class RecordingFiles:
 
     def tree(self) -> dict[str, bytes]:
         """Return the contents of every file, by path."""
-        return {name: bytes(self.inodes[inode]) for name, inode in self.names.items()}
+        return {name: bytes(self.inodes[inode]) for name, inode in self.names.copy().items()}  # a thread may be writing
 
     @property
     def open_descriptors(self) -> int:
