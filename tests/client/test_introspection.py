@@ -47,9 +47,8 @@ def test_help_shows_real_signatures_and_docstrings(kind: type) -> None:
     assert str(inspect.signature(client.kv("n").get)) == "(key: 'str') -> 'Entry | None'"
     assert inspect.signature(topic.read).return_annotation == "Iterator[Record]"
     assert list(inspect.signature(kind).parameters) == ["url", "token", "timeout", "verify"]
-    assert "send(value: 'Data', *, key: " in " ".join(pydoc.render_doc(topic.send, renderer=pydoc.plaintext).split()).replace(
-        "( ", "("
-    )
+    shown = " ".join(pydoc.render_doc(topic.send, renderer=pydoc.plaintext).split())
+    assert "send(value: Data, *, key: " in shown.replace("( ", "(").replace("'", "")  # the layout depends on Python's version
     for resource in (
         client,
         topic,

@@ -80,7 +80,7 @@ def test_few_objects_are_created_for_the_top_groups() -> None:
 def test_the_keys_are_hidden_from_the_garbage_collector_and_freed_incrementally() -> None:
     table = ColumnarGroups(Aggregate(group_by=["k"]))
     table.add([{"k": f"k{n}"} for n in range(2000)], [0] * 2000, print)
-    assert not gc.is_tracked(table._tables[None, None])
+    assert gc.is_tracked(table._tables[None, None]) == gc.is_tracked({})  # from Python 3.14 on, every dict is tracked
     assert len(list(table.release())) > 3 and not table._tables
 
 

@@ -17,7 +17,7 @@ async def test_read_allows_every_read_and_no_change():
                 allowed.add(name_of(route))
         reads = {name_of(route) for route in PROTECTED if route.read_only and route.scope.action in ("read", "describe")}
         # A schedule is looked up before its topic is checked, and there is none.
-        assert allowed - {"DELETE /schedules/{name}"} == reads | {"POST /tickets"}
+        assert allowed - {"DELETE /schedules/{name}", "POST /schedules/{name}/pause"} == reads | {"POST /tickets"}
         assert {"POST /broker/query", "GET /broker/topics/{topic}/export", "GET /broker/topics/{topic}/records"} <= reads
         await client.holding("reader").get("/broker/topics/t/records?group=new")
         await client.holding("reader").get("/broker/consume/t/new/0")
