@@ -28,6 +28,7 @@ def stubborn_child(directory):
     return f'echo $$ > {directory}/group; sh -c "{child}" & while ! test -e {directory}/ready; do sleep 0.01; done; '
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["lost", "exit", signal.SIGTERM, signal.SIGHUP])
 def test_the_whole_group_gets_one_sigterm_and_then_sigkill(cause, tmp_path):
     def is_held():

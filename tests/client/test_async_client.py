@@ -27,6 +27,7 @@ def run(request: pytest.FixtureRequest, ayder_node: Node) -> Runner:
     return with_client
 
 
+@pytest.mark.slow
 def test_the_async_client_has_the_methods_of_the_blocking_client(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         topic, group = ayder.topic("awaited"), ayder.group("awaiting")

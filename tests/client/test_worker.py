@@ -46,6 +46,7 @@ def unfinished(queue: Queue) -> int:
     return info["ready"] + info["in_flight"] + info["delayed"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_timer")
 @pytest.mark.parametrize(("batch", "requests"), [(1, 8), (3, 4)])
 def test_acknowledgements_travel_with_receive_requests(queue: Queue, endpoints: list[str], batch: int, requests: int) -> None:

@@ -173,6 +173,7 @@ async def run(seed: int, count: int) -> dict[int, int]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_no_request_breaks_the_node(seed: int) -> None:
     found = await run(seed, 700)

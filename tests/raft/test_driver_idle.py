@@ -123,6 +123,7 @@ async def test_an_idle_follower_wakes_for_heartbeats_and_rarely_otherwise(mock_c
         assert rig.network.times(RequestVote) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [2.0, 2.1, 2.2, 2.3, 2.4, 2.5])
 async def test_a_follower_campaigns_on_time_when_the_leader_goes_silent(seconds: float, mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:

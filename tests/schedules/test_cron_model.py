@@ -69,6 +69,7 @@ def compare(name, year):
                 assert min(end_ms, next(Cron(expression, name).after(start_ms))) == following, (name, expression, start_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "year"), UNUSUAL)
 def test_unusual_clock_changes(name, year):
     compare(name, year)

@@ -87,6 +87,7 @@ def test_a_query_accepts_any_value_anywhere(codec: Any, text: str, window: Any) 
         assert run.decoder.undecodable + run.late + run.without_time + run.groups > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "text"), codecs())
 def test_a_filter_accepts_any_value_on_either_side(codec: Any, text: str) -> None:
     constants = [msgspec.json.Decoder(float_hook=Decimal).decode(each) for each in VALUES if each[0] not in "[{"]

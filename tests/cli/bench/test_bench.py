@@ -129,6 +129,7 @@ def test_without_a_rate_requests_are_sent_as_fast_as_responses_arrive() -> None:
 # ---- against a node ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "right"),
     [

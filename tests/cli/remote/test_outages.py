@@ -53,6 +53,7 @@ def lose_response(monkeypatch):
     return start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", LOOPS)
 def test_a_loop_that_has_never_reached_a_node_exits_after_its_timeout(words, cli, fail):
     fail(Unavailable("down"))

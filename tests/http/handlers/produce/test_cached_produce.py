@@ -178,6 +178,7 @@ CONVERSATIONS: dict[str, list[tuple[bytes, int] | Act]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", CONVERSATIONS.values(), ids=CONVERSATIONS)
 async def test_templates_make_no_difference(steps: list[tuple[bytes, int] | Act]) -> None:
     await compare(steps)

@@ -48,6 +48,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[tuple[str, bool]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 async def test_a_large_typed_batch_and_its_page(storage: str, calls: Counter[tuple[str, bool]]) -> None:
     async with running() as client:
