@@ -15,7 +15,7 @@ from crc32c import crc32c
 HEADER_BYTES, FRAME_HEADER_BYTES, TRAILER_BYTES = 64, 48, 208
 PAGE_BYTES, ELEMENT_BYTES = 4096, 48
 PACKED = 2
-RUNS, DIRECTORY = 2, 3
+TERMS, RUNS, DIRECTORY = 1, 2, 3
 
 
 class Span(NamedTuple):
@@ -141,6 +141,7 @@ class BitRot:
         """Choose a bit of a segment to flip. Returns ``None`` if the file is not sealed. ``add`` records the flip.
 
         A member gets one damaged index at a time, because an index is derived from those of the neighbouring segments.
+        The index of terms is derived from the segment's frames, so it is damaged only on its own.
         """
         if any(flip.is_in_index for flip in self.remaining(member)):
             index_share = 0
@@ -153,7 +154,10 @@ class BitRot:
         spans = layout.indexes if random.random() < index_share else random.choice([with_records or layout.data, layout.data])
         span, bit = random.choice(spans), random.randrange(8)
         position = random.randrange(span.start, span.stop)
-        if any(flip.position == position for flip in earlier):
+        positions = [position, *(flip.position for flip in earlier)]
+        terms_start, _, _, terms_length = struct.unpack_from("<QQII", content, len(content) - TRAILER_BYTES + 72 + 24 * TERMS)
+        hits_terms = any(terms_start <= at < terms_start + terms_length for at in positions)
+        if position in positions[1:] or (earlier and hits_terms):
             return None
         return Flip(member, path, position, bit, content[position] ^ 1 << bit, bytes(content[-TRAILER_BYTES:]), layout, span)
 
