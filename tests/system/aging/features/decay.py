@@ -21,7 +21,12 @@ TOPIC = "decaying"
 PATH = f"/broker/topics/{TOPIC}"
 USERS = ("d1", "d2", "d3", "d4")
 SCRUB_HOURS = 0.02
-EXPECTED_ERRORS = "found a damaged file|disk is full"
+EXPECTED_ERRORS = (
+    "found a damaged file|disk is full|damaged partition|damaged segments|cannot read a record"
+    "|no snapshot is available|snapshot that is being sent is damaged|snapshot part"
+    "|snapshot upload failed|cannot write to the archive|cannot continue this archive history"
+)
+"""What a node may log while its files are damaged."""
 
 
 def read_file(path):
