@@ -216,12 +216,15 @@ class Decay(Feature):
                 await self.flip_bits()
                 await event()
             await self.wait_until_healed()
+            await self.produce(1)  # a member that has used its reserve may still log that its disk is full
+            await nodes.settle()
         for name, running in nodes.running.items():
             assert await self.read_from(name) == self.expected(), f"{name} has lost or changed a record"
             has_kept_its_log = running.node.broker.store.incarnation == incarnations[name]
             assert has_kept_its_log or self.lose_a_disk in events, f"flipped bits cost {name} its log"
         self.app.effects.update(["segment_repair", "record_copies"])
-        await self.finish()
+        with self.app.errors.expecting("disk is full"):
+            await self.finish()
 
     async def damage_the_only_copy(self):
         await self.create_topic()
