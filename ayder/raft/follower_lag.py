@@ -1,7 +1,7 @@
 """Decides whether a follower has caught up with its leader, for ``/ready``.
 
 Under constant writes a follower always lacks the newest entries, and their number says little: it depends on the write rate and
-the distance to the leader. Lag is therefore judged by time, as in Kafka's ``replica.lag.time.max.ms``. A follower has caught up
+the distance to the leader. Lag is thus measured in time, as in Kafka's ``replica.lag.time.max.ms``. A follower has caught up
 if it has applied everything that the leader is known to have committed, or everything that was committed ``MAX_LAG_S`` ago.
 
 Time is sampled only while the leader's messages arrive, so a follower that was stopped or cut off has no grace period.

@@ -94,7 +94,7 @@ def _write(operation: Callable[[Call, Any], Awaitable[object]]) -> Operation:
 
 
 def _audit_details(body: object) -> dict[str, str]:
-    """Return the fields that name the queues of a management write, in either protocol. Credentials in a URL are left out."""
+    """Return the fields that name the queues of a management write, in either protocol. Credentials in a URL are omitted."""
     details = {name: value for name, attribute in _AUDITED_FIELDS.items() if (value := getattr(body, attribute, ""))}
     return {name: value.rpartition("@")[2] for name, value in details.items()}
 

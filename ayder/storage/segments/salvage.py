@@ -72,7 +72,7 @@ class Survey:
     ends: list[PartitionEnd]
     """The directory, without deleted partitions."""
     pieces: dict[int, list[_Intact | _Lost | RecordCopy]]
-    """Each partition's records in offset order. Partitions without any are left out."""
+    """Each partition's records in offset order. Partitions without any are omitted."""
 
     @property
     def lost(self) -> list[RecordRange]:
