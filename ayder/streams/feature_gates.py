@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.streams.rules import SECOND, THIRD
+from ayder.streams.rules import FOURTH, SECOND, THIRD
 
 STREAMS_LEVEL: Final = 2
 """The feature level of release 0.3.0, which added ``rules`` 3, approximate aggregates, and groups stored in several KV keys."""
@@ -40,6 +40,12 @@ def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
         yield f"rules {definition['rules']}"
     for name in ("source", "left", "right"):
         yield from (field for field in ("fallback", "proto_names") if field in definition.get(name, {}).get("decode", ()))
+
+
+def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
+    """Yield the keywords in a valid specification that release 0.4.0 rejects."""
+    if definition.get("rules", 0) > FOURTH:
+        yield f"rules {definition['rules']}"
 
 
 def _compares_fields(condition: Any) -> bool:

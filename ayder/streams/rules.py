@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-Rules = Literal[1, 2, 3, 4]
+Rules = Literal[1, 2, 3, 4, 5]
 """The rules version. It is saved with a continuous query, and is 1 if absent. Each version changes the previous one as follows.
 
 Version 2:
@@ -38,4 +38,5 @@ FIRST: Final = 1
 SECOND: Final = 2
 THIRD: Final = 3
 FOURTH: Final = 4
-NEWEST: Final = FOURTH
+FIFTH: Final = 5
+NEWEST: Final = FIFTH
