@@ -1,13 +1,13 @@
 """K-way merge of several partitions into one sequence of batches, ordered by log time.
 
-Log time is when a record was appended, on a clock that never goes back. Merging by it makes the order of records across
-partitions, and across the two sides of a join, deterministic.
+Merging by log time makes the order of records across partitions, and across the two sides of a join, deterministic. A continuous
+query that passes records on merges by timestamp instead, because all records of one produce request have the same log time.
 
-A *source* is one input topic of a query. Each of its partitions has a ``Cursor``, which reads ahead one *chunk* of records at a
-time. A batch is a slice of one chunk.
+A *source* is one input topic of a query. Each of its partitions has a ``Cursor``, which reads ahead one *page* of records at a
+time. A batch is a slice of one page.
 
 Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or at the source's record limit
-(``Budget``); a cursor's ``next_offset`` never passes an unconsumed record. A page of results therefore never skips a record.
+(``Budget``); a cursor's ``next_offset`` never passes an unconsumed record. A paginated query therefore skips nothing.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import Final, Protocol
 
 import attrs
@@ -33,7 +34,7 @@ _MIN_READ_BYTES: Final = 16 << 10
 
 
 @attrs.define(slots=True, eq=False)
-class Chunk:
+class ColumnPage:
     """Consecutive records of a partition, in columns."""
 
     first_offset: int
@@ -48,10 +49,13 @@ class Chunk:
     """Record keys, or ``None`` if they were not requested."""
 
 
+Chunk = ColumnPage
+
+
 class RecordSource(Protocol):
     """One partition to read from."""
 
-    async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
+    async def read(self, offset: int, max_records: int, max_bytes: int) -> ColumnPage:
         """Read records starting at ``offset``. Return at least one if any exists below the cursor's end offset."""
 
 
@@ -64,7 +68,7 @@ class Budget:
 
 @attrs.define(slots=True, eq=False)
 class Cursor:
-    """A position in a partition, with the records that have been read ahead (``chunk``)."""
+    """A position in a partition, with the records that have been read ahead (``page``)."""
 
     source: int
     partition: int
@@ -78,11 +82,13 @@ class Cursor:
     """The offsets of the last gap that was passed over."""
     deleted_count: int = 0
     """Number of records in all gaps."""
-    chunk: Chunk | None = None
-    chunk_index: int = 0
-    """Index in the chunk of the next record."""
+    page: ColumnPage | None = None
+    order: Sequence[int] = ()
+    """The sort key of each record in the page, in ascending order."""
+    page_index: int = 0
+    """Index in the page of the next record."""
     batch_records: int = 1
-    """Number of this chunk's records that add up to about ``_BATCH_BYTES``."""
+    """Number of this page's records that add up to about ``_BATCH_BYTES``."""
 
     @property
     def has_more(self) -> bool:
@@ -90,24 +96,33 @@ class Cursor:
         return self.next_offset < self.end_offset
 
 
+def _timestamp_order(page: ColumnPage) -> list[int]:
+    """Return keys that sort by timestamp and then log time. A record that is out of order gets its predecessor's key."""
+    keys = [(time_ms << 64) + arrival for time_ms, arrival in zip(page.times, page.arrivals, strict=True)]
+    return list(accumulate(keys, max))
+
+
 class Merge:
-    """Merges the records of several partitions into batches, ordered by log time.
+    """Merges the records of several partitions into batches.
 
     Await ``fill`` while ``needs_data`` is true, ``take`` a batch, and then pass the number of records used to ``consumed``.
     """
 
-    def __init__(self, cursors: Iterable[Cursor], *, scale: int = 1, not_before: Sequence[int] = ()) -> None:
+    def __init__(
+        self, cursors: Iterable[Cursor], *, scale: int = 1, not_before: Sequence[int] = (), by_timestamp: bool = False
+    ) -> None:
         """Create a merge whose reads and batches may have ``scale`` times the usual number of records.
 
         ``not_before`` has, for each cursor, a lower bound on the log time of its next record. If it is given, a partition is
-        read only once the merge reaches that time.
+        read only once the merge reaches that time. It cannot be combined with ``by_timestamp``.
         """
+        self._by_timestamp = by_timestamp
         self._batch_records = scale * _BATCH_RECORDS
         self.cursors = list(cursors)
-        self._without_chunk = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
+        self._without_page = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
         self._heap: list[tuple[int, int]] = []
-        """Heap of ``(next record's log time, cursor index)``. Before a cursor's first read, the time is its ``not_before``."""
-        partitions = max(len(self._without_chunk), 1)
+        """Heap of ``(next record's sort key, cursor index)``. Before a cursor's first read, the key is its ``not_before``."""
+        partitions = max(len(self._without_page), 1)
         budget = min((cursor.budget.records for cursor in self.cursors), default=0)
         minimum = max(_MIN_READ_RECORDS, min(_MIN_SCAN_RECORDS, budget // partitions))
         self._read_records = max(scale * _READ_RECORDS // partitions, minimum)
@@ -115,19 +130,19 @@ class Merge:
         self._taken_from = 0
         """Index of the cursor that supplied the last batch."""
         if not_before:
-            self._heap = sorted([(not_before[number], number) for number in self._without_chunk])
-            self._without_chunk.clear()
+            self._heap = sorted([(not_before[number], number) for number in self._without_page])
+            self._without_page.clear()
 
     @property
     def needs_data(self) -> bool:
         """Whether ``fill`` must be awaited before the next batch."""
-        return bool(self._without_chunk or (self._heap and self.cursors[self._heap[0][1]].chunk is None))
+        return bool(self._without_page or (self._heap and self.cursors[self._heap[0][1]].page is None))
 
     async def fill(self) -> None:
         """Read from the partitions until the next batch is known. Errors from ``RecordSource.read`` propagate."""
-        for number in self._without_chunk:
+        for number in self._without_page:
             await self._read(number)
-        self._without_chunk.clear()
+        self._without_page.clear()
         while self.needs_data:
             await self._read(heapq.heappop(self._heap)[1])
 
@@ -136,56 +151,57 @@ class Merge:
         wanted = min(self._read_records, cursor.end_offset - cursor.next_offset, cursor.budget.records)
         if wanted <= 0:
             return
-        chunk = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
-        # Retention may have deleted the records before the chunk.
-        if gap := range(cursor.next_offset, min(chunk.first_offset, cursor.end_offset)):
+        page = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
+        # Retention may have deleted the records before the page.
+        if gap := range(cursor.next_offset, min(page.first_offset, cursor.end_offset)):
             if cursor.stops_at_gap:
                 return
             cursor.deleted, cursor.deleted_count = gap, cursor.deleted_count + len(gap)
-        if chunk.values:
-            cursor.chunk, cursor.chunk_index, cursor.next_offset = chunk, 0, chunk.first_offset
-            cursor.batch_records = max(1, _BATCH_BYTES * len(chunk.values) // (sum(map(len, chunk.values)) + 1))
-            heapq.heappush(self._heap, (chunk.arrivals[0], number))
+        if page.values:
+            cursor.page, cursor.page_index, cursor.next_offset = page, 0, page.first_offset
+            cursor.batch_records = max(1, _BATCH_BYTES * len(page.values) // (sum(map(len, page.values)) + 1))
+            cursor.order = _timestamp_order(page) if self._by_timestamp else page.arrivals
+            heapq.heappush(self._heap, (cursor.order[0], number))
         else:
-            cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
+            cursor.next_offset = max(cursor.next_offset, min(page.next_offset, cursor.end_offset))
 
     def take(self, slice_ended: Callable[[], bool] = never) -> Batch | None:
         """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next.
 
         ``slice_ended`` is stored in the batch, and tells its consumer when to pause for other tasks.
         """
-        assert not self._without_chunk
+        assert not self._without_page
         if not self._heap:
             return None
         _, number = heapq.heappop(self._heap)
         cursor = self.cursors[number]
-        chunk, first = cursor.chunk, cursor.chunk_index
-        assert chunk is not None
-        last = min(len(chunk.values), first + min(self._batch_records, cursor.budget.records, cursor.batch_records))
+        page, first = cursor.page, cursor.page_index
+        assert page is not None
+        last = min(len(page.values), first + min(self._batch_records, cursor.budget.records, cursor.batch_records))
         if self._heap:  # end the batch where another partition has an earlier record
-            arrival, other = self._heap[0]  # on a tie, the lower cursor goes first
-            until = arrival if number < other else arrival - 1
-            last = max(first + 1, min(last, bisect_right(chunk.arrivals, until, first, last)))
+            other_key, other = self._heap[0]  # on a tie, the lower cursor goes first
+            until = other_key if number < other else other_key - 1
+            last = max(first + 1, min(last, bisect_right(cursor.order, until, first, last)))
         self._taken_from = number
-        values, times = chunk.values[first:last], chunk.times[first:last]
-        keys = None if chunk.keys is None else chunk.keys[first:last]
-        arrivals = chunk.arrivals[first:last]
-        return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, slice_ended, keys, arrivals)
+        values, times = page.values[first:last], page.times[first:last]
+        keys = None if page.keys is None else page.keys[first:last]
+        arrivals = page.arrivals[first:last]
+        return Batch(cursor.source, cursor.partition, page.first_offset + first, values, times, slice_ended, keys, arrivals)
 
     def consumed(self, count: int) -> None:
         """Advance past the first ``count`` records of the last batch. The rest will be returned again."""
         cursor = self.cursors[self._taken_from]
-        chunk = cursor.chunk
-        assert chunk is not None
-        cursor.chunk_index += count
+        page = cursor.page
+        assert page is not None
+        cursor.page_index += count
         cursor.next_offset += count
         cursor.budget.records -= count
-        if cursor.chunk_index < len(chunk.values):
-            heapq.heappush(self._heap, (chunk.arrivals[cursor.chunk_index], self._taken_from))
+        if cursor.page_index < len(page.values):
+            heapq.heappush(self._heap, (cursor.order[cursor.page_index], self._taken_from))
         else:
-            cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
-            cursor.chunk = None
+            cursor.next_offset = max(cursor.next_offset, min(page.next_offset, cursor.end_offset))
+            cursor.page = None
             if cursor.has_more and cursor.budget.records > 0:
-                self._without_chunk.append(self._taken_from)
+                self._without_page.append(self._taken_from)
         if cursor.budget.records <= 0:  # the source's record limit is reached, so drop all its cursors
             self._heap = sorted([entry for entry in self._heap if self.cursors[entry[1]].budget.records > 0])

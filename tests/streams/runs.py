@@ -14,7 +14,7 @@ from ayder.schemas.decoding import Codec, Decode, JsonCodec
 from ayder.streams.join_machine import JoinMachine
 from ayder.streams.join_scan import JoinScan
 from ayder.streams.machine import MEMORY_BYTES
-from ayder.streams.merge import Budget, Chunk, Cursor, Merge
+from ayder.streams.merge import Budget, ColumnPage, Cursor, Merge
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.scheduler import QueryScheduler, drain, execute
 from ayder.streams.spec import read_join, read_query
@@ -32,12 +32,12 @@ class Log:
     records: Sequence[tuple[int, Any]]
     read_at_once: int = 1000
 
-    async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
+    async def read(self, offset: int, max_records: int, max_bytes: int) -> ColumnPage:
         await trio.lowlevel.checkpoint()
         part = self.records[offset : offset + min(max_records, self.read_at_once)]
         values = [value if isinstance(value, bytes) else json.dumps(value, default=str).encode() for _, value in part]
         times = [time_ms for time_ms, _ in part]
-        return Chunk(offset, values, times, times, offset + len(part))
+        return ColumnPage(offset, values, times, times, offset + len(part))
 
     def cursor(self, source: int, partition: int, start: int, budget: Budget) -> Cursor:
         return Cursor(source, partition, self, start, len(self.records), budget)

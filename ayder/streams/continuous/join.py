@@ -51,6 +51,7 @@ from ayder.streams.continuous.watermark import PartitionRead, input_watermark
 from ayder.streams.join_side import Event, JoinSide
 from ayder.streams.json_rows import join_key_fields, join_row, stored_text_of
 from ayder.streams.machine import Batch, never
+from ayder.streams.rules import FIFTH
 from ayder.streams.state_codec import pack, unpack
 from ayder.streams.windowed_join import LEFT, RIGHT, JoinKey, key_parts
 
@@ -132,6 +133,8 @@ class ContinuousJoin:
         self._created = 0
         """Sequence number of the newest event."""
         self._to_topic = spec.into.topic is not None
+        uses_timestamps = window.left_time_field is None and window.right_time_field is None
+        self.merges_by_timestamp = rules >= FIFTH and self._to_topic and uses_timestamps
         self._rows = StepRows(to_topic=self._to_topic, to_table=table_of(spec) is not None)
         self._changed: dict[int, _Event] = {}
         """The events that the current step must store, by number."""

@@ -54,7 +54,7 @@ from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, is_framed
 from ayder.streams.omissions import UnseenFields
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
 from ayder.streams.query_tally import QueryTally
-from ayder.streams.rules import FIRST, FOURTH, THIRD
+from ayder.streams.rules import FIFTH, FIRST, FOURTH, THIRD
 
 _GROWTH_PER_CHANGE: Final = 4096
 """A step ends when the groups' memory has grown by ``max_changes`` times this many bytes."""
@@ -98,6 +98,7 @@ class ContinuousQuery(QueryTally):
         self._horizon_ms: int | None = None
         """The latest end of any stored window, which is the watermark at which all of them are closed."""
         self._to_topic = spec.into.topic is not None
+        self.merges_by_timestamp = spec.rules >= FIFTH and self._to_topic and not self._is_grouped
         self._to_table = table_of(spec) is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=self._to_table)
         """Pending rows, used only by queries without grouping."""
