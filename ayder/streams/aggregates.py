@@ -26,9 +26,11 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from ayder.streams.comparisons import comparable
+from ayder.streams.comparisons import TextKey, comparable, text_key_under
 from ayder.streams.expressions import MISSING
+from ayder.streams.group_keys import group_key
 from ayder.streams.measured_values import finite_or_none, held_bytes, number_of
+from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.sketches import DistinctSketch, PercentileSketch
 from ayder.streams.spec import Measure
 
@@ -75,8 +77,9 @@ def accumulator(measure: Measure) -> Accumulator:
     return accumulator_factory(measure)()
 
 
-def accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
+def accumulator_factory(measure: Measure, rules: Rules = NEWEST) -> Callable[[], Accumulator]:
     """Return the accumulator constructor for an aggregate function, so that it is looked up once instead of once per group."""
+    key_of_text = text_key_under(rules)
     match measure.op:
         case "count":
             return _Count if measure.field is None else _CountValues
@@ -85,17 +88,17 @@ def accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
         case "avg":
             return _Average
         case "min":
-            return _Minimum
+            return partial(_Minimum, key_of_text)
         case "max":
-            return _Maximum
+            return partial(_Maximum, key_of_text)
         case "first" | "last":
             return partial(_FirstOrLast, measure.op == "last")
         case "distinct":
-            return Distinct
+            return partial(Distinct, key_of_text)
         case "p50" | "p95" | "p99":
             return partial(Percentile, int(measure.op[1:]))
         case "approx_distinct":
-            return DistinctSketch
+            return partial(DistinctSketch, key_of_text)
         case "approx_p50" | "approx_p95" | "approx_p99":
             return partial(PercentileSketch, int(measure.op[-2:]))
 
@@ -187,6 +190,7 @@ class _Extreme(Struct, gc=False):
 
     _goes_before: ClassVar[staticmethod[[Any, Any], Any]]
     """Whether the first value is more extreme than the second."""
+    key_of_text: TextKey
     number: Any = None
     shown: Any = None
     """The original form of ``number``, which may be a string such as ``"7"``."""
@@ -211,7 +215,7 @@ class _Extreme(Struct, gc=False):
         return held_bytes(shown) - before
 
     def _take_text(self, text: str) -> int:
-        if self.text is not None and not self._goes_before(text, self.text):
+        if self.text is not None and not self._goes_before(self.key_of_text(text), self.key_of_text(self.text)):
             return 0
         before = 0 if self.text is None else held_bytes(self.text)
         self.text = text
@@ -295,6 +299,7 @@ class Distinct(Struct, gc=False):
     several dicts, because resizing a dict copies all its entries at once.
     """
 
+    key_of_text: TextKey
     tables: list[dict[Any, None]] | None = None
     count: int = 0
 
@@ -303,12 +308,10 @@ class Distinct(Struct, gc=False):
             return 0
         return self._take(self.key_of(value))
 
-    @staticmethod
-    def key_of(value: Any) -> Any:
-        """Return the dict key for a value. Booleans are wrapped in a tuple, because in Python ``True`` equals ``1``."""
-        if type(value) is bool:
-            return (value,)
-        return Decimal(repr(value)) if type(value) is float else value
+    def key_of(self, value: Any) -> Any:
+        """Return the dict key for a value. A plug-in codec may return other types than JSON has, which are their own keys."""
+        key = group_key(value, self.key_of_text)
+        return value if key is None else key
 
     def _take(self, key: Any) -> int:
         tables = self.tables

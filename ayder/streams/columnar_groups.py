@@ -22,7 +22,7 @@ from typing import Any, Final
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory
 from ayder.streams.event_time import assigner
 from ayder.streams.expressions import MISSING, column_getter
-from ayder.streams.group_keys import FREED_AT_ONCE, Key, clear_incrementally, group_key, large_table
+from ayder.streams.group_keys import FREED_AT_ONCE, Key, are_own_keys, clear_incrementally, group_key, large_table
 from ayder.streams.grouping import ACCUMULATOR_BYTES, GROUP_BYTES, Group
 from ayder.streams.measured_values import held_bytes, number_of
 from ayder.streams.ordering import column_getters, count_of, sort_key
@@ -210,6 +210,8 @@ class ColumnarGroups:
 
         A ``defaultdict`` would be faster, but the garbage collector would visit all its keys in one pause.
         """
+        self._spellings: list[dict[int, str]] = [{} for _ in aggregate.group_by]
+        """For each key field, the rows whose key has a normalised time there, and that time as their first record wrote it."""
         self._cells = _Cells()
         self._columns = [_Column(measure, self._cells) for measure in aggregate.measures]
         self._arrivals = 0
@@ -250,12 +252,26 @@ class ColumnarGroups:
 
     def _rows_of(self, records: list[Any], times: list[int]) -> Sequence[int]:
         """Return the row of each record, adding rows for new groups."""
-        parts = [get(records) for get in self._key_getters]
-        parts = [values if set(map(type, values)) <= {str, int} else list(map(group_key, values)) for values in parts]
+        columns = [get(records) for get in self._key_getters]
+        parts = [values if are_own_keys(values) else list(map(group_key, values)) for values in columns]
         if len(parts) == 1:
             keys = parts[0]
         else:
             keys = list(zip(*parts, strict=True)) if parts else [()] * len(records)
+        first_new_row = self.groups
+        rows = self._rows_of_keys(keys, times)
+        for spellings, values, normalised in zip(self._spellings, columns, parts, strict=True):
+            if normalised is values:
+                continue
+            new_row = first_new_row  # new rows are numbered in the order of their first records
+            for row, value, key in zip(rows, values, normalised, strict=True):
+                if row == new_row:
+                    new_row += 1
+                    if type(value) is str and value != key:
+                        spellings[row] = value
+        return rows
+
+    def _rows_of_keys(self, keys: list[Key], times: list[int]) -> Sequence[int]:
         if self._assign is None:
             return self._rows_in((None, None), keys)
         bounds = self._assign(min(times))[0]
@@ -312,7 +328,8 @@ class ColumnarGroups:
             if not is_candidate:
                 yield None
                 continue
-            values = tuple([part[0] if type(part) is tuple else part for part in ((key,) if is_single else key)])
+            parts = [part[0] if type(part) is tuple else part for part in ((key,) if is_single else key)]
+            values = tuple(map(dict.get, self._spellings, repeat(row), parts))
             accumulators = tuple([column.accumulator(row) for column in self._columns])
             yield Group(values, accumulators, start_ms=bounds[0], end_ms=bounds[1], count=self._cells.at(row, 0))
 
@@ -354,6 +371,8 @@ class ColumnarGroups:
         """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         for column in self._columns:
             yield from column.release()
+        for spellings in self._spellings:
+            yield from clear_incrementally(spellings)
         while self._tables:
             _, table = self._tables.popitem()
             yield from clear_incrementally(table)

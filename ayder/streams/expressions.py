@@ -3,10 +3,9 @@
 * Numbers are exact: integers and decimals of any size compare by value.
 * A *numeric string* is one in JSON number syntax, such as ``"10"`` but not ``"007"``. Against a number, it compares as a number.
 * Two numeric strings are ordered as numbers (``"9" < "10"``), but tested for equality as text (``"3.10" != "3.1"``).
+* Two times compare as instants (``comparisons.py``).
 * Other strings compare by code point. ``true`` and ``false`` compare as ``"true"`` and ``"false"``.
 * ``null``, arrays, objects, NaN and missing fields match no comparison, not even ``ne``.
-
-A ``rules`` argument is the version of these semantics, from ``FIRST`` to ``FOURTH``. ``rules.py`` lists how older ones differ.
 """
 
 from __future__ import annotations
@@ -20,9 +19,9 @@ from typing import Any, Final
 
 from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
-from ayder.streams.comparisons import Comparable, comparable
+from ayder.streams.comparisons import Comparable, comparable, normal_time, text_key_under
 from ayder.streams.field_names import field_names
-from ayder.streams.rules import FIRST, FOURTH, NEWEST, THIRD, Rules
+from ayder.streams.rules import FIFTH, FIRST, FOURTH, NEWEST, THIRD, Rules
 from ayder.streams.spec import Condition
 from ayder.streams.timestamps import TimeUnit, parse_timestamp
 
@@ -212,6 +211,7 @@ def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
     """Return a function that applies a comparison operator to two values of any types."""
     holds = _OPERATORS[op]
     orders_numeric_text = rules >= FOURTH and op not in ("eq", "ne")
+    compares_times = rules >= FIFTH
 
     def compare(left: Any, right: Any) -> bool:
         if type(left) is not str or type(right) is not str:
@@ -220,6 +220,8 @@ def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
                 return False
             if isinstance(left, str) is not isinstance(right, str):
                 return op == "ne"
+        elif compares_times and (right_time := normal_time(right)) and (left_time := normal_time(left)):
+            left, right = left_time, right_time
         elif orders_numeric_text and type(right_number := comparable(right)) is not str:
             left_number = comparable(left)
             if type(left_number) is not str:
@@ -240,6 +242,7 @@ def _is_numeric_text(value: Any, rules: Rules) -> bool:
 def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
     """Return the predicate that compares a field with a constant."""
     orders_text = rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")
+    is_time = rules >= FIFTH and isinstance(value, str) and normal_time(value) is not None
     match op:
         case "exists":
             wanted = value is not False
@@ -251,7 +254,7 @@ def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
             return lambda record: ((held := get(record)) is None or held is MISSING) is wanted
         case "in":
             return _among(get, value, rules)
-        case _ if orders_text or _is_numeric_text(value, rules):  # the comparison depends on the type of the field's value
+        case _ if orders_text or is_time or _is_numeric_text(value, rules):  # the comparison depends on the field's value
             compare = _comparator(op, rules)
             return lambda record: compare(get(record), value)
         case "eq" | "ne":
@@ -286,6 +289,8 @@ def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzin
 
 
 def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
+    key_of_text = text_key_under(rules)
+    values = [key_of_text(value) if isinstance(value, str) else value for value in values]
     constants = {comparable(value) for value in values} - {None}
     # For string fields, a numeric string in ``values`` stays text, so that "3.10" does not match "3.1".
     for_strings = {value if _is_numeric_text(value, rules) else comparable(value) for value in values}
@@ -293,7 +298,7 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
     def test(record: Any) -> bool:
         value = get(record)
         if type(value) is str:
-            return value in for_strings or comparable(value) in for_strings
+            return key_of_text(value) in for_strings or comparable(value) in for_strings
         return comparable(value) in constants
 
     return test
@@ -302,7 +307,7 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
 def _contains(get: Getter, value: Any, context: _FilterContext) -> Predicate:
     constant = comparable(value)
     # ``items_of`` lists the item "10" as both "10" and (10,). A string ``value`` finds the former, and a number the latter.
-    string_form = value if isinstance(value, str) else (constant,)
+    string_form = text_key_under(context.rules)(value) if isinstance(value, str) else (constant,)
     context.conditions += 1
 
     def test(record: Any) -> bool:
@@ -357,8 +362,9 @@ class _FilterContext:
         return self._long_array_items
 
     def _comparable_items(self, array: list[Any]) -> Iterator[Any]:
+        key_of_text = text_key_under(self.rules)
         for item in array:
-            compared = comparable(item)
+            compared = comparable(key_of_text(item) if type(item) is str else item)
             if type(item) is str and type(compared) is not str and self.rules >= THIRD:
                 yield item
                 yield (compared,)

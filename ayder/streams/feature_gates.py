@@ -46,6 +46,7 @@ def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.4.0 rejects."""
     if definition.get("rules", 0) > FOURTH:
         yield f"rules {definition['rules']}"
+    yield from definition.get("join", {}).keys() & {"include_without_key"}
 
 
 def _compares_fields(condition: Any) -> bool:

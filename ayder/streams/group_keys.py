@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
+from ayder.streams.comparisons import TextKey, text_key, text_key_under
 from ayder.streams.expressions import getter
-from ayder.streams.rules import Rules
+from ayder.streams.rules import NEWEST, Rules
 
 FREED_AT_ONCE: Final = 500
 """Number of objects to free between chances to pause."""
@@ -18,10 +19,12 @@ Single keys are not wrapped in a tuple, so that the garbage collector has fewer 
 """
 
 
-def group_key(value: Any) -> Any:
+def group_key(value: Any, key_of_text: TextKey = text_key) -> Any:
     """Return a hashable key for a value. Two keys are equal exactly when their values belong to the same group."""
     kind = type(value)
-    if kind is str or kind is int or kind is Decimal:
+    if kind is str:
+        return key_of_text(value)
+    if kind is int or kind is Decimal:
         return value
     if kind is bool:
         return (value,)
@@ -30,9 +33,18 @@ def group_key(value: Any) -> Any:
     return None
 
 
+def are_own_keys(values: list[Any]) -> bool:
+    """Return true if ``group_key`` is sure to leave all these values unchanged. This is much faster than calling it."""
+    try:
+        return ":" not in "".join(values)
+    except TypeError:
+        return set(map(type, values)) == {int}
+
+
 def group_keys(paths: Sequence[str], rules: Rules) -> Callable[[Any], tuple[Key, tuple[Any, ...]]]:
     """Return a function that maps a record to its group key and the values of its key fields."""
     getters = [getter(path, rules) for path in paths]
+    key_of_text = text_key_under(rules)
     if not getters:
         return lambda _record: (None, ())
     if len(getters) == 1:
@@ -40,13 +52,13 @@ def group_keys(paths: Sequence[str], rules: Rules) -> Callable[[Any], tuple[Key,
 
         def single(record: Any) -> tuple[Key, tuple[Any, ...]]:
             value = get(record)
-            return (value if type(value) is str else group_key(value)), (value,)
+            return (key_of_text(value) if type(value) is str else group_key(value, key_of_text)), (value,)
 
         return single
 
     def composite(record: Any) -> tuple[Key, tuple[Any, ...]]:
         values = tuple([get(record) for get in getters])
-        return tuple(map(group_key, values)), values
+        return tuple([group_key(value, key_of_text) for value in values]), values
 
     return composite
 
@@ -70,8 +82,9 @@ def clear_incrementally(table: dict[Any, Any]) -> Iterator[None]:
         yield
 
 
-def key_of_values(values: Sequence[Any]) -> Key:
+def key_of_values(values: Sequence[Any], rules: Rules = NEWEST) -> Key:
     """Return the key that ``group_keys`` produces for these field values."""
+    key_of_text = text_key_under(rules)
     if len(values) > 1:
-        return tuple(map(group_key, values))
-    return group_key(values[0]) if values else None
+        return tuple([group_key(value, key_of_text) for value in values])
+    return group_key(values[0], key_of_text) if values else None

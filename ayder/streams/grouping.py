@@ -110,14 +110,15 @@ class Grouping:
         rules: Rules = NEWEST,
         *,
         track_changes: bool = False,
-        factory: Callable[[Measure], Callable[[], Accumulator]] = accumulator_factory,
+        factory: Callable[[Measure, Rules], Callable[[], Accumulator]] = accumulator_factory,
     ) -> None:
         """Create an empty set of groups.
 
         With ``track_changes``, updated groups go into ``changed`` and merged sessions into ``absorbed``. The caller clears both.
         """
         self._measures: list[Measure] = list(aggregate.measures)
-        self._makers = [factory(measure) for measure in self._measures]
+        self._makers = [factory(measure, rules) for measure in self._measures]
+        self._rules = rules
         self._inputs = _inputs(self._measures, rules)
         self._keys = group_keys(aggregate.group_by, rules)
         self.on_no_number: Callable[[str, Any], None] | None = None
@@ -203,7 +204,7 @@ class Grouping:
         long_bytes = sum(map(held_bytes, values))
         self.memory_bytes += long_bytes
         self.shown_bytes += 2 * long_bytes  # a result row has each value twice, in its fields ``key`` and ``group``
-        shown = tuple(None if group_key(value) is None else value for value in values)
+        shown = tuple(None if group_key(value, str) is None else value for value in values)
         self._created += 1
         return Group(shown, tuple([make() for make in self._makers]), start_ms, end_ms, 0, 0, self._created)
 
@@ -224,13 +225,13 @@ class Grouping:
         group.last_ms, group.count = last_ms, count
         for accumulator, dumped in zip(group.accumulators, accumulated, strict=True):
             accumulator.load(dumped)
-        self._windows.reinsert(key_of_values(values), group)
+        self._windows.reinsert(key_of_values(values, self._rules), group)
         return group
 
     def restore_session_end(self, values: tuple[Any, ...], end_ms: int) -> None:
         """Restore the time at which the last closed session with these key values ended, so that no new session overlaps it."""
         assert isinstance(self._windows, _Sessions)
-        self._windows.remember_end(key_of_values(values), end_ms)
+        self._windows.remember_end(key_of_values(values, self._rules), end_ms)
 
 
 def _weak(grouping: Grouping) -> Grouping:

@@ -25,8 +25,8 @@ from operator import attrgetter, ge, le
 from typing import Any, Final
 
 from ayder.schemas.decoding import Codec
-from ayder.streams.join_side import Events, JoinSide
-from ayder.streams.json_rows import JsonArrayChunks, join_key_fields, join_row
+from ayder.streams.join_side import Events, JoinSide, pair_order
+from ayder.streams.json_rows import JsonArrayBuilder, join_key_fields, join_row
 from ayder.streams.machine import Batch, never
 from ayder.streams.spec import JoinRequest
 from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Block, JoinKey, Partner, WindowedJoin, key_parts
@@ -44,7 +44,7 @@ class JoinMachine:
     def __init__(self, request: JoinRequest, left: Codec, right: Codec, *, row_limit: int | None = None) -> None:
         """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another."""
         self.stopped_by: str | None = None
-        self.rows = JsonArrayChunks()
+        self.rows = JsonArrayBuilder()
         self.sides = (JoinSide(request, LEFT, left), JoinSide(request, RIGHT, right))
         self.driver = RIGHT if request.join.type == "right" else LEFT
         self.is_full_join = request.join.type == "full"
@@ -57,6 +57,7 @@ class JoinMachine:
         """Says whether the time limit has passed."""
         self.request = request
         self._row_limit = row_limit
+        self._pair_order = pair_order(request)
         self._missing = b"null" if request.emit.missing_as == "null" else b"{}"
         self._side = self.driver
         """The side that is being fed."""
@@ -137,7 +138,7 @@ class JoinMachine:
                 self._finished, self.needed_ms, self.stopped_by = index, time_ms, NEEDS_BLOCKS
                 yield
                 first_ms, last_ms = others.covered
-            partners = partners_of(key, time_ms)
+            partners = () if key is None else partners_of(key, time_ms)
             if partners or is_outer:
                 self._finished = index
                 yield from self._add_rows(key, time_ms, record, first_offset + index, partners)
@@ -162,7 +163,7 @@ class JoinMachine:
             self._position += min(to_skip, len(shown))
             shown = shown[to_skip:]
         if shown:
-            key_fields = join_key_fields(key_parts(key))
+            key_fields = join_key_fields([key] if type(key) is int else key_parts(self.sides[self._side].written_key(record)))
             own = (time_ms, self.sides[self._side].body_of(record))
             for partner in shown:
                 other = None if partner is None else (partner.time_ms, partner.body)
@@ -180,11 +181,12 @@ class JoinMachine:
 
         This implements the ``dedupe_once`` option, with which a self-join returns each pair once instead of in both orders.
         """
-        position, is_kept = (time_ms, offset), ge if self._side == LEFT else le
+        order = self._pair_order
+        position, is_kept = order(Partner(time_ms, 0, offset, self._batch.partition, b"")), ge if self._side == LEFT else le
         kept = []
         for first in range(0, len(partners), PARTNERS_PER_CALL):
             some = partners[first : first + PARTNERS_PER_CALL]
-            kept += [partner for partner in some if is_kept((partner.time_ms, partner.offset), position)]
+            kept += [partner for partner in some if is_kept(order(partner), position)]
             if self._slice_ended():
                 yield
         return kept
@@ -254,7 +256,7 @@ def _partners_in(side: JoinSide, batch: Batch, events: Events) -> list[Partner]:
     arrivals, first_offset, body_of = batch.arrivals, batch.first_offset, side.body_of
     start = (batch.partition << 64) + first_offset
     return [
-        Partner(time_ms, (arrivals[index] << 80) + start + index, first_offset + index, body_of(record))
+        Partner(time_ms, (arrivals[index] << 80) + start + index, first_offset + index, batch.partition, body_of(record))
         for index, time_ms, record in zip(events.indexes, events.times, events.records, strict=True)
     ]
 

@@ -88,8 +88,8 @@ def join_row(key_fields: bytes, left: JoinedRecord | None, right: JoinedRecord |
     return b'{%b,"left_ts_ms":%d,"right_ts_ms":%d,"left":%b,"right":%b}' % (key_fields, left[0], right[0], left[1], right[1])
 
 
-class JsonArrayChunks:
-    """Collects the items of a JSON array and joins them into chunks of about 64 KiB as they arrive."""
+class JsonArrayBuilder:
+    """Collects the items of a JSON array and joins them into pieces of about 64 KiB as they arrive."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -112,6 +112,9 @@ class JsonArrayChunks:
             self._unjoined, self._unjoined_bytes = [], 0
 
     def all(self) -> list[bytes]:
-        """Return the chunks, including the commas between items but not the enclosing brackets."""
+        """Return the pieces, including the commas between items but not the enclosing brackets."""
         self._join()
         return self._pieces
+
+
+JsonArrayChunks = JsonArrayBuilder

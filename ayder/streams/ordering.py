@@ -12,7 +12,7 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, Final
 
-from ayder.streams.comparisons import comparable
+from ayder.streams.comparisons import comparable, text_key
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group
 from ayder.streams.json_rows import group_key_parts
@@ -34,6 +34,7 @@ def sort_key(value: Any, *, descending: bool) -> tuple[int, Any]:
     if compared is None:
         return _NULL
     if isinstance(compared, str):
+        compared = text_key(compared)
         if descending:
             return 0, compared.encode(errors="surrogatepass").translate(_REVERSED_BYTES) + b"\xff"
         return 1, compared

@@ -31,7 +31,7 @@ from ayder.streams.event_time import Watermark
 from ayder.streams.expressions import column_getter, comparisons_in, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
-from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, group_row
+from ayder.streams.json_rows import JsonArrayBuilder, encode_or_null, group_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch, is_framed
 from ayder.streams.omissions import UnseenFields
 from ayder.streams.ordering import Sorter, column_getters, sort_key
@@ -70,8 +70,8 @@ class QueryMachine(QueryTally):
         """
         super().__init__(request, codec, reads_all=request.is_whole_topic)
         self.stopped_by: str | None = None
-        self.rows = JsonArrayChunks()
-        self.aggregates = JsonArrayChunks()
+        self.rows = JsonArrayBuilder()
+        self.aggregates = JsonArrayBuilder()
         """Encoded group rows."""
         self.scanned = 0
         self._request = request
@@ -334,7 +334,7 @@ class QueryMachine(QueryTally):
                     results.append(accumulator.result())
             self.aggregates.add(group_row(keys, names, group, results))
             if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
-                self.aggregates = JsonArrayChunks()  # the error's traceback keeps this object until a garbage collection
+                self.aggregates = JsonArrayBuilder()  # the error's traceback keeps this object until a garbage collection
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE,
                     f"the groups exceed {_MAX_RENDERED_BYTES} bytes; select the top groups with order by and limit, use "

@@ -71,7 +71,10 @@ def join_warnings(request: JoinRequest, sides: Sequence[JoinSide], pairs: int) -
     for side in sides:
         warnings += _about_source(side.name, side.decoder)
         if side.missing_key.count:
-            warnings.append(f"on.{side.name}_key: no join key in {_records(side.missing_key)}: {_reason(side.missing_key)}")
+            warning = f"on.{side.name}_key: no join key in {_records(side.missing_key)}: {_reason(side.missing_key)}"
+            if side.is_outer:
+                warning += "; to return such records as SQL does, set join.include_without_key in a JSON request"
+            warnings.append(warning)
         if side.time_field is not None:
             path, unit_name = f"window.{side.name}_time_field", f"{side.name}_time_unit"
             warnings += _about_times(path, side.time_field, side.time_unit, unit_name, side.in_early_1970, side.missing_time)

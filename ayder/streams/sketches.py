@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from ayder.streams.comparisons import TextKey
 from ayder.streams.group_keys import group_key
 from ayder.streams.measured_values import number_of
 
@@ -45,13 +46,14 @@ class DistinctSketch(msgspec.Struct, gc=False):
     The estimator needs no bias tables. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
     """
 
+    key_of_text: TextKey
     exact: dict[Any, None] | None = None
     """The values themselves, until they are too many or too long."""
     exact_bytes: int = 0
     registers: bytearray | None = None
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        key = value if type(value) is bytes else group_key(value)
+        key = value if type(value) is bytes else group_key(value, self.key_of_text)
         if key is None or key != key:  # NaN differs from itself
             return 0
         return self._take(key)

@@ -210,9 +210,13 @@ class On(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JoinType(Struct, frozen=True, forbid_unknown_fields=True):
-    """The join type, which determines the sides whose unmatched records are also returned."""
+    """The join type, which determines the sides whose unmatched records are also returned.
+
+    With ``include_without_key``, a record of such a side that has no join key is returned as unmatched, instead of being skipped.
+    """
 
     type: Kind = "inner"
+    include_without_key: bool = False
 
 
 class JoinWindow(Struct, frozen=True, forbid_unknown_fields=True):
@@ -274,6 +278,14 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
         """Whether a join returns a matching pair only if its left record is not later than its right one."""
         return self.dedupe is not None if self.dedupe_once is None else self.dedupe_once
 
+    @property
+    def is_self_join(self) -> bool:
+        """Whether both sides may read the same two partitions, so that a pair from those is found in both orders."""
+        left, right = self.left.partitions, self.right.partitions
+        if self.left.topic != self.right.topic or left is None or right is None:
+            return False
+        return "all" in (left, right) or not set(left).isdisjoint(right)
+
 
 def read_query(body: Any) -> QueryRequest:
     """Validate a query, given as decoded JSON. Raises ``SpecRefused``."""
@@ -324,6 +336,8 @@ def join_violations(request: JoinRequest) -> list[Violation]:
     violations += _time_zone(window.time_zone)
     if window.time_zone is not None and window.left_time_field is None and window.right_time_field is None:
         violations.append(Violation("window.time_zone", "requires left_time_field or right_time_field"))
+    if request.join.include_without_key and request.join.type == "inner":
+        violations.append(Violation("join.include_without_key", "applies only to a left, right or full join"))
     if request.dedupe is not None and request.dedupe_once is False:
         violations.append(Violation("dedupe", "contradicts dedupe_once, which is false; remove one of the two"))
     return violations

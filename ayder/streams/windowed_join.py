@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from ayder.streams.comparisons import text_key_under
 from ayder.streams.expressions import getter
 from ayder.streams.group_keys import clear_incrementally, group_key, large_table
 from ayder.streams.measured_values import held_bytes
@@ -53,18 +54,13 @@ _TABLES: Final = 16
 def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], JoinKey | None]:
     """Return a function that extracts a record's join key, or ``None`` if a part is missing, null, an array or an object."""
     getters = [getter(path, rules) for path in paths]
+    key_of_text = text_key_under(rules)
     if len(getters) == 1:
         get = getters[0]
-
-        def single(record: Any) -> JoinKey | None:
-            value = get(record)
-            kind = type(value)
-            return value if kind is str or kind is int else group_key(value)
-
-        return single
+        return lambda record: group_key(get(record), key_of_text)
 
     def composite(record: Any) -> JoinKey | None:
-        key = tuple([group_key(get(record)) for get in getters])
+        key = tuple([group_key(get(record), key_of_text) for get in getters])
         return None if None in key else key
 
     return composite
@@ -85,6 +81,7 @@ class Partner(Struct, frozen=True, order=True, gc=False):
     arrival: int
     """Log time, partition and offset in one integer, which sorts in the order in which the records were appended."""
     offset: int
+    partition: int
     body: bytes
     """The selected fields, as JSON."""
 

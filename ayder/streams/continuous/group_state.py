@@ -31,6 +31,7 @@ from ayder.streams.aggregates import Accumulator, Distinct, Percentile, accumula
 from ayder.streams.continuous.steps import StateLimits, StepTooLarge
 from ayder.streams.grouping import Group, Grouping
 from ayder.streams.measured_values import finite_or_none, number_of
+from ayder.streams.rules import Rules
 from ayder.streams.spec import Measure
 from ayder.streams.state_codec import pack, unpack
 
@@ -130,13 +131,13 @@ class _ChunkedPercentile(Percentile, gc=False):
         return None
 
 
-def chunked_accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
+def chunked_accumulator_factory(measure: Measure, rules: Rules) -> Callable[[], Accumulator]:
     """Return the constructor of the accumulator that a continuous query uses for an aggregate function."""
-    factory = accumulator_factory(measure)
+    factory = accumulator_factory(measure, rules)
     empty = factory()
     if isinstance(empty, Percentile):
         return partial(_ChunkedPercentile, empty.percent)
-    return _ChunkedDistinct if isinstance(empty, Distinct) else factory
+    return partial(_ChunkedDistinct, empty.key_of_text) if isinstance(empty, Distinct) else factory
 
 
 def owners_of(entry: Sequence[Any]) -> Sequence[int]:

@@ -18,6 +18,7 @@ Unless records are late, the rows are those of ``/broker/join``, in the order in
 A stored event includes its record's key, so that it can be deleted when that key is erased. The key cannot have a field of its
 own: during an upgrade, a node of release 0.1.0 may take over the query, and it accepts only events with exactly six fields. So
 the key is encoded as decimal places of the ``offset`` field. That is harmless, because 0.1.0 uses offsets only to order events.
+From rules version 5 on, the partition is a seventh field.
 
 Invariants: no pair is emitted twice; at most one event is pairing; after each step, every event that is pairing or buffered is
 stored in the state under its number.
@@ -29,7 +30,7 @@ import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
-from operator import attrgetter
+from operator import attrgetter, ge, le
 from typing import Any, Final
 
 import attrs
@@ -48,7 +49,8 @@ from ayder.streams.continuous.steps import (
     table_key_of,
 )
 from ayder.streams.continuous.watermark import PartitionRead, input_watermark
-from ayder.streams.join_side import Event, JoinSide
+from ayder.streams.group_keys import key_of_values
+from ayder.streams.join_side import Event, JoinSide, pair_order
 from ayder.streams.json_rows import join_key_fields, join_row, stored_text_of
 from ayder.streams.machine import Batch, never
 from ayder.streams.rules import FIFTH
@@ -68,12 +70,15 @@ class _Event:
     number: int
     side: int
     key: JoinKey
+    written_key: JoinKey
+    """The key before its times were normalised. This form is stored and shown."""
     time_ms: int
     offset: int
     body: bytes
     """The projected fields, as JSON."""
     record_key: bytes | None
     """The record's key, or ``None`` if the event was stored by release 0.1.0, which omits it."""
+    partition: int
     matched: bool = False
     """Whether the event has matched at least once."""
 
@@ -113,14 +118,12 @@ class ContinuousJoin:
         self.max_changes = MAX_STEP_CHANGES
         self.late = self.pairs = 0
         """Numbers of late records and of pairs since the operator was built."""
-        kind, window, emit = spec.join.type, spec.window, spec.emit
-        self._once = spec.once
+        window, emit = spec.window, spec.emit
+        self._pair_order = pair_order(spec, spec.rules) if spec.once else None
         self.codecs: Sequence[Codec] = (left, right)
         rules = self._rules = spec.rules
         self.sides = (JoinSide(spec, LEFT, left, rules), JoinSide(spec, RIGHT, right, rules))
         self._missing = b"null" if emit.missing_as == "null" else b"{}"
-        self._outer = (kind in ("left", "full"), kind in ("right", "full"))
-        """For each side, whether unmatched events are emitted."""
         self.watermark = input_watermark(rules, 2, window.allowed_lateness_ms, spec.idle_ms)
         self._horizon_ms: int | None = None
         """In an outer join, the watermark that must be reached before all unmatched events have been emitted."""
@@ -179,10 +182,7 @@ class ContinuousJoin:
             if isinstance(event, Event):
                 keys.append(event.key)
                 times.append(event.time_ms)
-                record_key = b"" if batch.keys is None else batch.keys[index]
-                offset, body = batch.first_offset + index, side.body_of(event.record)
-                new = _Event(self._created + 1, batch.source, event.key, event.time_ms, offset, body, record_key)
-                self._accept(new, batch.partition)
+                self._accept(self._new_event(batch, index, event))
             elif event is not None:
                 side.count_skipped(batch, event)
                 counters.count_skipped(event.cause)
@@ -191,14 +191,25 @@ class ContinuousJoin:
         self._drop_expired()
         return taken
 
-    def _accept(self, event: _Event, partition: int) -> None:
-        """Buffer a new record and start emitting its matches, unless it is late."""
+    def _new_event(self, batch: Batch, index: int, event: Event) -> _Event:
+        side, offset = self.sides[batch.source], batch.first_offset + index
+        written_key, body = side.written_key(event.record), side.body_of(event.record)
+        record_key = b"" if batch.keys is None else batch.keys[index]
+        number = self._created + 1
+        return _Event(number, batch.source, event.key, written_key, event.time_ms, offset, body, record_key, batch.partition)
+
+    def _accept(self, event: _Event) -> None:
+        """Buffer a new record and start emitting its matches, unless it is late. One without a key is emitted at once."""
+        if event.key is None:
+            self.watermark.observe(event.side, event.partition, event.time_ms)
+            self._emit(event, None)
+            return
         watermark_ms = self.watermark.value
         if watermark_ms is not None and event.time_ms < watermark_ms - self._size_ms:
             self.counters.late += 1
             self.late += 1
             return
-        self.watermark.observe(event.side, partition, event.time_ms)
+        self.watermark.observe(event.side, event.partition, event.time_ms)
         self._created, self._newest = event.number, event
         self._keep(event)
         self._changed[event.number] = event
@@ -209,7 +220,7 @@ class ContinuousJoin:
         insort(self._by_key[event.side].setdefault(event.key, []), event, key=_order)
         heapq.heappush(self._by_time, (event.time_ms, event.number, event))
         self._held_bytes += event.held_bytes
-        if self._outer[event.side]:
+        if self.sides[event.side].is_outer:
             expires_ms = event.time_ms + 2 * self._size_ms + 1
             self._horizon_ms = expires_ms if self._horizon_ms is None else max(self._horizon_ms, expires_ms)
 
@@ -220,13 +231,10 @@ class ContinuousJoin:
             return []
         first = bisect_left(others, event.time_ms - self._size_ms, key=_time_ms)
         partners = others[first : bisect_right(others, event.time_ms + self._size_ms, first, key=_time_ms)]
-        if not self._once:
+        if (order := self._pair_order) is None:
             return partners
-        # ``dedupe_once`` keeps only the pairs in which the left event comes first, so a self-join does not emit both orders.
-        position = (event.time_ms, event.offset)
-        if event.side == LEFT:
-            return [partner for partner in partners if (partner.time_ms, partner.offset) >= position]
-        return [partner for partner in partners if (partner.time_ms, partner.offset) <= position]
+        position, is_kept = order(event), ge if event.side == LEFT else le
+        return [partner for partner in partners if is_kept(order(partner), position)]
 
     def _pair_newest(self, slice_ended: Callable[[], bool]) -> None:
         """Emit a row for each remaining match of the newest record, until the pending output is full or ``slice_ended()``."""
@@ -235,12 +243,11 @@ class ContinuousJoin:
             partner = unpaired.pop()
             self._paired += 1
             self.pairs += 1
-            left, right = (event, partner) if event.side == LEFT else (partner, event)
-            self._emit(event.key, left, right)
+            self._emit(event, partner)
             for paired in (event, partner):
                 if not paired.matched:
                     paired.matched = True
-                    if self._outer[paired.side]:
+                    if self.sides[paired.side].is_outer:
                         self._changed[paired.number] = paired
             if slice_ended():
                 break
@@ -260,20 +267,25 @@ class ContinuousJoin:
             self._held_bytes -= event.held_bytes
             self._changed.pop(event.number, None)
             self._dropped.append(event.number)
-            if not event.matched and self._outer[event.side]:
-                left, right = (event, None) if event.side == LEFT else (None, event)
-                self._emit(event.key, left, right)
+            if not event.matched and self.sides[event.side].is_outer:
+                self._emit(event, None)
 
-    def _emit(self, key: JoinKey, left: _Event | None, right: _Event | None) -> None:
-        parts = key_parts(key)
+    def _emit(self, event: _Event, partner: _Event | None) -> None:
+        left, right = (event, partner) if event.side == LEFT else (partner, event)
+        # Show the left key, so that a row does not depend on which of its records was read last.
+        shown = left if left is not None and self._rules >= FIFTH else event
+        parts = key_parts(shown.written_key)
         row = join_row(
             join_key_fields(parts),
             None if left is None else (left.time_ms, left.body),
             None if right is None else (right.time_ms, right.body),
             self._missing,
         )
+        timestamp_ms = row_timestamp(max(event.time_ms, (partner or event).time_ms), self._rules)
+        if event.key is None:  # keep the record's key, so that erasing that key finds the row
+            self._rows.add(OutRow(event.record_key or b"", row, event.partition, has_record_key=True, timestamp_ms=timestamp_ms))
+            return
         row_key = key_of([stored_text_of(part, self._rules) for part in parts]).encode()
-        timestamp_ms = row_timestamp(max(event.time_ms for event in (left, right) if event is not None), self._rules)
         self._rows.add(OutRow(row_key, row, table_key=table_key_of(row_key, self._rules), timestamp_ms=timestamp_ms))
 
     # -- steps ------------------------------------------------------------------------------------------------------
@@ -289,7 +301,8 @@ class ContinuousJoin:
         effects = self._rows.take()
         for number, event in self._changed.items():
             offset = _with_key(event.offset, event.record_key)
-            effects.state[number] = pack((event.side, event.key, event.time_ms, offset, event.body, event.matched))
+            fields = (event.side, event.written_key, event.time_ms, offset, event.body, event.matched)
+            effects.state[number] = pack((*fields, event.partition) if self._rules >= FIFTH else fields)
         for number in self._dropped:
             effects.state[number] = None
         self._changed, self._dropped = {}, []
@@ -303,9 +316,10 @@ class ContinuousJoin:
         return (self.counters.dump(self._rules), self.watermark.dump(), self._created, *paired)
 
     def load(self, number: int, state: bytes) -> None:
-        side, key, time_ms, stored, body, matched = unpack(state)
+        side, written_key, time_ms, stored, body, matched, *rest = unpack(state)
+        key, partition = key_of_values(key_parts(written_key), self._rules), rest[0] if rest else 0
         offset, record_key = _without_key(stored)
-        self._keep(_Event(number, side, key, time_ms, offset, body, record_key, matched))
+        self._keep(_Event(number, side, key, written_key, time_ms, offset, body, record_key, partition, matched))
 
     def resume(self, metadata: Any) -> None:
         counters, watermark, self._created, *paired = metadata

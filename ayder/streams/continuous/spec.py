@@ -70,6 +70,8 @@ def read_stream(body: Any) -> StreamQuery | StreamJoin:
         violations = [*join_violations(join), *_into_violations(join)]
         if "end_offsets" in body:
             violations.append(Violation("end_offsets", "does not apply to a continuous join"))
+        if join.join.include_without_key and join.into.topic is None:
+            violations.append(Violation("join.include_without_key", "requires into.topic, because a table row needs a key"))
         raise_violations(violations)
         return join
     request: StreamQuery = typed(body, StreamQuery)
