@@ -1,4 +1,4 @@
-"""Aggregate functions. A *measure* is such a function over a field, and each group of records has one accumulator per measure.
+"""Aggregate functions. Each group of records has one accumulator per measure.
 
 Results are exact, except for the ``approx_`` measures (``streams/sketches.py``).
 
@@ -39,9 +39,9 @@ TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99", "approx_p50"
 
 _EXACT: Final = Context(prec=100, Emax=999_999, Emin=-999_999, traps=[])
 _AVERAGE: Final = Context(prec=20, Emax=999_999, Emin=-999_999, traps=[])
-_CHUNK_NUMBERS: Final = 512
+_LIST_NUMBERS: Final = 512
 """Maximum number of values that a percentile sorts at once."""
-_CHUNKS_FREED_AT_ONCE: Final = 20
+_LISTS_FREED_AT_ONCE: Final = 20
 _TABLES: Final = 16
 _MAX_ENTRIES_OF_ONE_TABLE: Final = 4096
 _MAX_INTEGER_SUM: Final = 10**4000
@@ -369,12 +369,12 @@ def _joined(numbers: Numbers, more: Numbers) -> Numbers:
 
 
 class Percentile(Struct, gc=False):
-    """Computes ``p50``, ``p95`` or ``p99``. Numbers are kept in sorted chunks, because one final sort would block too long."""
+    """Computes ``p50``, ``p95`` or ``p99``. Numbers are kept in short sorted lists, because one large sort would block."""
 
     percent: int
     unsorted: Numbers | None = None
-    """Recent numbers that do not fill a chunk yet."""
-    chunks: list[Any] | None = None
+    """Recent numbers that do not fill a list yet."""
+    sorted_lists: list[Any] | None = None
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         number = value if type(value) is int else number_of(value)
@@ -387,7 +387,7 @@ class Percentile(Struct, gc=False):
             unsorted.append(number)
         except (TypeError, OverflowError):  # a decimal, or more than 64 bits
             unsorted = self.unsorted = [*unsorted, number]
-        if len(unsorted) >= _CHUNK_NUMBERS:
+        if len(unsorted) >= _LIST_NUMBERS:
             self._sort(unsorted)
         return _NUMBER_BYTES if isinstance(unsorted, array) else self.size_of(number)
 
@@ -397,35 +397,35 @@ class Percentile(Struct, gc=False):
         return _NUMBER_BYTES + held_bytes(number)
 
     def _sort(self, unsorted: Numbers) -> None:
-        """Sort these numbers, append them to ``chunks`` as one item, and reset ``unsorted``."""
+        """Sort these numbers, append them to ``sorted_lists`` as one item, and reset ``unsorted``."""
         ordered = sorted(unsorted)
-        chunk = array("q", ordered) if isinstance(unsorted, array) else tuple(ordered)  # the collector skips tuples
-        if self.chunks is None:
-            self.chunks = []
-        self.chunks.append(chunk)
+        numbers = array("q", ordered) if isinstance(unsorted, array) else tuple(ordered)  # the collector skips tuples
+        if self.sorted_lists is None:
+            self.sorted_lists = []
+        self.sorted_lists.append(numbers)
         self.unsorted = None
 
     def merge(self, other: Percentile) -> None:
-        if other.chunks is not None:
-            self.chunks = [*(self.chunks or ()), *other.chunks]
+        if other.sorted_lists is not None:
+            self.sorted_lists = [*(self.sorted_lists or ()), *other.sorted_lists]
         if other.unsorted is not None:
             self.unsorted = unsorted = other.unsorted if self.unsorted is None else _joined(self.unsorted, other.unsorted)
-            if len(unsorted) >= _CHUNK_NUMBERS:
+            if len(unsorted) >= _LIST_NUMBERS:
                 self._sort(unsorted)
 
     def release(self) -> Iterator[None]:
         """Free the values incrementally, yielding where the caller may pause."""
         self.unsorted = None
-        while self.chunks:
-            del self.chunks[-_CHUNKS_FREED_AT_ONCE:]
+        while self.sorted_lists:
+            del self.sorted_lists[-_LISTS_FREED_AT_ONCE:]
             yield
 
     def dump(self) -> Any:
-        return (*(number for chunk in self.chunks or () for number in chunk), *(self.unsorted or ()))
+        return (*(number for numbers in self.sorted_lists or () for number in numbers), *(self.unsorted or ()))
 
     def load(self, state: Any) -> None:
-        for first in range(0, len(state), _CHUNK_NUMBERS):
-            part = list(state[first : first + _CHUNK_NUMBERS])
+        for first in range(0, len(state), _LIST_NUMBERS):
+            part = list(state[first : first + _LIST_NUMBERS])
             try:
                 self._sort(array("q", part))
             except (TypeError, OverflowError):
@@ -443,28 +443,28 @@ class Percentile(Struct, gc=False):
         """Return the result, yielding where the caller may pause."""
         if self.unsorted is not None:
             self._sort(self.unsorted)
-        chunks = self.chunks or []
-        count = sum(map(len, chunks))
+        lists = self.sorted_lists or []
+        count = sum(map(len, lists))
         if not count:
             return None
         rank = (self.percent * count + 99) // 100 - 1  # the percentage of ``count``, rounded up, as a zero-based index
-        return finite_or_none((yield from _ranked(chunks, rank)))
+        return finite_or_none((yield from _ranked(lists, rank)))
 
 
-def _ranked(chunks: Sequence[Sequence[Any]], rank: int) -> Generator[None, None, Any]:
-    """Return the value that would be at index ``rank`` if the sorted sequences in ``chunks`` were merged. Uses quickselect."""
-    # The result is always within ``chunk[low:high]`` of some chunk. Each round narrows these ranges around a pivot.
-    low, high = [0] * len(chunks), [len(chunk) for chunk in chunks]
+def _ranked(lists: Sequence[Sequence[Any]], rank: int) -> Generator[None, None, Any]:
+    """Return the value that would be at index ``rank`` if the sorted sequences in ``lists`` were merged. Uses quickselect."""
+    # The result is always within ``numbers[low:high]`` of some list. Each round narrows these ranges around a pivot.
+    low, high = [0] * len(lists), [len(numbers) for numbers in lists]
     while True:
         middles = sorted(
-            (chunk[(first + last) // 2], last - first)
-            for chunk, first, last in zip(chunks, low, high, strict=True)
+            (numbers[(first + last) // 2], last - first)
+            for numbers, first, last in zip(lists, low, high, strict=True)
             if first < last
         )
         pivot = _weighted_median(middles)
         yield
-        below = [bisect_left(chunk, pivot, first, last) for chunk, first, last in zip(chunks, low, high, strict=True)]
-        upto = [bisect_right(chunk, pivot, first, last) for chunk, first, last in zip(chunks, below, high, strict=True)]
+        below = [bisect_left(numbers, pivot, first, last) for numbers, first, last in zip(lists, low, high, strict=True)]
+        upto = [bisect_right(numbers, pivot, first, last) for numbers, first, last in zip(lists, below, high, strict=True)]
         yield
         if rank < sum(below):
             high = below

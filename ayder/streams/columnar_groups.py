@@ -4,8 +4,8 @@
 windows never close.
 
 With many groups, the time per record is dominated by cache misses, of which there is one for each object between a key and its
-totals. Here a key maps to a row number, and a row's count and integer totals (its *cells*) are adjacent in one array. A *measure*
-(aggregate function) whose state is not a 64-bit integer uses the accumulators of ``aggregates.py`` instead. ``Group`` objects are
+totals. Here a key maps to a row number, and a row's count and integer totals (its *cells*) are adjacent in one array. A measure
+whose state is not a 64-bit integer uses the accumulators of ``aggregates.py`` instead. ``Group`` objects are
 created only for the result, and are the same as those that ``Grouping`` would produce.
 """
 

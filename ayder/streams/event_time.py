@@ -25,8 +25,7 @@ Assigner = Callable[[int], tuple[tuple[int, int], ...]]
 def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWEST, time_zone: str | None = None) -> TimeOf:
     """Return a function that reads event time from ``field``, or from the record timestamp if ``field`` is ``None``.
 
-    ``unit`` is the unit of numeric times, and ``time_zone`` applies to strings that do not specify one. ``rules`` is the version
-    of the query semantics.
+    ``unit`` is the unit of numeric times, and ``time_zone`` applies to strings that do not specify one.
     """
     if field is None:
         return lambda _record, timestamp_ms: timestamp_ms

@@ -1,8 +1,7 @@
 """Detects the features of a continuous query that older releases lack.
 
 Any member can become the leader and run the query, so the handler that creates a query accepts these features only once every
-member supports them. A *feature level* is a cluster-wide number that is raised only when all members can read its formats. The
-functions take the specification as decoded JSON, whose ``rules`` field is the version of the query semantics (``rules.py``).
+member supports them. The functions take the specification as decoded JSON.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from ayder.model.commands import LEVEL_3, LEVEL_4
 from ayder.streams.rules import FOURTH, SECOND, THIRD
 
 STREAMS_LEVEL: Final = 2
@@ -19,6 +19,12 @@ _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "
 """The fields, and the values of fields, that release 0.1.0 lacks."""
 _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 """Fields whose contents are user data rather than query keywords."""
+
+
+def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
+    """Return the feature levels that a valid specification needs, each with the keywords that need it."""
+    finders = {STREAMS_LEVEL: features_of_level_2, LEVEL_3: features_of_level_3, LEVEL_4: features_of_level_4}
+    return {level: features for level, find in finders.items() if (features := set(find(definition)))}
 
 
 def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Output names for projected fields, group keys and measures (aggregate functions).
 
 A field keeps the name that it has in the record. Backslashes that escape dots are removed, unless that would give two output
-fields the same name. ``rules`` is the version of a query's semantics. Version 1 (``FIRST``) always keeps the backslashes.
+fields the same name. Rules version 1 always keeps the backslashes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Groups records by key fields and window, and maintains each group's accumulators.
 
-A group has one accumulator per *measure* (aggregate function). Its window closes when the *watermark*, the event time up to which
-the input is assumed to be complete, reaches the window's end.
-
 Add records with ``feed``. ``advance_watermark`` returns the groups whose windows have closed, and ``finish`` returns the
 rest. Keys are typed: ``1``, ``"1"`` and ``true`` are three groups, while ``1`` and ``1.0`` are one. ``null``, missing fields,
 arrays and objects all fall into the group ``null``.

@@ -1,9 +1,5 @@
 """The operators of ``POST /broker/join``. ``join_scan.py`` feeds them with records.
 
-An *operator* consumes batches of records synchronously, and pauses when its *time slice* of about a millisecond ends. An *event*
-is a record that has a join key and an event time, and its *partners* are the events of the other side that it joins with. A
-*block* is a range of records that is loaded into memory as a unit (``windowed_join.py``).
-
 Rows follow the log order of the *driving side* (``driver``), which is the left side except in a right join. Each of its events
 is looked up in the other side, and gets its rows at once, in the log order of its partners. A full join then makes a second pass
 with the sides swapped, for the unmatched events of the right side.

@@ -1,8 +1,7 @@
 """Reads the two topics of a ``POST /broker/join`` request and feeds them to the operators in ``join_machine.py``.
 
-A *pass* first indexes one side: it divides the records into *blocks* of consecutive offsets, and notes each block's range of
-event times. It then reads the other side, the *driving side*, in log order. Whenever a record's possible matches are not in
-memory, it pauses to load their blocks. A full join makes a second pass with the sides swapped.
+A *pass* first indexes one side by event time (``windowed_join.py``), and then reads the driving side in log order. Whenever a
+record's partners are not in memory, it pauses to load their blocks. A full join makes a second pass with the sides swapped.
 
 A large result is returned in *pages*, one per request. To avoid indexing the same records for every page, the node caches the
 indexes of the last few unfinished joins. A node that lacks an index builds it again, and returns the same rows.

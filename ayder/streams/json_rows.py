@@ -36,7 +36,7 @@ def text_of(value: Any) -> str:
 def stored_text_of(value: Any, rules: Rules = NEWEST) -> str:
     """Format a value for the key of a continuous query's output row. Equal numbers, such as ``7.0`` and ``7``, give one text.
 
-    ``rules`` is the query's semantics version. Version 1 (``FIRST``) keeps numbers as written, so that its keys do not change.
+    Rules version 1 keeps numbers as written, so that its keys do not change.
     """
     number = Decimal(repr(value)) if type(value) is float else value
     if rules == FIRST or not isinstance(number, Decimal) or abs(number.adjusted()) > _MAX_PLAIN_DIGITS:

@@ -3,8 +3,7 @@
 Merging by log time makes the order of records across partitions, and across the two sides of a join, deterministic. A continuous
 query that passes records on merges by timestamp instead, because all records of one produce request have the same log time.
 
-A *source* is one input topic of a query. Each of its partitions has a ``Cursor``, which reads ahead one *page* of records at a
-time. A batch is a slice of one page.
+Each partition has a ``Cursor``, which reads ahead one *page* of records at a time. A batch is a slice of one page.
 
 Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or at the source's record limit
 (``Budget``); a cursor's ``next_offset`` never passes an unconsumed record. A paginated query therefore skips nothing.

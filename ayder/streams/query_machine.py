@@ -4,9 +4,7 @@ The result has *rows*, which are the matching records, and *groups*, which are t
 ways. ``Grouping`` handles every query, one record at a time. ``ColumnarGroups`` is faster and takes whole batches, but handles
 only simple aggregates of plain JSON over a whole topic (``_can_batch``).
 
-A *measure* is an aggregate function over a field. The *watermark* is the event time up to which the input is assumed to be
-complete: windows that end by then are *closed*, and further records for them are *late*. The counters behind the query's warnings
-(``matched``, ``first_object``, ``unseen_in_*`` and others) are inherited from ``QueryTally``.
+The counters behind the query's warnings, such as ``matched`` and ``unseen_in_*``, are inherited from ``QueryTally``.
 
 Invariants: rows are never truncated, and the memory and response size limits are exceeded by at most one record, or by one
 batch in an aggregate over a whole topic.

@@ -6,7 +6,7 @@ read as microseconds or nanoseconds. A 14-digit number such as 20260301101500 is
 Unix seconds, and dates such as 20260301, are not detected. Read as milliseconds they fall in early 1970 (``EARLY_1970``), which
 callers warn about.
 
-``rules`` is the version of the query semantics. The first version (``FIRST``) has neither exception, and accepts fewer strings.
+Rules version 1 has neither exception, and accepts fewer strings.
 """
 
 from __future__ import annotations

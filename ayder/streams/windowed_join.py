@@ -1,8 +1,6 @@
 """Finds an event's partners on the other side of a join, in memory that depends on the window and not on the topic's length.
 
-An *event* is a record that has a join key and an event time. Two events are *partners* if their keys are equal and their times
-differ by at most the window size. Composite keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1``
-differs from ``"1"``.
+Composite keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1`` differs from ``"1"``.
 
 The side in which partners are looked up is first read once, to build a ``TimeIndex``: the range of event times in each *block*
 of a few hundred consecutive records. ``WindowedJoin`` then holds only the blocks that overlap the current event's window, and
@@ -53,8 +51,7 @@ _TABLES: Final = 16
 
 def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], JoinKey | None]:
     """Return a function that extracts a record's join key, or ``None`` if a part is missing, null, an array or an object."""
-    getters = [getter(path, rules) for path in paths]
-    key_of_text = text_key_under(rules)
+    getters, key_of_text = [getter(path, rules) for path in paths], text_key_under(rules)
     if len(getters) == 1:
         get = getters[0]
         return lambda record: group_key(get(record), key_of_text)

@@ -96,7 +96,7 @@ async def check_aggregates(client, database, source, field):
         measures=[{"op": op, "field": field, "as": op} for op in ("min", "max", "distinct", "approx_distinct")]
     )
     expected = f"select min({field}) = '{row['min']}', max({field}) = '{row['max']}', count(distinct {field}) from {name}"
-    assert database.sql(expected).fetchone() == (True, True, row["distinct"]) and row["approx_distinct"] == row["distinct"]
+    assert database.sql(expected).fetchall() == [(True, True, row["distinct"])] and row["approx_distinct"] == row["distinct"]
 
 
 @pytest.mark.slow
@@ -176,3 +176,13 @@ def test_a_continuous_query_compares_times_by_its_rules_across_restarts(rules, d
     events = [(0, {"k": SPELLINGS[0], "at": 0}), *((1, {"k": time, "at": 0}) for time in SPELLINGS)]
     rows = restarted_after_each(World(lambda: ContinuousJoin(join, CODEC, CODEC)), events).rows
     assert [row["key"] for row in rows] == SPELLINGS[:1] * (3 // different)
+
+
+def test_the_stored_forms_of_rules_5_stay_readable():
+    assert text_key("2026-03-01 11:00:00.50+01:00") == "2026-03-01T10:00:00.5"
+    world = World(lambda: ContinuousJoin(read_stream(JOIN | {"rules": 5}), CODEC, CODEC))
+    world.state[9] = b"\x92\xa1t\x97\x00\xb42026-03-01T10:00:00Z\x05\x92\xa1d\xa34.1\xc4\x02{}\xc2\x03"
+    world.begin_anew()
+    stored = world.state[9]
+    world.step([(1, {"k": SPELLINGS[0], "at": 0})], lost=False)
+    assert world.rows[0]["left_ts_ms"] == 5 and world.state[9] == stored.replace(b"\xc2", b"\xc3"), "only `matched` changes"

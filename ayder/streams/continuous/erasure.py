@@ -1,11 +1,7 @@
 """Removes erased keys from a continuous query's groups, buffered join events and table rows.
 
-An *erasure* permanently deletes the records with certain keys. A query may hold copies in its state, which is a set of numbered
-KV entries: *groups* with their aggregates, *chunks* that hold the further values of large groups (``group_state.py``), or
-*events*, which are the records that a join has buffered. Its *table* is the KV namespace to which it writes rows.
-
-The leader scans these before the query continues, and commits the deletions as *steps*, the query's numbered atomic updates.
-Every member therefore applies them, and any step computed from the older state is rejected. The last step stores a marker with
+The leader scans the query's state and table before the query continues, and commits the deletions as steps. Every member
+therefore applies them, and any step computed from the older state is rejected. The last step stores a marker with
 the log index of the last erasure processed (``broker/erasure_streams.py``).
 
 A group is deleted if one of its key fields equals an erased key. An event is deleted if its record key or a part of its join key
@@ -35,7 +31,7 @@ from ayder.kv.state_machine import KvEntry, KvStateMachine
 from ayder.model.commands import KV_DELETE, KV_PUT, ErasingStep
 from ayder.model.erasure import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.streams.continuous.group_state import FIRST_CHUNK, owners_of
+from ayder.streams.continuous.group_state import FIRST_SPILL, owners_of
 from ayder.streams.continuous.join import ContinuousJoin, keys_of_event
 from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
@@ -52,7 +48,7 @@ _ESCAPED: Final = re.compile(rb"\\(.)")
 
 
 class StepRejected(Exception):
-    """Another step (an atomic update of the query) was applied while its state was being scanned, so the scan must restart."""
+    """Another step was applied while its state was being scanned, so the scan must restart."""
 
 
 class _Row(msgspec.Struct):
@@ -119,7 +115,7 @@ class StateEraser:
     store: KvStateMachine
     stream: Stream
     _seq: int = 0
-    """Sequence number of the query's last step (atomic update)."""
+    """Sequence number of the query's last step."""
     _metadata: bytes = b""
     """The counters and watermark that each step stores."""
     _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
@@ -155,12 +151,12 @@ class StateEraser:
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
         """Delete or rewrite the stored groups that hold an erased key. ``ops`` names the query's aggregate functions."""
-        kept_owners = set[int]()  # the groups whose chunks must be kept; all groups are visited before the first chunk
+        kept_owners = set[int]()  # the groups whose spills must be kept; all groups are visited before the first spill
         for page in operator_state(self.store, self.stream.incarnation):
             pause_at = time.perf_counter() + SLICE_S
             for number, state in page:
                 stored = unpack(state)
-                clean = _clean_group if number < FIRST_CHUNK else _clean_chunk
+                clean = _clean_group if number < FIRST_SPILL else _clean_spill
                 kept = clean(stored, ops, erased, kept_owners)
                 if kept != stored:
                     await self._add(self._state_command(number, None if kept is None else pack(kept)))
@@ -243,9 +239,7 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
 def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
     """Return a group's stored state without erased values, or ``None`` if the whole group must be deleted.
 
-    A large group stores further values in separate entries, each labelled with the number of the group that wrote it. Session
-    windows can merge, so a group may own several labels. Those of a kept group are added to ``owners``, so that
-    ``_clean_chunk`` keeps their entries too.
+    The owners of a kept group's spills are added to ``owners``, so that ``_clean_spill`` keeps those too.
     """
     values, start_ms, end_ms, last_ms, count, accumulated, *rest = entry
     if erased.matches_any(values):
@@ -255,7 +249,7 @@ def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: se
     return (values, start_ms, end_ms, last_ms, count, kept, *rest)
 
 
-def _clean_chunk(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
+def _clean_spill(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
     """Return an entry of a large group's values without the erased ones, or ``None`` if ``_clean_group`` deleted the group."""
     owner, index, values = entry
     return (owner, index, _without(ops[index], values, erased)) if owner in owners else None

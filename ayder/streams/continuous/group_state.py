@@ -1,15 +1,15 @@
-"""Stores the open groups of a continuous query, so that each *step* (atomic update of the query) writes only what changed.
+"""Stores the open groups of a continuous query, so that each step writes only what changed.
 
 The state is a set of numbered *entries* in the KV store. A group is one entry, keyed by its number.
 
 The aggregates ``distinct`` and exact percentile keep every value, and rewriting all values in each step would be slow. Once a
-group has enough new values, they therefore move out of its entry into *chunks*, which are further entries that never change.
+group has enough new values, they therefore move out of its entry into *spills*, which are further entries that never change.
 
-Each chunk is labelled with the number of the group that wrote it, its *owner*. A group's entry lists the owners whose chunks
-belong to it: the group itself, and any session windows that were merged into it. A chunk whose owner is not listed in any
+Each spill is labelled with the number of the group that wrote it, its *owner*. A group's entry lists the owners whose spills
+belong to it: the group itself, and any session windows that were merged into it. A spill whose owner is not listed in any
 entry is garbage, and is deleted over the following steps.
 
-Releases before 0.3.0 cannot read chunks. None are written until the cluster is at feature level 2, which excludes such members.
+Releases before 0.3.0 cannot read spills. None are written until the cluster is at feature level 2, which excludes such members.
 
 In a query with ``rules`` 4 or later, a closed session window leaves behind an entry with a record count of 0. It prevents a late
 record from starting an overlapping session, and is deleted once no such record can be accepted.
@@ -35,18 +35,18 @@ from ayder.streams.rules import Rules
 from ayder.streams.spec import Measure
 from ayder.streams.state_codec import pack, unpack
 
-FIRST_CHUNK: Final = 1 << 62
-"""Number of the first chunk. Chunks sort after all groups, so their owners are known when they are loaded."""
+FIRST_SPILL: Final = 1 << 62
+"""Number of the first spill. Spills sort after all groups, so their owners are known when they are loaded."""
 _GROUP_FIELDS: Final = 6
-"""Length of ``Group.dump``, whose last item holds the accumulators' states. The owners follow, if the group has chunks."""
+"""Length of ``Group.dump``, whose last item holds the accumulators' states. The owners follow, if the group has spills."""
 _MAX_GROUP_BYTES: Final = 1 << 20
 _MAX_INLINE_VALUES: Final = 64
 _MAX_INLINE_BYTES: Final = 16 << 10
-_CHUNK_VALUES: Final = 1000
+_SPILL_VALUES: Final = 1000
 _SORTED_RUN: Final = 1024
 _GROUP_BYTES: Final = 700
 _VALUE_BYTES: Final = 64
-"""Estimated memory per group and per value in a chunk, in bytes. Twice the size of the encoded state is added."""
+"""Estimated memory per group and per value in a spill, in bytes. Twice the size of the encoded state is added."""
 _last: Final = itemgetter(-1)
 
 
@@ -54,11 +54,11 @@ class GroupTooLarge(StepTooLarge):
     """A group's values do not fit in one KV entry, and the cluster's feature level is too low to split them over several."""
 
 
-class _ChunkedDistinct(Distinct, gc=False):
+class _SpillingDistinct(Distinct, gc=False):
     """A distinct count whose ``dump`` omits the values that have already been saved in separate KV entries."""
 
     inline: list[Any] | None = None
-    """The values that have not been moved to a chunk yet, or ``None`` if the group has no chunks."""
+    """The values that have not been moved to a spill yet, or ``None`` if the group has no spills."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         grown = Distinct.add(self, value, time_ms, arrival)
@@ -75,15 +75,15 @@ class _ChunkedDistinct(Distinct, gc=False):
         return Distinct.dump(self) if self.inline is None else tuple(self.inline)
 
 
-class _ChunkedPercentile(Percentile, gc=False):
+class _SpillingPercentile(Percentile, gc=False):
     """A percentile whose ``dump`` omits the values that have already been saved in separate KV entries.
 
-    Its result is needed after every update, so all numbers are kept in order. The inherited ``chunks`` attribute, which is
-    unrelated to those entries, holds them as one sorted sequence that is cut into short lists.
+    Its result is needed after every update, so all numbers are kept in order. Each of the ``sorted_lists`` continues where
+    the previous one ends.
     """
 
     inline: list[Any] | None = None
-    """The values that have not been moved to a chunk yet, or ``None`` if the group has no chunks."""
+    """The values that have not been moved to a spill yet, or ``None`` if the group has no spills."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         number = number_of(value)
@@ -95,9 +95,9 @@ class _ChunkedPercentile(Percentile, gc=False):
         return self.size_of(number)
 
     def _insert(self, number: Any) -> None:
-        if not self.chunks:
-            self.chunks = [array("q")]
-        runs = self.chunks
+        if not self.sorted_lists:
+            self.sorted_lists = [array("q")]
+        runs = self.sorted_lists
         at = bisect_left(runs, number, hi=len(runs) - 1, key=_last)
         try:
             insort(runs[at], number)
@@ -110,8 +110,8 @@ class _ChunkedPercentile(Percentile, gc=False):
     def merge(self, other: Any) -> None:
         if self.inline is not None or other.inline is not None:
             self.inline = [*self.dump(), *other.dump()]
-        if len(other.chunks or ()) > len(self.chunks or ()):
-            self.chunks, other.chunks = other.chunks, self.chunks
+        if len(other.sorted_lists or ()) > len(self.sorted_lists or ()):
+            self.sorted_lists, other.sorted_lists = other.sorted_lists, self.sorted_lists
         self.load(Percentile.dump(other))
 
     def dump(self) -> Any:
@@ -122,7 +122,7 @@ class _ChunkedPercentile(Percentile, gc=False):
             self._insert(number)
 
     def result(self) -> Any:
-        runs = self.chunks or []
+        runs = self.sorted_lists or []
         rank = (self.percent * sum(map(len, runs)) + 99) // 100 - 1  # rounded up, as a zero-based index
         for run in runs:
             if rank < len(run):
@@ -131,13 +131,13 @@ class _ChunkedPercentile(Percentile, gc=False):
         return None
 
 
-def chunked_accumulator_factory(measure: Measure, rules: Rules) -> Callable[[], Accumulator]:
+def spilling_accumulator_factory(measure: Measure, rules: Rules) -> Callable[[], Accumulator]:
     """Return the constructor of the accumulator that a continuous query uses for an aggregate function."""
     factory = accumulator_factory(measure, rules)
     empty = factory()
     if isinstance(empty, Percentile):
-        return partial(_ChunkedPercentile, empty.percent)
-    return partial(_ChunkedDistinct, empty.key_of_text) if isinstance(empty, Distinct) else factory
+        return partial(_SpillingPercentile, empty.percent)
+    return partial(_SpillingDistinct, empty.key_of_text) if isinstance(empty, Distinct) else factory
 
 
 def owners_of(entry: Sequence[Any]) -> Sequence[int]:
@@ -149,7 +149,7 @@ def owners_of(entry: Sequence[Any]) -> Sequence[int]:
 
 
 @attrs.define(slots=True, eq=False)
-class _Chunks:
+class _Spills:
     """The extra KV entries with one group's values. ``numbers`` are their keys; ``owners`` are the groups that wrote them."""
 
     owners: list[int]
@@ -167,70 +167,70 @@ class GroupState:
         self._grouping = grouping
         self._limits = limits
         empty = [accumulator_factory(measure)() for measure in measures]
-        self._chunked = [index for index, accumulator in enumerate(empty) if isinstance(accumulator, Distinct | Percentile)]
+        self._spilling = [index for index, accumulator in enumerate(empty) if isinstance(accumulator, Distinct | Percentile)]
         """Indexes of the measures that keep every value."""
         self.memory_bytes = 0
         self._sizes: dict[int, int] = {}
-        """Estimated memory of each stored group without its chunks, by group number."""
-        self._chunks: dict[int, _Chunks] = {}
-        """By group number, for the groups that have chunks."""
+        """Estimated memory of each stored group without its spills, by group number."""
+        self._spills: dict[int, _Spills] = {}
+        """By group number, for the groups that have spills."""
         self._empty_measures = tuple([accumulator.dump() for accumulator in empty])
         self._session_ends: list[tuple[int, int]] = []
         """Heap of ``(end, group number)`` for the entries of closed sessions."""
         self._loaded_owners: dict[int, Group] = {}
-        """While the state is loaded, the group that each owner's chunks belong to."""
-        self._next_chunk = FIRST_CHUNK
+        """While the state is loaded, the group that each owner's spills belong to."""
+        self._next_spill = FIRST_SPILL
         self.garbage = array("Q")
-        """Numbers of the chunks that are still stored but belong to no group."""
+        """Numbers of the spills that are still stored but belong to no group."""
 
     def save(self, group: Group, changes: dict[int, bytes | None]) -> None:
         """Write a changed group. Raises ``StepTooLarge`` if it is too large."""
         entry = self._entry(group)
         state = changes[group.number] = pack(entry)
-        if self._chunked and self._limits.allows_chunks:
-            values = sum([len(entry[_GROUP_FIELDS - 1][index]) for index in self._chunked])
+        if self._spilling and self._limits.allows_chunks:
+            values = sum([len(entry[_GROUP_FIELDS - 1][index]) for index in self._spilling])
             if values > _MAX_INLINE_VALUES or (values and len(state) > _MAX_INLINE_BYTES):
-                self._write_chunks(group, changes)
+                self._write_spills(group, changes)
                 state = changes[group.number] = pack(self._entry(group))
         if len(state) > _MAX_GROUP_BYTES:
             size = f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}"
-            if self._chunked and not self._limits.allows_chunks:
+            if self._spilling and not self._limits.allows_chunks:
                 raise GroupTooLarge(f"{size} while a member runs an older release; upgrade all members, then resume the query")
             raise StepTooLarge(f"{size}; group by shorter values, or keep fewer long values with min, max, first and last")
         self._resize(group.number, state)
 
     def _entry(self, group: Group) -> Any:
-        chunks = self._chunks.get(group.number)
-        return group.dump() if chunks is None else (*group.dump(), tuple(chunks.owners))
+        spills = self._spills.get(group.number)
+        return group.dump() if spills is None else (*group.dump(), tuple(spills.owners))
 
     def _resize(self, number: int, state: bytes) -> None:
         size = _GROUP_BYTES + 2 * len(state)
         self.memory_bytes += size - self._sizes.get(number, 0)
         self._sizes[number] = size
 
-    def _write_chunks(self, group: Group, changes: dict[int, bytes | None]) -> None:
-        chunks = self._chunks.setdefault(group.number, _Chunks([group.number]))
-        for index in self._chunked:
+    def _write_spills(self, group: Group, changes: dict[int, bytes | None]) -> None:
+        spills = self._spills.setdefault(group.number, _Spills([group.number]))
+        for index in self._spilling:
             accumulator: Any = group.accumulators[index]
             values, accumulator.inline = accumulator.dump(), []
-            for first in range(0, len(values), _CHUNK_VALUES):
-                part = values[first : first + _CHUNK_VALUES]
-                state = changes[self._next_chunk] = pack((chunks.owners[0], index, part))
-                self._count_chunk(chunks, self._next_chunk, len(part), state)
-                self._next_chunk += 1
+            for first in range(0, len(values), _SPILL_VALUES):
+                part = values[first : first + _SPILL_VALUES]
+                state = changes[self._next_spill] = pack((spills.owners[0], index, part))
+                self._count_spill(spills, self._next_spill, len(part), state)
+                self._next_spill += 1
 
-    def _count_chunk(self, chunks: _Chunks, number: int, values: int, state: bytes) -> None:
+    def _count_spill(self, spills: _Spills, number: int, values: int, state: bytes) -> None:
         size = values * _VALUE_BYTES + 2 * len(state)
-        chunks.numbers.append(number)
-        chunks.memory_bytes += size
+        spills.numbers.append(number)
+        spills.memory_bytes += size
         self.memory_bytes += size
 
     def absorb(self, number: int, into: int) -> None:
         """Transfer the separately stored values of session ``number`` to the session that it was merged into."""
-        absorbed = self._chunks.pop(number, None)
+        absorbed = self._spills.pop(number, None)
         if absorbed is None:
             return
-        kept = self._chunks.setdefault(into, absorbed)
+        kept = self._spills.setdefault(into, absorbed)
         if kept is not absorbed:
             kept.owners += absorbed.owners
             kept.numbers += absorbed.numbers
@@ -241,9 +241,9 @@ class GroupState:
         if number in self._sizes:
             self.memory_bytes -= self._sizes.pop(number)
             changes[number] = None
-        if (chunks := self._chunks.pop(number, None)) is not None:
-            self.memory_bytes -= chunks.memory_bytes
-            self.garbage += chunks.numbers
+        if (spills := self._spills.pop(number, None)) is not None:
+            self.memory_bytes -= spills.memory_bytes
+            self.garbage += spills.numbers
 
     def save_session_end(self, session: Group, changes: dict[int, bytes | None]) -> None:
         """Store the end time of a closed session window.
@@ -271,8 +271,8 @@ class GroupState:
     def load(self, number: int, state: bytes) -> Group | None:
         """Restore a KV entry, and return the group if it is an open group's main entry. Call this in order of ``number``."""
         entry = unpack(state)
-        if number >= FIRST_CHUNK:
-            self._load_chunk(number, entry, state)
+        if number >= FIRST_SPILL:
+            self._load_spill(number, entry, state)
             return None
         values, _, end_ms, _, count, *_ = entry
         if not count:  # written by ``save_session_end``
@@ -282,22 +282,22 @@ class GroupState:
         group = self._grouping.restore(number, entry[:_GROUP_FIELDS])
         self._resize(number, state)
         if owners := owners_of(entry):
-            self._chunks[number] = _Chunks(list(owners))
+            self._spills[number] = _Spills(list(owners))
             self._loaded_owners.update(dict.fromkeys(owners, group))
-            for index in self._chunked:
+            for index in self._spilling:
                 accumulator: Any = group.accumulators[index]
                 accumulator.inline = list(accumulator.dump())
         return group
 
-    def _load_chunk(self, number: int, entry: Any, state: bytes) -> None:
+    def _load_spill(self, number: int, entry: Any, state: bytes) -> None:
         owner, index, values = entry
-        self._next_chunk = max(self._next_chunk, number + 1)
+        self._next_spill = max(self._next_spill, number + 1)
         group = self._loaded_owners.get(owner)
         if group is None:
             self.garbage.append(number)
         else:
             group.accumulators[index].load(values)
-            self._count_chunk(self._chunks[group.number], number, len(values), state)
+            self._count_spill(self._spills[group.number], number, len(values), state)
 
     def finish_loading(self) -> None:
         """Free the index that ``load`` uses to match separately stored values to their groups."""
@@ -305,7 +305,7 @@ class GroupState:
 
     def release(self) -> Iterator[None]:
         """Free the groups incrementally, yielding where the caller may pause."""
-        for table in (self._loaded_owners, self._sizes, self._chunks):
+        for table in (self._loaded_owners, self._sizes, self._spills):
             while table:
                 table.popitem()
                 yield

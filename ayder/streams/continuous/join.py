@@ -1,10 +1,6 @@
 """The continuous join operator, which emits each matching pair of records exactly once.
 
-The join commits its output rows and state changes in atomic *steps* of limited size. The *watermark* is the event time up to
-which its input is assumed to be complete.
-
-An *event* is a record that has a join key and an event time. Two events from different sides are *partners* if their keys are
-equal and their times are at most ``size_ms`` apart. An event is in one of these states:
+An event is in one of these states:
 
 * *Late*: it is more than ``size_ms`` older than the watermark when it is read. It is counted and dropped.
 * *Pairing*: it is the newest event, and a row is emitted for each of its buffered partners. If these do not fit in one step,

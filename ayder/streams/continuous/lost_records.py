@@ -1,7 +1,7 @@
 """Finds the records that were deleted before a continuous query read them, and skips them on request.
 
-A query commits its work in numbered atomic updates, called *steps*. A skip is a step that only advances the query's offsets, so
-it can be written from outside the query's task. If the task commits a step first, the skip is rejected and is tried again.
+A skip is a step that only advances the query's offsets, so it can be written from outside the query's task. If the task commits
+a step first, the skip is rejected and is tried again.
 """
 
 from __future__ import annotations

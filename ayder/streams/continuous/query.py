@@ -1,6 +1,6 @@
-"""The continuous query operator, which filters and groups records. Its rows and state are committed in atomic *steps*.
+"""The continuous query operator, which filters and groups records.
 
-A query writes its rows to a topic, to a *table* (a KV namespace), or to both. What it emits depends on its kind:
+A query writes its rows to a topic, to a table, or to both. What it emits depends on its kind:
 
 * Without grouping, every record that passes the filter becomes a row. Its key is built from the query's *key fields*. A record
   that lacks one of them is not written to the table, where it would overwrite another row. If the query has no key fields, the
@@ -9,15 +9,11 @@ A query writes its rows to a topic, to a *table* (a KV namespace), or to both. W
   Records for a closed window are counted as late.
 * With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
 
-A group in a window is *open* while it is in the ``Grouping`` and accepts records. It is *closed* once the watermark (the
-event time up to which the input is assumed to be complete) reaches the window's end, and then waits in ``_closed``. It is
-*emitted* by the first step that has space for it, and is then forgotten.
+A group in a window is *open* while it is in the ``Grouping`` and accepts records. It is *closed* once the watermark reaches
+the window's end, and then waits in ``_closed``. It is *emitted* by the first step that has space for it, and is then forgotten.
 
 Each step stores the groups that it changed (``group_state.py``), and deletes the closed groups that it emits. It stops reading
 records once it has ``max_changes`` rows, changed groups or closed groups.
-
-``rules`` is the version of the query semantics (``FIRST`` to ``FOURTH``, in ``streams/rules.py``). A query keeps the version that
-it was created with, so that an upgrade does not change its output.
 """
 
 from __future__ import annotations
@@ -29,7 +25,7 @@ from typing import Any, Final
 from ayder.formats.lenient_json import readable
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
-from ayder.streams.continuous.group_state import GroupState, chunked_accumulator_factory
+from ayder.streams.continuous.group_state import GroupState, spilling_accumulator_factory
 from ayder.streams.continuous.spec import StreamQuery, key_paths, table_of
 from ayder.streams.continuous.steps import (
     MAX_STEP_CHANGES,
@@ -85,7 +81,7 @@ class ContinuousQuery(QueryTally):
         self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
         self._is_grouped = spec.is_grouped
         self.takes_keys = spec.rules >= THIRD and not self._is_grouped and not self._key_getters
-        self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=chunked_accumulator_factory)
+        self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=spilling_accumulator_factory)
         self._grouping.on_no_number = self._count_non_numeric
         self._limits = limits or StateLimits()
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)

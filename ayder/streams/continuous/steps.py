@@ -1,9 +1,7 @@
 """The contents and limits of a continuous query's steps, and the interface of the operators that compute them.
 
-A *step* is one atomic update: rows for the output topic and the *table* (a KV namespace), and changes to the query's state. An
-*operator* is fed records until its step is full or the caller stops. ``take`` then returns everything that changed since the last
-step, and the caller commits it. Another operator that loads the saved state and step metadata continues exactly where this one
-stopped. A ``rules`` argument is the version of the query semantics (``streams/rules.py``).
+An operator is fed records until its step is full or the caller stops. ``take`` then returns everything that changed since the
+last step, and the caller commits it. Another operator that loads the saved state and step metadata continues exactly there.
 
 Invariant: between steps, an operator holds exactly the state that it has saved.
 """
@@ -22,10 +20,7 @@ from ayder.streams.machine import MEMORY_BYTES, Batch
 from ayder.streams.rules import FIRST, FOURTH, THIRD, Rules
 
 MAX_STEP_CHANGES: Final = 250
-"""Maximum number of rows, and of state changes, in one step (an atomic update of a continuous query).
-
-The limit keeps computing or applying a step from blocking the event loop.
-"""
+"""Maximum number of rows, and of state changes, in one step, so that it does not block the event loop."""
 MAX_STEP_BYTES: Final = 1 << 20
 """Soft limit on the size of a step's rows. The step ends after the record that exceeds it."""
 MAX_RECORD_KEY_BYTES: Final = 1000
@@ -124,8 +119,7 @@ class Counters:
     def dump(self, rules: Rules) -> tuple[int, ...]:
         """Return the counters to store, in the order of the constructor's arguments.
 
-        A query with an older version of the semantics (``rules``) may later run on an older release, so it stores only the
-        counters that the release with that version knows.
+        A query with older rules may later run on an older release, so it stores only the counters which that release knows.
         """
         counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
         if rules >= FOURTH:
@@ -230,8 +224,7 @@ def key_of(parts: Sequence[str]) -> str:
 def table_key_of(key: bytes, rules: Rules) -> bytes:
     """Return the KV key under which a row is stored in the output table.
 
-    A KV key cannot be empty, so an empty ``key`` becomes two quotation marks, or the word ``all`` if ``rules`` (the version of
-    the query semantics) is 1.
+    A KV key cannot be empty, so an empty ``key`` becomes two quotation marks, or the word ``all`` under rules version 1.
     """
     return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
 

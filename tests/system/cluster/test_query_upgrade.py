@@ -1,4 +1,4 @@
-"""Continuous queries during a rolling upgrade from release 0.2.0: either release can take over, until the level is raised."""
+"""Continuous queries during a rolling upgrade: either release can take over, until the level is raised."""
 
 import base64
 import json
@@ -61,6 +61,40 @@ def test_queries_keep_their_rules_and_state(tmp_path):
         cluster.make_leader("n1", 30)
         count_up_to(cluster, 31_000, "before", "during", "after")
         cluster.call_until_done("POST", "/admin/feature-level/raise")
-        assert create(cluster, "newest") == 4 and create(cluster, "after") == 3
+        assert create(cluster, "newest") == 5 and create(cluster, "after") == 3
         cluster.make_leader("n2", 30)
         count_up_to(cluster, 32_000, "before", "after", "newest")
+
+
+def test_a_join_of_release_0_4_0_keeps_comparing_times_as_text(tmp_path):
+    def create_join(name):
+        sides = {"left": {"topic": "slots"}, "right": {"topic": "slots"}, "on": {"left_key": "at", "right_key": "at"}}
+        body = {**sides, "window": {"size_ms": 10**9}, "dedupe_once": True, "into": {"topic": name}}
+        cluster.call_until_done("PUT", f"/streams/{name}", json.dumps(body).encode())
+        return status(name)["rules"]
+
+    def status(name):
+        return cluster.call_until_done("GET", f"/streams/{name}").json
+
+    def pairs_after(leader, fraction, *names):
+        cluster.make_leader(leader, 30)
+        cluster.call_until_done("POST", "/broker/topics/slots/produce", b'{"at":"2026-03-01T10:00:00%bZ"}' % fraction)
+        wait_for(lambda: not any(status(name)["lag"] for name in names))
+        return [status(name)["rows_out"] for name in names]
+
+    (tmp_path / "old").mkdir()
+    with Cluster(tmp_path) as cluster:
+        cluster.mistakes = dict.fromkeys(cluster.names, old_code(released_source("0.4.0", tmp_path / "old")))
+        cluster.start()
+        cluster.wait_founded()
+        cluster.call_until_done("POST", "/admin/feature-level/raise")
+        cluster.call_until_done("POST", "/broker/topics", b'{"name":"slots","partitions":1}')
+        assert create_join("before") == 4 and pairs_after("n2", b"", "before") == [1]
+        replace(cluster, "n1", "")
+        assert pairs_after("n1", b".0", "before") == [2] and create_join("during") == 4
+        assert pairs_after("n2", b".0", "before", "during") == [4, 4]
+        for name in ("n2", "n3"):
+            replace(cluster, name, "")
+        cluster.call_until_done("POST", "/admin/feature-level/raise")
+        assert create_join("after") == 5
+        assert pairs_after("n3", b".00", "before", "during", "after") == [5, 5, 10]

@@ -13,7 +13,8 @@ from ayder.cli.parsing.files import read_request
 from ayder.cli.remote.listing import print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
-from ayder.cli.runner import Action, Options
+from ayder.cli.runner import Action, Options, value_of
+from ayder.formats.durations import duration_ms
 from ayder.formats.printable import printable
 from ayder.streams.one_line.join import ANY_TIME_MS, is_join
 
@@ -79,6 +80,8 @@ def _definition(options: Options) -> Any:
     if is_file:
         if options.into or options.table:
             raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
+        if options.idle is not None:
+            raise UsageError("--idle applies only to a one-line query; in a JSON file, set `idle_ms` instead")
         return read_request(text)
     body, order, limit = translate(Node(options), text, options)
     if order or limit is not None:
@@ -87,6 +90,8 @@ def _definition(options: Options) -> Any:
         raise UsageError(
             "a continuous join needs a time limit; add the maximum time between matching records, such as `within 1h`"
         )
+    if options.idle is not None:
+        body["idle_ms"] = options.idle
     into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
     return {**body, "into": {name: value for name, value in into.items() if value}}
 
@@ -124,6 +129,12 @@ def _definition_flags(parser: argparse.ArgumentParser) -> None:
         "--into", metavar="TOPIC", help="write result rows to this topic (default: the query's name, or none with --table)"
     )
     parser.add_argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
+    parser.add_argument(
+        "--idle",
+        metavar="TIME",
+        type=value_of(duration_ms),
+        help="stop waiting for a partition that gets no records for this long (default: 10s; 0: never)",
+    )
 
 
 def _resume_flags(parser: argparse.ArgumentParser) -> None:

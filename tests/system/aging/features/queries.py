@@ -16,7 +16,7 @@ class Queries(Feature):
         await self.api("POST", "/broker/topics", {"name": "clicks", "partitions": 2})
         await self.api("POST", "/broker/topics", {"name": "people", "partitions": 1})
         for user in USERS:
-            await self.client.topic("people").send({"user": user, "at": 0})
+            await self.client.topic("people").send({"user": user, "at": 0, "day": "2026-03-01T01:00:00+01:00"})
         large = {"filter": {"field": "size", "op": "gt", "value": 5}, "into": {"topic": "clicks.large"}}
         await self.api("PUT", "/streams/large-clicks", {"source": {"topic": "clicks"}, **large})
         await self.create_aggregate()
@@ -42,6 +42,8 @@ class Queries(Feature):
             {"id": next(self.app.numbers), "user": self.random.choice(USERS), "size": self.random.randrange(10), "at": 0}
             for _ in range(self.random.randint(1, 8))
         ]
+        for click in clicks[1:]:
+            click["day"] = "2026-03-01T00:00:00.000Z"
         await self.api("POST", "/broker/topics/clicks/produce-ndjson", "\n".join(map(json.dumps, clicks)), partition=partition)
         self.ends[partition] += len(clicks)
         self.retained[partition] += clicks
@@ -76,11 +78,14 @@ class Queries(Feature):
     async def join(self):
         join = {
             "left": {"topic": "clicks", "limit": 100_000}, "right": {"topic": "people"},
-            "on": {"left_key": "user", "right_key": "user"}, "window": {"left_time_field": "at", "right_time_field": "at"},
+            "on": {"left_keys": ["user", "day"], "right_keys": ["user", "day"]},
+            "join": {"type": "left", "include_without_key": True},
+            "window": {"left_time_field": "at", "right_time_field": "at"},
             "emit": {"left_fields": ["id"], "max_rows": 100_000},
         }  # fmt: skip
         rows = (await self.api("POST", "/broker/join", join))["rows"]
-        assert sorted(row["left"]["id"] for row in rows) == sorted(click["id"] for clicks in self.retained for click in clicks)
+        expected = sorted((click["id"], "day" in click) for clicks in self.retained for click in clicks)
+        assert sorted((row["left"]["id"], row["right"] is not None) for row in rows) == expected
 
     async def check(self):
         for stream in STREAMS:
