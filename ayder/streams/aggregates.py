@@ -309,9 +309,10 @@ class Distinct(Struct, gc=False):
         return self._take(self.key_of(value))
 
     def key_of(self, value: Any) -> Any:
-        """Return the dict key for a value. A plug-in codec may return other types than JSON has, which are their own keys."""
-        key = group_key(value, self.key_of_text)
-        return value if key is None else key
+        """Return the dict key for a value. Booleans are wrapped in a tuple, because in Python ``True`` equals ``1``."""
+        if type(value) is str:
+            return self.key_of_text(value)
+        return group_key(value) if type(value) in (bool, float) else value
 
     def _take(self, key: Any) -> int:
         tables = self.tables

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
-from ayder.streams.comparisons import Comparable, comparable, normal_time, text_key_under
+from ayder.streams.comparisons import Comparable, comparable, normal_time, text_key, text_key_under
 from ayder.streams.field_names import field_names
 from ayder.streams.rules import FIFTH, FIRST, FOURTH, NEWEST, THIRD, Rules
 from ayder.streams.spec import Condition
@@ -40,6 +40,7 @@ MISSING: Final = _Missing()
 _LONG_ARRAY_ITEMS: Final = 1000
 _MAX_SEARCHED_CHARACTERS: Final = 4 << 20
 """Maximum number of characters that all ``contains`` conditions of a filter may search in one record."""
+_MAX_SEARCHED_TIMES: Final = 10_000
 _MAX_PARTS_WITH_DOTS: Final = 16
 """Paths with more segments than this match nested fields only, not names that contain dots."""
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
@@ -239,10 +240,13 @@ def _is_numeric_text(value: Any, rules: Rules) -> bool:
     return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
 
 
+def _is_time(value: Any, rules: Rules) -> bool:
+    return rules >= FIFTH and isinstance(value, str) and normal_time(value) is not None
+
+
 def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
     """Return the predicate that compares a field with a constant."""
     orders_text = rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")
-    is_time = rules >= FIFTH and isinstance(value, str) and normal_time(value) is not None
     match op:
         case "exists":
             wanted = value is not False
@@ -254,7 +258,7 @@ def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
             return lambda record: ((held := get(record)) is None or held is MISSING) is wanted
         case "in":
             return _among(get, value, rules)
-        case _ if orders_text or is_time or _is_numeric_text(value, rules):  # the comparison depends on the field's value
+        case _ if orders_text or _is_time(value, rules) or _is_numeric_text(value, rules):  # depends on the field's value
             compare = _comparator(op, rules)
             return lambda record: compare(get(record), value)
         case "eq" | "ne":
@@ -309,6 +313,7 @@ def _contains(get: Getter, value: Any, context: _FilterContext) -> Predicate:
     # ``items_of`` lists the item "10" as both "10" and (10,). A string ``value`` finds the former, and a number the latter.
     string_form = text_key_under(context.rules)(value) if isinstance(value, str) else (constant,)
     context.conditions += 1
+    context.seeks_time |= _is_time(value, context.rules)
 
     def test(record: Any) -> bool:
         container = get(record)
@@ -330,11 +335,12 @@ class _FilterContext:
     caches the items of the last long array so that each condition does not convert them again.
     """
 
-    __slots__ = ("_long_array", "_long_array_items", "conditions", "rules", "searched_characters", "zone")
+    __slots__ = ("_long_array", "_long_array_items", "conditions", "rules", "searched_characters", "seeks_time", "zone")
 
     def __init__(self, rules: Rules, zone: datetime.tzinfo) -> None:
         self.rules: Rules = rules
         self.zone = zone
+        self.seeks_time = False
         self.conditions = 0
         """Number of ``contains`` conditions in the filter."""
         self.searched_characters = 0
@@ -362,9 +368,10 @@ class _FilterContext:
         return self._long_array_items
 
     def _comparable_items(self, array: list[Any]) -> Iterator[Any]:
-        key_of_text = text_key_under(self.rules)
+        if self.seeks_time and len(array) > _MAX_SEARCHED_TIMES:  # parsing them would block the event loop
+            raise Undecodable(f"an array of more than {_MAX_SEARCHED_TIMES} items is too long to search for a time")
         for item in array:
-            compared = comparable(key_of_text(item) if type(item) is str else item)
+            compared = comparable(text_key(item) if self.seeks_time and type(item) is str else item)
             if type(item) is str and type(compared) is not str and self.rules >= THIRD:
                 yield item
                 yield (compared,)

@@ -159,7 +159,7 @@ class JoinMachine:
             self._position += min(to_skip, len(shown))
             shown = shown[to_skip:]
         if shown:
-            key_fields = join_key_fields([key] if type(key) is int else key_parts(self.sides[self._side].written_key(record)))
+            key_fields = join_key_fields(key_parts(self.sides[self._side].written_key(key, record)))
             own = (time_ms, self.sides[self._side].body_of(record))
             for partner in shown:
                 other = None if partner is None else (partner.time_ms, partner.body)

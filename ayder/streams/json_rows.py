@@ -115,6 +115,3 @@ class JsonArrayBuilder:
         """Return the pieces, including the commas between items but not the enclosing brackets."""
         self._join()
         return self._pieces
-
-
-JsonArrayChunks = JsonArrayBuilder

@@ -9,6 +9,7 @@ from random import Random
 import duckdb
 import pytest
 
+from ayder.schemas.errors import Undecodable
 from ayder.streams.comparisons import text_key
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
@@ -150,6 +151,13 @@ def test_normal_forms_sort_like_their_instants():
 )
 def test_only_whole_times_are_compared_as_times(held, op, value, matches):
     assert predicate([Condition("t", op, value)])({"t": held}) is matches
+
+
+def test_an_array_can_be_too_long_to_search_for_a_time():
+    record = {"t": [*SPELLINGS * 3400, "tea"]}
+    assert predicate([Condition("t", "contains", "tea")])(record)
+    with pytest.raises(Undecodable, match="for a time"):
+        predicate([Condition("t", "contains", SPELLINGS[0])])(record)
 
 
 def restarted_after_each(world, events):

@@ -189,7 +189,7 @@ class ContinuousJoin:
 
     def _new_event(self, batch: Batch, index: int, event: Event) -> _Event:
         side, offset = self.sides[batch.source], batch.first_offset + index
-        written_key, body = side.written_key(event.record), side.body_of(event.record)
+        written_key, body = side.written_key(event.key, event.record), side.body_of(event.record)
         record_key = b"" if batch.keys is None else batch.keys[index]
         number = self._created + 1
         return _Event(number, batch.source, event.key, written_key, event.time_ms, offset, body, record_key, batch.partition)
