@@ -123,6 +123,11 @@ class Remembered(NamedTuple):
     identity: bytes
     """The namespace and idempotency key as one stored key. For a transaction, the encoded outcome follows it."""
 
+    def as_transaction(self) -> tuple[bytes, bytes]:
+        """Return the identity and the encoded outcome of a transaction."""
+        identity_length = self.first_value
+        return self.identity[:identity_length], self.identity[identity_length:]
+
     def result_for(self, identity: bytes, digest: bytes) -> KvResult:
         """Return the original result for a retry, or an ``idempotency_key_reused`` error for a different request."""
         if self.digest != digest or self.identity != identity:
@@ -224,6 +229,11 @@ def _decode_seen(kept: bytes) -> Remembered:
 
 def _hash(identity: bytes) -> bytes:
     return hashlib.blake2b(identity, digest_size=32).digest()
+
+
+def remember_transaction(store: InternalItems, use: Use, encoded_outcome: bytes, entry: LogEntry) -> None:
+    """Record a transaction's idempotency key in the form that ``Remembered.as_transaction`` reads."""
+    remember(store, use, (TRANSACTION, len(use.identity), 0), use.identity + encoded_outcome, entry)
 
 
 def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int], details: bytes, entry: LogEntry) -> None:

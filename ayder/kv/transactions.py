@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from ayder.kv.commands import KvDecided, KvDeleted, KvStored
-from ayder.kv.idempotency import DIGEST_BYTES, TRANSACTION, InternalItems, Remembered, Use, find, remember
+from ayder.kv.idempotency import DIGEST_BYTES, InternalItems, Remembered, Use, find, remember_transaction
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.entries import LogEntry
 from ayder.model.errors import CorruptLog
@@ -104,9 +104,8 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
         assert isinstance(result, KvStored | KvDeleted), result
         versions.append(result.version)
     if identity:
-        details = identity + _encode_outcome(_StoredOutcome(outcome, tuple(versions)))
-        encoded_result = (TRANSACTION, len(identity), 0)
-        remember(store, Use(identity, digest, window_ms, window_entries, minimum_s), encoded_result, details, entry)
+        use = Use(identity, digest, window_ms, window_entries, minimum_s)
+        remember_transaction(store, use, _encode_outcome(_StoredOutcome(outcome, tuple(versions))), entry)
     return KvDecided(outcome, tuple(versions), entry.index, entry.log_time_ms, False)
 
 
@@ -115,9 +114,8 @@ def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Rem
     first = find(store, use.identity, use.window_ms, log_time_ms) if use.identity else None
     if first is None:
         return None
-    # For a transaction, ``first.identity`` holds the identity followed by the encoded outcome.
-    identity_length = first.first_value
-    if first.identity[:identity_length] != use.identity:
+    identity, encoded_outcome = first.as_transaction()
+    if identity != use.identity:
         return None
-    details = _decode_outcome(first.identity[identity_length:])
+    details = _decode_outcome(encoded_outcome)
     return first, KvDecided(details.outcome, details.versions, first.log_index, first.log_time_ms, True)

@@ -53,6 +53,8 @@ def run_suite(suite, arguments):
         command = [sys.executable, "-m", "pytest", "-q", "-p", "outcome_plugin", "--tb=short", "--continue-on-collection-errors"]
         # A test that fails on an internal name may leak a socket, and the warning would fail whichever test runs next.
         command += ["-W", "ignore::pytest.PytestUnraisableExceptionWarning"]
+        # Those tests turn warnings into errors, and may import internals that have moved since.
+        command += ["-W", "ignore:deprecated import path:DeprecationWarning"]
         done = subprocess.run([*command, *paths], cwd=tree, env=os.environ | {"DRAWN_TIMES": "1"}, check=False)
         if done.returncode not in (0, 1):
             sys.exit(f"pytest did not complete the suite {suite!r}: exit code {done.returncode}")
