@@ -5,6 +5,8 @@ with periodic snapshots whose files are stored in chunks (``layout.py``). On the
 schedules snapshots, erasures and pruning. For a restore, ``restore_point.py`` chooses the history and the snapshot, and
 ``reader.py`` downloads them.
 
+A *head* says up to which entry and time a history is complete. Erasing data from a log object replaces it with a new *revision*.
+
 Entries carry *log time*, which never goes back. Clients see *timestamps*, which follow the wall clock. The difference between
 the two is the *correction*, which changes whenever the clock is set.
 """

@@ -1,8 +1,4 @@
-"""Lists, reads and writes the objects of an archive. All calls block and run in worker threads.
-
-An archive holds *histories*. Each is a gapless log, stored in *log objects* (batches of entries), with its snapshots
-(``layout.py``). Erasing data from a log object replaces it with a new *revision*, which has a new name.
-"""
+"""Lists, reads and writes the objects of an archive. All calls block and run in worker threads."""
 
 from __future__ import annotations
 

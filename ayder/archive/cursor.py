@@ -5,8 +5,8 @@ though: a node restored to an earlier time has different entries at the same ind
 only if its own log contains that history's last entry. A new cluster restored from an archive has a different id and starts
 its own history.
 
-Invariant: a history's *log objects* (uploaded batches of entries) have no gaps and no overlaps, because each starts where the
-previous one ends and an existing object is never overwritten. The exception is a former leader's last upload (``writer.py``).
+Invariant: a history's log objects have no gaps and no overlaps, because each starts where the previous one ends and an existing
+object is never overwritten. The exception is a former leader's last upload (``writer.py``).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Heads: small archive objects that record the time up to which the archived log is complete. All calls block.
 
 The archived entries alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says
-that a given entry was still the last one at a given log time. Each *history* (gapless archived log) has its own heads, and only
-the newest matters. A history that release 0.2.0 wrote has none.
+that a given entry was still the last one at a given log time. Each history has its own heads, and only the newest matters. A
+history that release 0.2.0 wrote has none.
 """
 
 from __future__ import annotations

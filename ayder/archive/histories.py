@@ -1,6 +1,6 @@
 """Works out how the histories in an archive relate to each other, and which one a restore may use.
 
-A *history* is a gapless archived log with its snapshots. A node starts a new one whenever it cannot continue an existing one.
+A node starts a new history whenever it cannot continue an existing one.
 
 A history *supersedes* another if the same cluster's log continued in it, for example after a gap. It *descends* from another
 if it was restored from it or supersedes it. Histories that are not connected by descent are *unrelated*: one of them was
@@ -9,8 +9,6 @@ typically written by a node that started on an empty disk.
 Cluster ids do not show descent: unrelated clusters with the same name share an id, and a restore can change it. Instead, each
 history's oldest entry, its *origin*, is compared with the other log. A descendant has inherited that entry, whereas an unrelated
 log has a different entry at that index. If in doubt, histories count as unrelated, so that the operator must choose one.
-
-A *log object* is an uploaded batch of entries. A *head* is a marker that says up to which entry and time a history is complete.
 
 All calls block and may raise ``BucketError``.
 """

@@ -8,9 +8,8 @@
 erasures/<timestamp>-<history>-<index>     pending erasures; deleted once they have been applied
 ```
 
-A *history* is a gapless sequence of log entries, and its id starts with the wall-clock time at which it began. A *snapshot*
-is named after the index and timestamp of its last entry. Rewriting a log object without erased data creates a new *revision*,
-and only the newest revision is used. *Log time* is the cluster's clock and never goes back; a *timestamp* is wall-clock time.
+A history's id starts with the wall-clock time at which it began. A *snapshot* is named after the index and timestamp of its last
+entry. Rewriting a log object without erased data creates a new *revision*, and only the newest revision is used.
 
 Numbers are fixed-width hexadecimal, so names sort numerically. Objects with other names are ignored.
 """

@@ -1,7 +1,6 @@
 """Uploads a node's committed log entries, one object at a time. Calls block and run in a worker thread, one at a time.
 
-The entries are appended to a *history*, a gapless archived log (``cursor.py``). The ``applied`` argument of each method is the
-node's last applied entry, which the caller reads on the event loop. Each *log object* holds a batch of entries. If any of them
+The ``applied`` argument of each method is the node's last applied entry, which the caller reads on the event loop. If an entry
 erases data, that erasure is first added to the archive's list of pending erasures (``erasure/pending.py``).
 
 Every step can be retried. If a failed upload did reach the bucket, the retry finds the object and continues after it.

@@ -1,10 +1,7 @@
 """Deletes the objects that ``pruning_rules.py`` selects. All calls block and run in worker threads.
 
-An archive holds one or more *histories*. A history is a log without gaps, together with its snapshots and its *heads*. A head is
-a small object that records the time up to which the history is complete; only the newest one is needed.
-
-A snapshot consists of a manifest and the *chunks* of its files. Manifests are deleted first, so that a restore never finds a
-snapshot whose chunks are gone.
+Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone. Of a history's heads, only the newest
+is needed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Decides which archive objects are no longer needed.
 
-An archive holds *histories*, each a gapless log with its snapshots. A snapshot is a manifest that references *chunks* of files.
-An *erasure* removes a user's data on request, by writing a new version of each archived object that contains it.
+An erasure writes a new version of each archived object that contains erased data.
 
 Any point in the last ``keep_ms`` must be restorable, so a history keeps its newest snapshot from before that period and all
 the log after it. A history that is no longer written is deleted once its last write is older than ``keep_ms`` and the current

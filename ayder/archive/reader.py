@@ -1,10 +1,7 @@
 """Downloads a snapshot's files and the log entries after it, several objects at a time. All calls block.
 
-The log is archived as a series of *log objects*, each a batch of entries. Reading stops at the first one that is damaged or
-missing, so everything that was read is intact. ``LogEnd`` records where and why it stopped.
-
-A *history* is one gapless archived log with its snapshots. A snapshot's files are split into objects called *chunks*. *Log time*
-is the steady clock stored in each entry; adding the log object's ``correction_ms`` gives the wall-clock time.
+Reading stops at the first log object that is damaged or missing, so everything that was read is intact. ``LogEnd`` records where
+and why it stopped.
 """
 
 from __future__ import annotations

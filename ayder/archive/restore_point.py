@@ -1,7 +1,6 @@
 """Chooses the history and the point in time for a restore, or rejects the request.
 
-A *history* is a gapless archived log with its snapshots, and an archive may hold several (``histories.py``). The operator
-gives a wall-clock *timestamp*, which ``timeline.py`` translates to *log time*, the clock in log entries that never goes back.
+The operator gives a timestamp, which ``timeline.py`` translates to log time. ``histories.py`` relates the histories.
 
 Invariant: no other history matches the request, and the chosen one is known to be complete up to the chosen time.
 ``reader.py`` then checks that no entry is missing between the snapshot and that time. All calls block and may raise

@@ -1,16 +1,15 @@
 """Translates between timestamps and log time in one history, and says which times the history covers.
 
-A *history* is a gapless archived log with its snapshots. A point-in-time restore is given a timestamp, but log entries carry
-*log time*. Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall
-clock, which may have been set forward or back. A timestamp can therefore occur twice, or not at all:
+A point-in-time restore is given a timestamp, but log entries carry log time. Log time never goes back, so a point in log time is
+a well-defined prefix of the log. Timestamps follow the wall clock, which may have been set forward or back. A timestamp can
+therefore occur twice, or not at all:
 
 * If it occurs twice, the clock was wrong at least once. The occurrence at which it agreed with the clock of the storage bucket
   is preferred, and otherwise the one at which it differed least from its final setting.
 * If the clock jumped over it, the state at that time is unknown, unless no node was running.
 
-Each snapshot records the *correction*, the difference between timestamps and log time, at its last entry. The log between two
-snapshots is read only if their corrections differ and the requested time may lie between them. All calls block and may raise
-``BucketError``.
+Each snapshot records the correction at its last entry. The log between two snapshots is read only if their corrections differ and
+the requested time may lie between them. All calls block and may raise ``BucketError``.
 """
 
 from __future__ import annotations

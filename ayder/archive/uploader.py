@@ -3,9 +3,6 @@
 A snapshot's files stay *pinned* (hard-linked) until its upload completes, so deleted segments use disk space in the meantime.
 The upload is abandoned and the files are released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses
 the segments that were already uploaded.
-
-Files are split into *chunks*, each of which is one object in the bucket. A snapshot belongs to a *history*, which is a gapless
-archived log. A *cursor* tracks how far that log has been archived. *Pruning* deletes the objects that are no longer needed.
 """
 
 from __future__ import annotations

@@ -6,4 +6,6 @@ waiting requests receive their results. ``Fetcher`` serves reads from the record
 segments, writes checkpoints, enforces retention and reclaims disk space in the background.
 
 ``queues/`` leases records to workers. Rocket topics bypass the log and exist only in the leader's memory.
+
+A *waiter* receives the outcome of one request. A *page* of records is a list of *slices*, each of which is a range of one run.
 """

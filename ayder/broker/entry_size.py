@@ -1,8 +1,8 @@
 """The maximum size of a log entry.
 
 An entry is replicated in one message, so in a cluster it must fit in ``cluster.max_frame_bytes``. ``Proposals`` enforces the
-limit for every proposer, on the encoded commands. A proposer whose work need not be atomic catches ``EntryTooLarge`` and
-splits it. A *block* is the list of commands in one entry.
+limit for every proposer, on the encoded commands. A proposer whose work need not be atomic catches ``EntryTooLarge`` and splits
+it.
 """
 
 from __future__ import annotations

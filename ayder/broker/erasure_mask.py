@@ -1,8 +1,8 @@
 """Hides erased records from readers while this node's files may still contain them.
 
-An *erasure* is a request to remove records or KV keys permanently (``model/erasure.py``), identified by the log index of its
-command. Each node then rewrites its files without that data. This module tracks how far the node has got, builds the *mask* that
-filters reads from disk meanwhile, and evicts erased records from caches. Erasures hold salted digests of keys, never the keys.
+An erasure (``model/erasure.py``) is identified by the log index of its command. Each node rewrites its files without the erased
+data. This module tracks how far the node has got, builds the *mask* that filters reads from disk meanwhile, and evicts erased
+records from caches. Erasures hold salted digests of keys, never the keys.
 """
 
 from __future__ import annotations

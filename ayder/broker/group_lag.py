@@ -7,8 +7,6 @@ topic. If the group is a queue, only its unfinished records count, and its lag i
 A node may have millions of committed offsets, too many to visit in one scrape. A metrics scrape therefore reports a limited
 number of groups individually, and one total for the rest. That total is added up over several scrapes, which together make one
 *pass*, and is published when the pass is complete.
-
-A *uid* identifies a partition. A *rocket* topic is kept only in memory, and a *sealed* topic is on disk.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Each partition and KV namespace has an *ordinary window*: a fixed number of its 
 kept to reach the minimum lifetime. These are the *excess*, which a background task frees once they are old enough.
 
 The *policy* is a log command that sets the minimum lifetime and a memory limit for the excess. The leader proposes it ahead of an
-idempotent write. It needs *feature level* 2, a version of the log format that release 0.2.0 cannot read. Until every member
-supports that level, only the ordinary window applies.
+idempotent write. It needs feature level 2, which release 0.2.0 cannot read. Until every member supports that level, only the
+ordinary window applies.
 """
 
 from __future__ import annotations

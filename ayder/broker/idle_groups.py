@@ -3,7 +3,7 @@
 A group exists as long as it has a committed offset, so jobs that use a new group name each time would eventually reach
 ``topics.max_groups``.
 
-A *uid* identifies a partition. ``rocket`` holds the memory-only topics, whose committed offsets are not in the log.
+``rocket`` holds the memory-only topics, whose committed offsets are not in the log.
 
 Invariant: no other task runs between the decision that a group is unused and the submission of its removal, so a removal never
 undoes a concurrent commit. The exception is a group with offsets in more than 500 partitions, which may need several log entries.

@@ -1,6 +1,5 @@
 """The interface through which components append commands to the log, and confirm that this node is the leader.
 
-Commands are collected in a *block* (``PendingBlock``), which becomes one log entry. A command's *waiter* receives its result.
 Records take a faster path, through the ``produce`` methods of ``broker.py``. Both paths end in ``proposals.py``.
 
 Invariant: an ``AyderError`` that is raised before any waiting means that nothing entered the log.

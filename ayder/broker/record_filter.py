@@ -1,7 +1,4 @@
-"""Selects records by key and timestamp, and reads pages that contain only the selected records.
-
-A ``Slice`` is a range of records within a *run*, which is a stored batch of one partition's records.
-"""
+"""Selects records by key and timestamp, and reads pages that contain only the selected records."""
 
 from __future__ import annotations
 

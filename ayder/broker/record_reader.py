@@ -1,15 +1,13 @@
 """The read path: fetches pages of records from memory, or from disk in a worker thread, and implements long polling.
 
-Records are stored in *runs*: encoded batches of one partition's consecutive records. A page is a list of slices of runs, built
-without copying or decoding. A ``uid`` identifies a partition among all topics. Only applied records are served, so a record that
-has been returned survives any crash until retention removes it (guarantees C-1, C-2, D-3). A partition of a rocket (memory-only)
-topic holds all of its records itself.
+A page is a list of slices of runs, built without copying or decoding. Only applied records are served, so a record that has been
+returned survives any crash until retention removes it (guarantees C-1, C-2, D-3). A partition of a rocket (memory-only) topic
+holds all of its records itself.
 
 Records can be trimmed, erased or deleted while the disk is being read. A disk read therefore never produces a page: it only
 loads runs (``Fetcher.load``), and the page is then built from memory in one synchronous step (``Fetcher.available``).
 
-A record's timestamp is the one its producer gave it, or else its *log time* (the leader's clock when it was written) plus the
-*correction* in effect then, which accounts for changes of the wall clock (``state/timestamps.py``).
+A record's timestamp is the one its producer gave it, or else its log time plus the correction (``state/timestamps.py``).
 
 Invariants: a page reflects the partition at the moment it is returned. A page is contiguous. ``next_offset`` never skips a
 record that is not in the page. A page contains at least one record if any exists at or after its start. The event loop never

@@ -1,9 +1,9 @@
 """Retention: advances the log start offset of partitions that exceed their age or size limit.
 
-The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the
-same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
-disk space afterwards. A record's *byte position* is the total size of all earlier records of its partition (``model/sizes.py``).
-The index stores the position and the time of each *run*, which is a stored batch of records. A ``uid`` is a partition's id.
+The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the same
+log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the disk
+space afterwards. A record's *byte position* is the total size of all earlier records of its partition (``model/sizes.py``). The
+index stores the position and the time of each run.
 
 A node may have many thousands of partitions with a limit, so all of them are examined only every few seconds, or when a
 policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between

@@ -1,9 +1,9 @@
 """Decides whether records that were produced one by one, each with an idempotency key, can be stored as one batch (ADR 0011).
 
-A *run* is an encoded batch of one partition's records, and a *block* is the batch of commands in one log entry. The state machine
-appends a run whole, and cannot leave out a duplicate within it. Records therefore share a run only if all their idempotency keys
-are new. The leader checks this just before it proposes a block. It looks for each key in everything that precedes the run in the
-log: the applied state, the blocks that are proposed but not applied, and the earlier commands of the same block.
+The state machine appends a run whole, and cannot leave out a duplicate within it. Records therefore share a run only if all their
+idempotency keys are new. The leader checks this just before it proposes a block. It looks for each key in everything that
+precedes the run in the log: the applied state, the blocks that are proposed but not applied, and the earlier commands of the same
+block.
 
 * If all the keys are new, the run is preceded by a ``RECORD_KEYS`` command, which tells the state machine to remember them.
   That command needs feature level 3.

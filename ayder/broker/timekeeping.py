@@ -1,8 +1,7 @@
 """Compares log time with the members' wall clocks and decides, on the leader, how to handle a difference.
 
-*Log time* is the clock for retention and expiry. It advances independently (``LogClock``), so no wall clock can make anything
-expire early. A record's timestamp is its log time plus a *correction*. A difference from the wall clocks has three possible
-causes:
+Log time advances independently (``LogClock``), so no wall clock can make anything expire early. A record's timestamp is its log
+time plus a *correction*. A difference from the wall clocks has three possible causes:
 
 * A clock was adjusted. The timestamps of new records are corrected, and nothing else changes.
 * Time passed while all machines were off. *Counting* this downtime means advancing log time by it, which ages records and keys.

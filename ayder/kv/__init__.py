@@ -6,4 +6,5 @@ the newest of the ``exports`` and the log entries after it.
 
 A *stored key* is a namespace and a key, joined into one byte string. An *item* is the encoded version, expiry time and value of
 a key. The store's *revision* counts its changes, and a key's *version* is the revision of its last change.
+The *history* lists the recent changes for watchers, and an *export* is a file with a full copy of the store at one log index.
 """

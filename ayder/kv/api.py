@@ -1,8 +1,7 @@
 """The KV store's operations: put, delete, get, list and changes.
 
 A write is validated, encoded as a command and submitted to the replicated log. Its caller passes a *waiter*, which receives the
-result once the command has been applied. A read uses this node's applied state (``state_machine.py``), in which a namespace and
-a key are joined into one *stored key*. Applied changes wait in memory, in the *overlay*, until they are flushed to LMDB.
+result once the command has been applied. A read uses this node's applied state (``state_machine.py``).
 
 Anything that could fail on one node but not on another is rejected here, before it reaches the log (guarantee S-7). If an
 operation raises ``AyderError``, nothing was added to the log. A waiter is notified exactly once. No method blocks.

@@ -1,8 +1,5 @@
 """The interface of KV storage backends, which LMDB and the in-memory backend implement.
 
-The *revision* counts the store's changes, and a key's *version* is the revision at which it was last written. An *item* is a
-key's encoded version, expiry time and value. The *history* lists the recent changes for watchers.
-
 All calls are synchronous. The methods of ``KvBackend`` are in three groups, according to the threads that may call them:
 
 * *memory*: take a few microseconds and never wait for the writer, so the event loop may call them.

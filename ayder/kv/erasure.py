@@ -1,9 +1,9 @@
 """Anonymises erased KV keys in archived commands and exports, so that later commands can still be applied.
 
-A key is *erased* when a user asks to remove every trace of it. It cannot simply be dropped from archived log entries and from
-*exports* (full copies of the store). All keys take their version numbers from one counter, so dropping a change would renumber
-every later one, and conditional writes could then fail when they are replayed. Instead, the key gets an opaque name in an
-internal namespace and an empty value. It is then updated, deleted and expired exactly as before.
+An erased key cannot simply be dropped from archived log entries and exports. All keys take their version numbers from one
+counter, so dropping a change would renumber every later one, and conditional writes could then fail when they are replayed.
+Instead, the key gets an opaque name in an internal namespace and an empty value. It is then updated, deleted and expired exactly
+as before.
 """
 
 from __future__ import annotations

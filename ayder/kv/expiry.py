@@ -1,6 +1,6 @@
 """KV key expiry: the rule that decides whether a key has expired, and the queue of upcoming expiries.
 
-Expiry depends only on *log time*, the timestamp of the last applied entry, so all nodes agree (guarantee TTL-2). An expired key
+Expiry depends only on log time, the timestamp of the last applied entry, so all nodes agree (guarantee TTL-2). An expired key
 becomes invisible immediately, and is removed when the leader proposes its removal (``expiry_loop.py``).
 """
 

@@ -1,7 +1,7 @@
 """The leader's task that proposes the removal of expired KV keys as soon as they are due (guarantee TTL-3).
 
-Keys expire by *log time*, the timestamp of the last applied entry. While any key has a TTL, this task therefore also appends
-empty commands (clock ticks) to an idle log, so that log time advances.
+Keys expire by log time, the timestamp of the last applied entry. While any key has a TTL, this task therefore also appends empty
+commands (clock ticks) to an idle log, so that log time advances.
 """
 
 from __future__ import annotations

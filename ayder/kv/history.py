@@ -1,8 +1,7 @@
 """An in-memory ring buffer of the latest KV changes, from which watchers read.
 
-Each change has a *revision*, its sequence number in the store. The changes of one log entry (a *run*) are added and evicted
-together, to avoid a call per change. Revisions in the buffer are contiguous, and changes that are not yet on disk are never
-evicted.
+The changes of one log entry (a *run*) are added and evicted together, to avoid a call per change. Revisions in the buffer are
+contiguous, and changes that are not yet on disk are never evicted.
 """
 
 from __future__ import annotations

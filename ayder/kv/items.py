@@ -1,8 +1,5 @@
 """The checksummed binary encoding of KV items and history records.
 
-An *item* is the stored form of a key's value. Each change has a *revision*, its sequence number in the store, which also becomes
-the key's version. The *history* lists the recent changes by revision, for watchers.
-
 LMDB has no checksums of its own (guarantee S-6). An item's checksum also covers its key, so an item found under the wrong key
 fails verification. Layouts, little-endian::
 

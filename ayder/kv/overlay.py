@@ -1,7 +1,7 @@
 """The overlay: applied KV changes that are not yet in the backend, and their merge with the backend for reads.
 
-Changes collect in a *generation*. A flush *freezes* that generation and starts a new one. A frozen generation does not change,
-so the writer thread can read it safely. An *item* is a key's encoded version, expiry time and value.
+Changes collect in a *generation*. A flush *freezes* that generation and starts a new one. A frozen generation does not change, so
+the writer thread can read it safely.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 Everything here blocks, and runs in a worker thread before the node starts serving.
 
-KV data exists in three places: LMDB (at log index K), the *exports* (files with a full copy of the store) and the log. All other
-state is restored from the newest checkpoint (at index C). If K < C, the entries in between are applied to the KV store alone. If
-C < K, the state machine skips the commands that the store already has.
+KV data exists in three places: LMDB (at log index K), the exports and the log. All other state is restored from the newest
+checkpoint (at index C). If K < C, the entries in between are applied to the KV store alone. If C < K, the state machine skips the
+commands that the store already has.
 
 If LMDB is corrupt, marked as damaged, or at an index from which the log cannot be replayed, it is moved aside and rebuilt from
 the newest valid export and the log after it. If it cannot be opened for any other reason (memory, descriptors, permissions or a

@@ -1,7 +1,7 @@
 """The KV store's part in snapshots: choosing the export to send, and installing one received from another node.
 
-An *export* is a file with a full copy of the store at one log index. A snapshot contains an export, and log segments with every
-later entry that changed a key. If no export has been written yet, the segments hold all such entries since the log began.
+A snapshot contains an export, and log segments with every later entry that changed a key. If no export has been written yet, the
+segments hold all such entries since the log began.
 
 A follower that receives a snapshot replays those entries into a new store, next to the one in use, and then switches over by
 renaming the directories.

@@ -1,8 +1,7 @@
 """The KV state machine, which applies KV commands and serves reads.
 
-A *stored key* is a namespace and a key joined together, and an *item* is its encoded version, expiry time and value. *Log time*
-is the timestamp of the last applied entry. The *history* lists recent changes for watchers; the newest are also in ``_ring``.
-*Internal items* hold the store's own bookkeeping, such as idempotency keys, and clients cannot see them.
+The newest changes of the history are also in ``_ring``. *Internal items* hold the store's own bookkeeping, such as idempotency
+keys, and clients cannot see them.
 
 Commands modify an in-memory *overlay*, so applying them never waits for a disk write. The overlay has up to two generations:
 the active one receives changes, and the frozen one is being written to the backend in one transaction. A read checks the

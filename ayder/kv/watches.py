@@ -3,8 +3,8 @@
 A watch covers one key or one prefix, and fires once, on the first matching change. Each change costs one dict lookup for
 every prefix length that is being watched, however many watchers there are.
 
-The store's *revision* counts its changes. A watcher that wakes or times out learns the revision up to which its keys are
-unchanged, and so need not search the change history before that.
+A watcher that wakes or times out learns the revision up to which its keys are unchanged, and so need not search the change
+history before that.
 
 Identical watches share one object, which is discarded when its last user leaves.
 """

@@ -1,8 +1,7 @@
 """Keeps a bug in a response callback or a listener from stopping the apply loop that calls it (ADR 0043).
 
-These callbacks run after the replicated state has changed, and do not change it themselves, so the node can carry on without
-one. To save a function call, loops on the hot path have their own ``try`` statement and pass any exception to ``raised``. A
-*waiter* is an object that waits for the outcome of a client's request.
+These callbacks run after the replicated state has changed, and do not change it themselves, so the node can carry on without one.
+To save a function call, loops on the hot path have their own ``try`` statement and pass any exception to ``raised``.
 """
 
 from __future__ import annotations

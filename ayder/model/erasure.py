@@ -1,8 +1,5 @@
 """Identify erased records without storing their keys, and define what an erased record looks like.
 
-An *erasure* removes all records with certain keys, on a user's request. A *run* is an encoded batch of one partition's records
-(``runs.py``), and a ``uid`` identifies a partition.
-
 An erasure identifies keys by a keyed hash, and applies to each partition up to an end offset. A matching record keeps its
 offset, timestamp and size (``sizes.py``), and becomes an empty record with the header ``ayder-erased``. Readers see that form
 as soon as the erasure is applied, and the files are rewritten later. Both use ``Mask``.

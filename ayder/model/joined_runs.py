@@ -1,8 +1,7 @@
 """Joins consecutive records of one partition that were written at different times, as a packed segment stores them.
 
-Records are written in batches called *runs* (``runs.py``). All records of a run have the same *log time*, the timestamp of their
-log entry, which the offset index stores. *Packing* rewrites a log segment, and joins many small runs into one large run that
-compresses well. Each record then needs its own log time, so a list of those is kept next to the joined run.
+All records of a run have the log time of their entry, which the offset index stores. Packing joins many small runs into one large
+run that compresses well. Each record then needs its own log time, so a list of those is kept next to the joined run.
 
 A producer may also give a record a timestamp of its own. A run has a column for these only if one of its records has one, and
 the id of a record's webhook event depends on whether its run had that column. So that joining does not change the id, a record

@@ -4,8 +4,7 @@ One ``QUEUE_OPS`` command carries all the leases, acknowledgements and nacks tha
 previous log entry was being written. A lease of 100 records therefore costs as much as a lease of one, and 64 workers cost one
 command per entry. ``broker/state/queues.py`` applies the operations.
 
-A *lease* gives records to one worker for a time. The worker gets a *receipt* for each record, with which it acknowledges the
-record or *nacks* it (reports a failure). A record is *finished* once it is acknowledged, dead-lettered, cancelled or deleted.
+A record is *finished* once it is acknowledged, dead-lettered, cancelled or deleted.
 
 The body is ``u64 queue id`` followed by the operations, little-endian: ``u8 kind | u8 flags | u16 partition | u32 count | u64
 first offset | u64 lease | i64 milliseconds``. At most one flag is set:

@@ -2,7 +2,7 @@
 
 A record's *size* is the length of its key plus the length of its value, as it was written. It never changes, not even when the
 record is erased. A record's *byte position* is the total size of all earlier records of its partition. The offset index stores
-the position of each *run* (a stored batch of records), and ``RunSizes`` gives the positions within a run.
+the position of each run, and ``RunSizes`` gives the positions within a run.
 
 Erasing a record removes its key and value, so the run stores the record's size separately. Releases before 0.4.0 did not do that.
 For a run that they rewrote, only the combined size of the erased records is known. All of it is attributed to the first erased

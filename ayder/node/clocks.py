@@ -1,8 +1,8 @@
 """Preserves log time across restarts, compares it with the members' wall clocks, and warns about clock problems.
 
-*Log time* is the clock of log entries, by which retention, TTLs and leases are measured. It advances with the machine's
-uptime, so setting the wall clock does not move it (``model/clocks.py``). A record's timestamp is its log time plus a
-*correction*, which the leader changes when timestamps differ from the members' wall clocks (``broker/timekeeping.py``).
+Log time advances with the machine's uptime, so setting the wall clock does not move it (``model/clocks.py``). A record's
+timestamp is its log time plus a *correction*, which the leader changes when timestamps differ from the members' wall clocks
+(``broker/timekeeping.py``).
 
 A *stretch* is a period with one correction. ``uncounted_ms`` is apparent downtime that has not been added to log time yet. The
 clock is *resuming* after a restore or a pause, until timestamps have been corrected for the time that it stood still.

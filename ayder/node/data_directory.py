@@ -1,11 +1,9 @@
 """Opens a node's log, checkpoints and KV store, and restores its state from the newest checkpoint.
 
-The log consists of segment files, a *checkpoint* holds the broker's state at one log index, and an *export* is a full copy of the
-KV store. This module decides the order of opening and which files are discarded after data loss. All functions block and run in a
-worker thread.
+This module decides the order of opening and which files are discarded after data loss. All functions block and run in a worker
+thread.
 
-A segment is *sealed* once it is complete and has a footer with its indexes. A *member* is a node of a cluster. A standalone node
-can be *converted* into a member, and its ``member`` file then records its cluster.
+A standalone node can be *converted* into a member, and its ``member`` file then records its cluster.
 """
 
 from __future__ import annotations

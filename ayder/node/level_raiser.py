@@ -1,6 +1,6 @@
 """Raises the feature level automatically to the newest that this release supports (ADR 0032).
 
-The *feature level* determines which commands the log may contain, so raising it ends the period in which an upgrade can be rolled
+The feature level determines which commands the log may contain, so raising it ends the period in which an upgrade can be rolled
 back. With ``cluster.raise_feature_level = "auto"``, a node below the newest level is in one of these states:
 
 * *New*: it started with an empty log and became leader before anything was stored. There is nothing to roll back, so it

@@ -1,7 +1,6 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
-A *feature level* is a set of log commands that a release understands. The cluster raises its level only when every member
-supports the new one. Protocol versions 3 to 6 mean levels 1 to 4.
+The cluster raises its feature level only when every member supports the new one. Protocol versions 3 to 6 mean levels 1 to 4.
 
 For a member that is down, the version that it last announced is used, so that it does not block the raise. The versions are
 saved on disk, so that this also works after a restart.

@@ -1,8 +1,7 @@
 """Point-in-time restore from an archive into an empty data directory. All functions block.
 
-An archive may hold several diverging logs, called *histories*. ``archive/restore_point.py`` chooses one and a point in it. This
-module writes the files of the newest snapshot before that point, appends the later entries to the log, and verifies the result.
-The node applies those entries at its first start.
+``archive/restore_point.py`` chooses a history and a point in it. This module writes the files of the newest snapshot before that
+point, appends the later entries to the log, and verifies the result. The node applies those entries at its first start.
 
 If a snapshot is damaged, the previous one is used, which leads to the same state. Damaged records are skipped only if no
 snapshot has them intact. If the log is damaged, the restore fails, and the error names the latest point in time

@@ -1,8 +1,7 @@
 """Verifies a data directory or a backup by reading every byte and checking every checksum. All functions block.
 
-A directory is opened in the same way as at start-up, but read-only, so verification changes nothing and finds the problems
-that the next start would find. The KV store's LMDB database is not checked, because it can be rebuilt from the log and an
-*export*, a file with a copy of the whole store.
+A directory is opened in the same way as at start-up, but read-only, so verification changes nothing and finds the problems that
+the next start would find. The KV store's LMDB database is not checked, because it can be rebuilt from the log and an export.
 """
 
 from __future__ import annotations

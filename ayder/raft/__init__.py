@@ -6,5 +6,6 @@ entries.
 
 "Paper" is the extended version of "In Search of an Understandable Consensus Algorithm", and "thesis" is Diego Ongaro's
 dissertation. Guarantees such as R-16 are listed in ``docs/reference/guarantees.md``. Beyond standard Raft, a node may lose data
-that it had synced. It is then *damaged*, and does not vote until it is repaired (``repair.py``).
+that it had synced. It is then *damaged*, and does not vote until it is repaired (``repair.py``). Each such loss increases its
+*incarnation* number.
 """

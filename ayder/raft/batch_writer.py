@@ -1,7 +1,6 @@
 """Group commit: writes one batch of log entries at a time on a dedicated thread (ADR 0003).
 
-Records that arrive during a write form the next batch, so no timer is needed. The *poller* serves all readable sockets in one
-*iteration* (``runtime/poller.py``). The writer cycles through three states:
+Records that arrive during a write form the next batch, so no timer is needed. The writer cycles through three states:
 
 * *Idle*: at the end of a poller iteration, ``write_next`` starts a queued call, or else a batch, or else log maintenance.
 * *Busy*: the thread is running that call. When it has written a batch, the driver sends the responses.

@@ -3,8 +3,6 @@
 This module fixes the order of the writes within a batch, and retries with the disk reserve when the disk is full. The log can
 change while a worker thread reads it.
 
-The *reserve* is disk space that the log store sets aside, so that commands that delete data can be written on a full disk.
-
 In a cluster, ordinary client entries may need part of the reserve too. An entry that did not fit on this node's disk cannot be
 withdrawn, because other nodes may already have it. It must be written before any later deletion can be.
 

@@ -3,9 +3,9 @@
 Raft assumes that one index and term identify one entry. That fails when a cluster is created twice under one name, or when its
 initial members are restored from different sources. The resulting logs, or *histories*, use the same numbers for other entries.
 
-Within one history, all entries of a term come from one leader process, whose timestamps (*log time*) never decrease. So two
-entries of the same term cannot share a history if the one with the lower index has the later log time, or if they have the same
-index and different log times. This holds for uncommitted entries too, and does not depend on any clock being right (ADR 0030).
+Within one history, all entries of a term come from one leader process, whose timestamps (log time) never decrease. So two entries
+of the same term cannot share a history if the one with the lower index has the later log time, or if they have the same index and
+different log times. This holds for uncommitted entries too, and does not depend on any clock being right (ADR 0030).
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ not vote until both of these conditions hold:
 * The node and the peers that have replied form a majority.
 * Every other peer is unreachable, or has had half an election timeout to reply.
 
-A reply that shows the directory to be stale makes the node *damaged*: it does not vote until it is repaired (``repair.py``). Each
-such loss of data increases the node's *incarnation* number.
+A reply that shows the directory to be stale makes the node *damaged*: it does not vote until it is repaired (``repair.py``).
 
 If a majority of the nodes start on stale directories, the check can miss it, and the cluster loses entries. A node that still
 has them notices when the leader's log conflicts with its own. It records the ``contradiction`` and stops participating.

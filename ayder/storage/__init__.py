@@ -7,9 +7,9 @@ through ``files.Files`` so that tests can inject disk faults.
 
 Terms used throughout the package:
 
-* A *run* is a batch of consecutive records of one partition, stored inside a log entry. A *uid* identifies a partition.
 * A partition's *log start* is its oldest retained offset. Runs that end before it are no longer *retained*.
 * The *hard state* is Raft's current term and vote.
 * The *watermark* is the position up to which the log is known to be synced (``meta``).
 * A store is *poisoned* after a failed write or sync, and then rejects every call (``files.Poison``).
+* ``log_starts`` maps each uid to its log start, and a ``Mask`` selects the records whose contents must be erased.
 """

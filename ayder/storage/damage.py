@@ -6,11 +6,6 @@ Segments after it are renamed to ``*.lost`` and deleted once the node has been r
 cannot be truncated, all of it is moved aside and the node starts with an empty log. That happens when the first segment has
 no valid header, the list of removed segments is corrupt, or the prefix would end in a compacted segment.
 
-A segment file consists of *frames*, most of which hold one log entry. Each frame's checksum covers that of the previous frame,
-across segments too; this is the *checksum chain*. A full segment is *sealed* with an index (the *footer*) and a summary (the
-*trailer*). The ``meta`` file holds the *watermark*, the position up to which the log is synced, and the *incarnation*, a number
-that rises with every loss of data so that the other members notice it.
-
 Invariant: the damaged flag and a higher incarnation are durable before any file is changed. Repeating the truncation after a
 crash changes only the incarnation. See guarantee R-16 and ADR 0019.
 """

@@ -5,10 +5,6 @@ would compare that code with itself.
 
 ``MemoryDisk`` models durability: appended data is unsynced until the sync step, and ``power_cut`` loses any suffix of the
 unsynced data. A store reopened on the same disk sees the data that survived. Nothing outlives the process.
-
-A *frame* is a stored log entry or hard state (Raft's term and vote). A *run* is a batch of one partition's records inside an
-entry, and a *uid* identifies a partition. A full segment is *sealed*, after which its entries cannot be replaced. A *poisoned*
-store rejects all calls.
 """
 
 from __future__ import annotations

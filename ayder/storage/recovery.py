@@ -1,12 +1,11 @@
 """Crash recovery: reads a log directory's segments, finds the end of the log, and repairs interrupted operations.
 
-A *sealed* segment is complete and ends with a trailer, which is all that is read. An unsealed segment is scanned frame by frame
-for as long as the *checksum chain* holds: each frame's checksum covers that of the previous frame.
+Of a sealed segment, only the trailer is read. An unsealed segment is scanned frame by frame for as long as the checksum chain
+holds.
 
 Bytes after the last valid frame are normally the *torn tail* of an interrupted write, and are truncated. But if there is a newer
-segment, or the *watermark* (the saved position up to which the log was synced) lies beyond that frame, the disk has lost synced
-data. ``LostBytes`` is then raised before anything is changed. A standalone node does not start, while a cluster member truncates
-its log (``damage.py``).
+segment, or the watermark lies beyond that frame, the disk has lost synced data. ``LostBytes`` is then raised before anything is
+changed. A standalone node does not start, while a cluster member truncates its log (``damage.py``).
 
 Every operation that a crash can interrupt is completed or undone here, and recovery is idempotent. See guarantees S-1 and
 R-16, and "Protocol-Aware Recovery" (FAST'18).

@@ -1,8 +1,5 @@
 """Operations on whole segments while the log is open: sealing, removal, compaction, merging and repair.
 
-A *segment* is one file of the log. *Sealing* a full segment adds an index and makes it immutable. *Compacting* rewrites it
-without its deleted records, and *merging* rewrites several segments as one.
-
 Worker threads call these methods. Each operation changes the directory and then publishes a new ``View``, the list of segments
 that readers use. ``_lock`` serialises these changes. A rewrite can take long, so it holds only ``_sources_lock`` while it copies,
 which lets sealing and snapshots continue. An operation that runs out of disk space is undone. Any other I/O error *poisons* the
@@ -10,9 +7,6 @@ store, so that all later operations fail.
 
 A merged segment atomically replaces the oldest of its sources, and the others are then removed. Until then they are listed in
 ``View.copied``, and the log contains their records twice. After a crash they are removed later, like any obsolete segment.
-
-The *reserve* is disk space set aside so that data can be deleted on a full disk (``reserve.py``). ``log_starts`` maps each
-partition to its oldest retained offset, and a ``Mask`` selects records to erase.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The ``starts`` file, in which a member records its own and its peers' starts in order to detect stale data directories.
 
 A data directory is *stale* if it was rolled back, for example from a disk snapshot. Its start count is then lower than the one
-that its peers remember. ``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). A member's *incarnation* is a number
-that rises whenever it loses its log, and a *run id* is a random number that identifies one process.
+that its peers remember. ``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). A *run id* is a random number that
+identifies one process.
 
 The file holds two copies of the record, which are overwritten in turn (``slot_file.py``). Each has this little-endian layout::
 

@@ -1,16 +1,13 @@
 """Removes erased records and KV keys from archived log entries.
 
-An *erasure* permanently removes the records and KV values with given keys. It names those keys by salted hashes, or *digests*.
-
 A restore applies archived entries again, so each entry keeps all its commands and their effects on offsets, counters,
 revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
 
-An erasure applies to the entries that precede it. The archive may hold several separate logs, called *histories*. Within the
-erasure's own history, "precede" is decided by log index. Indexes cannot be compared across histories, so in the others it is
-decided by timestamp. An entry's timestamp is its log time plus ``correction_ms``, which accounts for changes of the wall clock.
+An erasure applies to the entries that precede it. Within the erasure's own history, "precede" is decided by log index. Indexes
+cannot be compared across histories, so in the others it is decided by timestamp. An entry's timestamp is its log time plus
+``correction_ms``, which accounts for changes of the wall clock.
 
-A *run* is a batch of one partition's records inside an entry. In a compressed (*packed*) segment, records are stored in
-*chunks* instead, and no longer have a log index.
+In a packed segment, records no longer have a log index.
 """
 
 from __future__ import annotations

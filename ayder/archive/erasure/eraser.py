@@ -1,9 +1,8 @@
 """Schedules the passes that remove erased data from the archive.
 
-A *pass* is one scan of the whole archive (``rewrite.py``), which applies the pending *erasure lists* and then deletes them.
-These lists are archive objects that say which keys to erase (``pending.py``). A pass starts only when every cluster member has
-completed those erasures, because a snapshot of a member's files would otherwise bring the records back. It runs concurrently
-with log archiving.
+A pass (``rewrite.py``) applies the pending *erasure lists* and then deletes them. These lists are archive objects that say which
+keys to erase (``pending.py``). A pass starts only when every cluster member has completed those erasures, because a snapshot of a
+member's files would otherwise bring the records back. It runs concurrently with log archiving.
 
 A pass pauses for a snapshot that is due and after a bucket error, and later resumes where it stopped. It is abandoned, and
 later starts from the beginning, if an object is damaged or this node loses leadership.

@@ -1,7 +1,6 @@
 """Rewrites a snapshot's log segments, KV export file and checkpoint without erased data.
 
 The files may be in an archive or in a data directory that is being restored. An ``EntryMask`` selects the data to erase.
-A *packed* segment holds compressed groups of records (*chunks*) instead of log entries (*frames*).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The pending erasures of an archive, stored in *erasure lists* (MessagePack objects). Calls block and run in worker threads.
 
-An erasure permanently removes the data with certain keys, which it names by salted hashes (*digests*). It is *pending* while
-the archive may still hold that data. A restore reads the pending erasures and leaves their data out. ``eraser.py`` removes the
-data from the archive and then deletes the list. A list is always uploaded before the log entries that contain its erasures.
+An erasure is *pending* while the archive may still hold its data. A restore reads the pending erasures and leaves their data out.
+``eraser.py`` removes the data from the archive and then deletes the list. A list is always uploaded before the log entries that
+contain its erasures.
 
 ``history_id`` names one continuous archived log. ``correction_ms`` converts the time in a log entry to wall-clock time.
 """

@@ -5,8 +5,7 @@ knows which of its rows and groups name a key. So the restored node gets the sam
 and its queries clean up in the same way (``streams/continuous/erasure.py``).
 
 The list of pending erasures is deleted once the archive is rewritten, so erasures are also collected from checkpoints, which
-remember the last 1000, and from the log. A *history* is one gapless archived log with its snapshots, and a *digest* is the
-salted hash by which an erasure names a key. Everything here blocks and may raise ``BucketError``.
+remember the last 1000, and from the log. Everything here blocks and may raise ``BucketError``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Rewrites an archive without erased data, one object at a time. Calls block and run in a worker thread, one at a time.
 
-An archive holds *histories*, each a gapless log with its snapshots. The log is stored in *log objects* (batches of entries). A
-snapshot is a manifest that refers to its files, which are split into objects called *chunks*. A *pass* scans all of these once.
-
 The order of the steps keeps every retained point in time restorable. A replacement is written under a new name before the
 original is deleted: a log object gets the next *revision* number, and a snapshot gets new chunks and then a new manifest.
 Unreferenced chunks are deleted at the end. Last of all, the caller deletes the list of pending erasures. Until then, a restore

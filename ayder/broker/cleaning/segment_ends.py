@@ -1,6 +1,6 @@
 """Notices when the last entry of a segment has been applied, and keeps the state at that point.
 
-A segment is one file of the log. ``sealing.py`` uses that state to *seal* it (append its indexes) and to write a checkpoint.
+``sealing.py`` uses that state to seal the segment and to write a checkpoint.
 """
 
 from collections import deque

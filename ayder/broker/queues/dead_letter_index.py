@@ -1,7 +1,7 @@
 """Find and count the dead letters of a queue that still need attention.
 
-A *dead letter* is the copy of a failed record in the dead-letter topic (``dead``). It is *pending* until it is redriven (sent
-back to its queue), discarded, finished by a queue on the dead-letter topic, erased, or deleted by retention.
+A dead letter is *pending* until it is redriven, discarded, finished by a queue on the dead-letter topic, erased, or deleted by
+retention.
 
 Several queues may share a dead-letter topic, and only a dead letter's headers say whose it is. The leader therefore reads each
 dead letter once, when first asked, and remembers its position (20 bytes). Whether it is pending is looked up in the replicated

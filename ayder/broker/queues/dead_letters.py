@@ -1,7 +1,7 @@
 """Move records to a queue's dead-letter topic and back, with headers that record their origin.
 
-A *dead letter* is the copy of a failed record in that topic, and a *redrive* moves it back. A record is never lost and is never
-pending in both topics: the log entry that removes it from one queue also appends it to the other topic (``Guard``, ADR 0033).
+A record is never lost and is never pending in both topics: the log entry that removes it from one queue also appends it to the
+other topic (``Guard``, ADR 0033).
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Record headers that delay delivery to queues or restrict delivery to one group.
 
 When a group's failed record is *redriven*, a copy is appended to the topic, with an ``ONLY_FOR`` header that names the group.
-*Log time* is the clock that timestamps log entries.
 """
 
 from __future__ import annotations

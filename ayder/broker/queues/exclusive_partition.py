@@ -1,8 +1,4 @@
-"""Finds the next records to deliver from a queue partition that is assigned to a single worker, its *owner*.
-
-``records`` holds the unfinished records from ``floor`` up to ``frontier``, the first unread offset. They are stored in *chunks*
-of columns, in which ``until`` is the time at which a record's lease or delay ends (``state/in_flight.py``).
-"""
+"""Finds the next records to deliver from a queue partition that is assigned to a single worker, its *owner*."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Detect queues that are full, stuck or misconfigured.
 
 ``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so that the cost of ``/ready`` and of the
-metrics does not depend on the number of queues. A partition's unfinished records are stored in *chunks* of a few thousand, and
-only its first and last chunk are examined.
+metrics does not depend on the number of queues. Only the first and last chunk of each partition are examined.
 """
 
 from __future__ import annotations

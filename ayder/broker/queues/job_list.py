@@ -9,8 +9,8 @@
 
 A request has a *budget* of records to examine, so a page may be short or empty although the list continues.
 
-A partition's *frontier* is the first offset that the queue has not read. The unfinished records before it are tracked in memory,
-in *chunks* of parallel arrays, and a chunk that cannot hold a match is skipped. Those after it must be read from the log.
+In-flight records are in memory, and a chunk that cannot hold a match is skipped. Records after the frontier must be read from the
+log.
 """
 
 from __future__ import annotations

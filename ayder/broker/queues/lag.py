@@ -4,14 +4,13 @@ A record becomes due when it is appended, or later when its delay, its backoff o
 holds it, or while it must wait for an earlier record of its key or partition. The lag is therefore 0 for a queue whose workers
 keep up, however many records are delayed, and grows steadily once they stop.
 
-In each partition, the *floor* is the first unfinished offset, and the *frontier* is the first that the queue has not read. Due
-times come from two places:
+Due times come from two places:
 
 * Before the frontier, the queue stores them, in *chunks* that each cover many records.
 * From the frontier on, any delay is in the record's headers. A thread *scans* these up to the first record without a delay. One
   measurement scans a limited amount, and the next continues from there. Until its scan begins, a partition counts as undelayed.
 
-An operator can *cancel* a record, or *expedite* it, which makes it due at once. A *uid* identifies a partition.
+An operator can *cancel* a record, or *expedite* it, which makes it due at once.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The options and the result of a queue's receive request, and helpers for pages of records.
 
-A receive scans the partitions for records that are *due* (not delayed, or no longer), reads them, and proposes log operations
-that lease them to the worker. A ``Page`` holds consecutive records of one partition, as slices of stored batches (*runs*).
+A receive scans the partitions for due records, reads them, and proposes log operations that lease them to the worker.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Move a queue's dead letters (copies of its failed records) back to their original topic, or discard them.
 
 Either operation is a *redrive*. The *progress queue*, an internal queue on the dead-letter topic in the group
-``<group>.redrive``, records which dead letters have been moved or discarded. In each partition, its ``frontier`` is the first
-offset that it has not seen, and its ``floor`` is the first that is not finished.
+``<group>.redrive``, records which dead letters have been moved or discarded.
 
 A redrive reads the topic directly instead of receiving from the progress queue. That lets it ignore dead letters that arrive
 after it began, resume from a cursor, and merge the partitions in the order in which the dead letters were written.

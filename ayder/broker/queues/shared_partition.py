@@ -1,8 +1,7 @@
 """Dispatch state for a partition that all of a queue's workers share.
 
-The state exists only on the leader. It is built from the partition's *in-flight* records, and follows their changes. Those are
-the unfinished records before the *frontier*, the first unread offset. One *chunk* stores many of them. Selected records
-count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is not
+The state exists only on the leader. It is built from the partition's in-flight records, and follows their changes. Selected
+records count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is not
 authoritative: if it were wrong, the state machine would reject the lease.
 
 An in-flight record moves through two structures on its way to redelivery:
@@ -10,8 +9,6 @@ An in-flight record moves through two structures on its way to redelivery:
 1. ``_heap`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
    about the same with a million in flight as with one. Entries are not updated, so each is checked when it is popped.
 2. ``_ready`` holds the records that are due and wait for no other record. ``available_range`` takes them from there.
-
-A record is *due* once its lease, delay or backoff has expired.
 
 In a queue that is ordered by key, the unfinished records of each key form a linked list, and only its head may be delivered.
 """

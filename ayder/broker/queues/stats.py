@@ -1,8 +1,4 @@
-"""Queue statistics for the status endpoint and for metrics.
-
-``queue.in_flight`` maps each partition's id (``uid``) to the records that the queue has read but that are not acknowledged yet.
-They are stored in *chunks*, each of which has parallel arrays of offsets, expiry times, leases, attempts and key hashes.
-"""
+"""Queue statistics for the status endpoint and for metrics."""
 
 from __future__ import annotations
 

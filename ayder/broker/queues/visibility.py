@@ -5,8 +5,8 @@ record whose lease has expired is visible, so is one that only waits for an earl
 a delay is not.
 
 Autoscalers poll, so a count must not cost more for a longer backlog. Only a record's headers say whether it is delayed, so each
-unread record is examined once and the hidden ones are remembered. Records are counted in *chunks* of a few thousand
-(``state/in_flight.py``), and the count of a chunk is kept until the chunk changes or one of its deadlines passes.
+unread record is examined once and the hidden ones are remembered. The count of each chunk is kept until that chunk changes or one
+of its deadlines passes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The idempotency window of one partition, in a compact form of about 70 bytes per key (ADR 0011).
 
-The window remembers the result of each recent idempotent produce request, so that a retry gets the same result. A request's
-records for one partition are a *run*. A *batch* is a request that may have several runs under one idempotency key.
+The window remembers the result of each recent idempotent produce request, so that a retry gets the same result. A *batch* is a
+request that may have several runs under one idempotency key.
 
 A cluster uses this form once its feature level (the version of its log format) is 2 or more. Keys that were added before then
 stay in the previous form, an ``IdempotencyWindow``, until they expire.

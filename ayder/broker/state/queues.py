@@ -3,10 +3,9 @@
 This module holds the queue settings and applies queue operations (``model/queue_ops.py``). The leader chooses which records
 to deliver (``broker/queues/``); applying a lease only checks that its records are available.
 
-A *lease* gives records to one worker for a time. The worker presents a *receipt*, which contains the lease number, to *settle* a
-record: to acknowledge, nack, release or dead-letter it, or to extend the lease. A record is *finished* once it is acknowledged,
-dead-lettered, cancelled or removed by retention. In each partition, ``floor`` is the first unfinished offset and ``frontier`` the
-first unread one (``in_flight.py``). A partition's ``uid`` is ``topic_id << 16 | partition``.
+The worker presents a *receipt*, which contains the lease number, to *settle* a record: to acknowledge, nack, release or
+dead-letter it, or to extend the lease. A record is *finished* once it is acknowledged, dead-lettered, cancelled or removed by
+retention. In each partition, ``floor`` is the first unfinished offset and ``frontier`` the first unread one (``in_flight.py``).
 
 Invariants:
 

@@ -1,8 +1,8 @@
 """Caches the routes and tokens of accepted requests, so that checking a head takes two dictionary lookups (ADR 0041).
 
-A request's *head* is its request line and headers. Routes and tokens are cached separately, and every request checks its token's
-scopes against its route. The cache therefore needs no entry per pair of path and token, and a token never inherits a decision
-that was made for another one. A ``HeadMemo`` is the parser's record of one method and header layout, shared by such requests.
+Routes and tokens are cached separately, and every request checks its token's scopes against its route. The cache therefore needs
+no entry per pair of path and token, and a token never inherits a decision that was made for another one. A ``HeadMemo`` is the
+parser's record of one method and header layout, shared by such requests.
 
 Only requests with a valid token and the required scope add entries. The cache never rejects a request. On a miss, the
 application runs all its checks.

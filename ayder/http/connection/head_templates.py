@@ -1,8 +1,8 @@
 """Parses request heads with regular expressions that are compiled from heads the server has already accepted (ADR 0041).
 
-A *head* is the request line and headers. A client library sends the same headers in the same order with every request, and a
-*template* is a pattern for such heads. Its literal parts, the *signature*, are the method, the header names, and the values of
-the few headers in ``KEY_HEADERS``. The path, the query and all other values are capture groups that accept printable ASCII only.
+A client library sends the same headers in the same order with every request, and a *template* is a pattern for such heads. Its
+literal parts, the *signature*, are the method, the header names, and the values of the few headers in ``KEY_HEADERS``. The path,
+the query and all other values are capture groups that accept printable ASCII only.
 
 A template is compiled only from a head that the strict parser, ``HeadReader``, has accepted, so any head that matches it is valid
 too. A head that matches no template goes to ``HeadReader``.

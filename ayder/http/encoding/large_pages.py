@@ -4,8 +4,7 @@ A worker thread is not enough, because a C function holds the GIL until it retur
 JSON, and even copying that takes longer than a request may block the loop. So records are encoded in small steps, large values
 included, and the body is assembled once, in the thread. Pages are encoded one at a time, which bounds the memory they take.
 
-A page is a list of slices. Each is a range of one *run*, a stored batch of one partition's records. A slice's ``weight`` is the
-size of its records in bytes, including their headers.
+A slice's ``weight`` is the size of its records in bytes, including their headers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Encodes pages of records as JSON (text or base64), NDJSON or binary frames.
 
-A page is a list of *slices*. Each is a range of one *run*, a group of a partition's records that is stored in columns.
-
 For JSON, each record becomes a msgspec struct. If a partition has several readers, its JSON is cached with the runs
 (``broker/run_cache.py``), in *chunks* of 100 records, and shared by pages and event streams. A binary page has one *frame* per
 slice, which copies the run's columns and so needs no work per record. These encoders are called on the event loop;

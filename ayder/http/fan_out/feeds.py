@@ -1,8 +1,7 @@
 """The send loop of a server-sent event stream, and the ``Feed`` interface that supplies its events.
 
-A *subscriber* is one open stream. It reads *chunks* (batches of encoded events) from its feed, and is woken by a *hub*, which it
-shares with the other subscribers of the same data. A lagging subscriber reads one chunk at a time, at its own pace. Subscribers
-that have caught up are written together, as a *group* (``groups.py``).
+A lagging subscriber reads one batch of events at a time, at its own pace. Subscribers that have caught up are written together,
+as a *group* (``groups.py``).
 
 Invariants: a stream holds one chunk at a time, and its position advances in the same synchronous step in which the chunk
 is passed on for sending.

@@ -1,8 +1,7 @@
 """Subscriber groups: event streams that have caught up with the same feed are all written by one task.
 
-Each stream has a *feed*, which holds its position and returns *chunks* of encoded events. Waking a stream's task and running its
-feed costs several times as much as the send itself. So the first stream to catch up becomes the group's *writer*. It reads each
-chunk once and sends it to every *member*, whose own task sleeps.
+Waking a stream's task and running its feed costs several times as much as the send itself. So the first stream to catch up
+becomes the group's *writer*. It reads each chunk once and sends it to every *member*, whose own task sleeps.
 
 A member leaves, and continues on its own from the group's position, when its client does not accept a whole chunk. All members
 leave when the writer does, and form a new group once they have caught up again.

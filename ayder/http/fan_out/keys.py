@@ -1,9 +1,8 @@
 """Fan-out of KV changes to watchers. Changes are encoded once for all watchers of a prefix.
 
-Every change has a sequence number, its *revision*. Watchers of the same keys share a *hub*, which sleeps until one of those keys
-changes, however busy the rest of the store is. It then advances its ``frontier``, the revision up to which its watchers may read.
-Watchers skip the revisions that passed while the hub slept, which changed only other keys. Watchers at the same revision share
-one encoded batch.
+Watchers of the same keys share a *hub*, which sleeps until one of those keys changes, however busy the rest of the store is. It
+then advances its ``frontier``, the revision up to which its watchers may read. Watchers skip the revisions that passed while the
+hub slept, which changed only other keys. Watchers at the same revision share one encoded batch.
 
 Invariants: a cached batch stays valid unless a key is erased, which also removes its past changes. A hub exists only while
 it has watchers.

@@ -1,10 +1,7 @@
 """Fan-out of records to tail subscribers. Records are encoded once for all subscribers of a partition or topic.
 
-A *tail* is a live event stream of records. All subscribers of one partition or topic share a *hub*, which wakes them together
-(``pacing.py``). They also share encoded batches, so a wake-up costs one task switch and one send per subscriber. Between two
+The subscribers of a hub share encoded batches, so a wake-up costs one task switch and one send per subscriber. Between two
 wake-ups, they all read up to the same position, the *frontier*.
-
-A topic that is held only in memory (a *rocket* topic) has an *epoch*, which identifies the period in which its offsets are valid.
 
 Invariants: only committed records are cached, and a hub exists only while it has subscribers.
 """

@@ -1,7 +1,6 @@
 """A client's connection in a frontend, a helper process that handles sockets and produce requests for the node.
 
-The frontend either *takes* a request (parses it here and submits its records to the node) or *relays* it (passes its raw bytes
-to the node, which has a ``Connection`` object for each client). A connection starts in the first of these states:
+A connection starts in the first of these states:
 
 * **Local.** The frontend takes the produce requests at the start of the input. Any other input waits for their responses. An
   empty line after a request stays in the input until the next request arrives. The frontend also enforces the idle timeout.

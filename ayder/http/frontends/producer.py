@@ -4,8 +4,8 @@ A request is *taken* only if every check passes and its handler adds records to 
 Anything else has no effect here and is *relayed* (passed to the node unparsed), so only the node ever rejects a request.
 
 A block is sent once all readable sockets have been served, or a moment later if earlier records are still being committed: each
-block costs the node as much as dozens of records. The node accepts or rejects it in a *verdict*, and reports the offsets in
-*results* after the commit. A *view* is the node state that the checks depend on. ``tick`` is called four times a second.
+block costs the node as much as dozens of records. The node accepts or rejects it, and reports the offsets after the commit.
+``tick`` is called four times a second.
 """
 
 import re

@@ -1,7 +1,7 @@
 """The ``ProduceContext`` with which the node's produce handlers run in a frontend, a helper process that serves connections.
 
 Its broker only collects records in a *block*, the next batch for the node. A request that needs any other state of the node
-raises ``NeedsNode`` before anything is collected, and is then passed to the node. A ``uid`` identifies a partition.
+raises ``NeedsNode`` before anything is collected, and is then passed to the node.
 """
 
 from collections.abc import Sequence

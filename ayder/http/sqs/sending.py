@@ -3,8 +3,7 @@
 The topic's memory of recent idempotency keys provides deduplication. In a FIFO queue each message has its own key, made from its
 deduplication id. In a standard queue the request has one, made from the invocation id that SDKs repeat when they retry.
 
-A *run* is a batch of records that is stored as a unit in one partition. Its ``producer`` field, by which the broker recognises
-a retry, holds a digest of the body followed by the idempotency key.
+A run's ``producer`` field, by which the broker recognises a retry, holds a digest of the body followed by the idempotency key.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The on-disk KV backend, built on LMDB. This is the only module that imports ``lmdb``.
 
-LMDB is never the only copy of the data: it can be rebuilt from an *export* (a file with the whole store) and the Raft log
-(guarantee S-6). Each batch of changes is committed in one transaction, together with its last log index.
+LMDB is never the only copy of the data: it can be rebuilt from an export and the Raft log (guarantee S-6). Each batch of changes
+is committed in one transaction, together with its last log index.
 
 A commit syncs the data but not LMDB's meta page (``metasync`` is off), so a power failure may undo the latest transactions, but
 never part of one. The node therefore calls ``sync`` before it removes log entries. Each read uses its own short transaction;

@@ -1,7 +1,7 @@
 """The chunk format of packed segments: consecutive records of one partition, compressed and readable on their own.
 
-A *packed* segment is an old log segment that was rewritten in compressed form. Each chunk has a header and two Zstandard frames.
-The values have the second frame to themselves, so that searching by time, size or key never decompresses them. Little-endian::
+Each chunk has a header and two Zstandard frames. The values have the second frame to themselves, so that searching by time, size
+or key never decompresses them. Little-endian::
 
     u32 crc32c of all that follows | u8 version | u8 flags | u16 0 | u64 uid | u64 base_offset | u32 span | u32 count
     u32 stored length of each frame | u32 decompressed length of each frame                                      = 48 bytes
@@ -12,8 +12,8 @@ The values have the second frame to themselves, so that searching by time, size 
 Times are stored as the difference from the previous record's. Each column is transposed, so that the first bytes of all its
 numbers come first, which leaves long stretches of zeros to compress.
 
-``uid`` identifies the partition. ``span``, the number of offsets covered, always equals ``count``; it exists so that a future
-format can have gaps. An *erased* record has lost its key, value and headers, but its original size is stored.
+``span``, the number of offsets covered, always equals ``count``; it exists so that a future format can have gaps. An *erased*
+record has lost its key, value and headers, but its original size is stored.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """Compaction: rewrites one or more sealed segments as a single segment, without the records that retention removed.
 
-The new segment is normally *packed*: it holds each partition's records in compressed *chunks* (``packing.py``). If packing is
-off and no source is packed, it keeps the *frames* (encoded log entries) of its sources instead, which every release can read.
-Records are then kept or dropped in whole *runs* (batches of one partition's records). ``log_starts`` maps each partition's
-*uid* (its unique ID) to its oldest retained offset, and a ``Mask`` selects the records whose contents must be erased.
+The new segment is normally packed (``packing.py``). If packing is off and no source is packed, it keeps the frames of its sources
+instead, which every release can read. Records are then kept or dropped in whole runs.
 
-A sealed segment ends with a *footer*, which holds its indexes, and a *trailer*, which summarises it. The footer's *offset index*
-has an entry of ``_STEP`` integers for each run, and its *directory* gives each partition's range of those entries.
+The footer's *offset index* has an entry of ``_STEP`` integers for each run, and its *directory* gives each partition's range of
+those entries.
 
 The new file is written completely under a temporary name, and synced. The caller then renames it over
 the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when

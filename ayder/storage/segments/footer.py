@@ -1,8 +1,5 @@
 """The footer of a sealed segment: four indexes in checksummed pages, and a fixed-size trailer that locates them.
 
-A *frame* is an encoded log entry, a *run* is a batch of one partition's records, and a *uid* identifies a partition. A *packed*
-segment has been compacted into *chunks*, which are compressed groups of one partition's records, and has no log entries.
-
 Each index, or *part*, is an array of fixed-size elements made of little-endian signed 64-bit words:
 
 * ``BLOCKS``: the log index and position of each frame that is still part of the log, in ascending order.

@@ -3,9 +3,9 @@
 The segment's header and the next segment give its place in the log. Its last index, terms and last time are only upper bounds,
 because segments in between may have been removed. That is enough, because a compacted segment is never read as log entries.
 
-In a packed segment, the indexes begin where the *chunks* (compressed records) end, and a page checksum confirms that position.
-In any other case, the derived trailer points at bytes that are no index. The indexes then count as damaged, so the segment's
-records are fetched from other members (``salvage.py``). The file itself is not changed until it is repaired.
+In a packed segment, the indexes begin where the chunks end, and a page checksum confirms that position. In any other case, the
+derived trailer points at bytes that are no index. The indexes then count as damaged, so the segment's records are fetched from
+other members (``salvage.py``). The file itself is not changed until it is repaired.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 The archive uses this to remove erased data from the segments of its snapshots. It cannot use compaction, which keeps only the
 records. A node that is restored from the snapshot may need whole entries, to rebuild its KV store or to send them to a follower.
 
-A *frame* is an encoded log entry, and a *run* is a batch of records in its payload. A *packed* segment has no entries, only
-compressed groups of records (*chunks*), which are replaced instead.
+A packed segment has no entries, so its chunks are replaced instead.
 
 Each frame's checksum is seeded with the previous one, even across segments. The rewritten segment keeps its header and the seed
 that it passes to the next segment (``chain_out``), so no other segment has to change.

@@ -1,8 +1,5 @@
 """Counts the record runs of sealed segments that are still retained, and caches the counts between garbage collections.
 
-A *run* is a batch of one partition's records. It is *retained* until the partition's *log start*, its oldest readable offset,
-moves past the run's end. ``log_starts`` maps each partition's *uid* (its unique ID) to its log start.
-
 The log cleaner asks about every segment whenever a log start offset moves. ``RetainedCounts`` reads a segment's index once,
 and afterwards only the entries of partitions whose log start has moved inside that segment.
 

@@ -1,6 +1,6 @@
 """The offset index of one partition in one segment: an array of 48-byte entries, searchable by offset, time and size.
 
-There is one entry (``interface.RunEntry``) for each *run*, a batch of the partition's records.
+There is one entry (``interface.RunEntry``) for each run.
 
 Entries are read with ``unpack_from`` instead of through a long-lived memoryview. The event loop appends to the bytearray
 while worker threads search it, and an exported buffer would make the append fail.

@@ -1,7 +1,7 @@
 """Finds the intact records of a damaged sealed segment, and writes them to a new one along with copies of the lost records.
 
-Every *run* (a batch of records) and every *chunk* (compressed records, in a packed segment) has its own checksum and names its
-partition. A ``survey`` reads each one that the offset index lists, so damage elsewhere in the file loses nothing:
+Every run and every chunk has its own checksum and names its partition. A ``survey`` reads each one that the offset index lists,
+so damage elsewhere in the file loses nothing:
 
 * A damaged run or chunk loses its records.
 * A damaged page of the offset index loses the records that it lists. Their offsets follow from the entries around them.

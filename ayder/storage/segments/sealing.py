@@ -3,8 +3,7 @@
 The footer is written after the frames, and the file is truncated to that length and fsynced. Only then is the trailer written
 and fsynced. A crash in between leaves the segment unsealed.
 
-``footer.py`` describes the indexes, or *parts*. A *frame* is an encoded log entry, a *run* is a batch of one partition's
-records, and a *uid* is a partition ID. For each partition, the footer also stores the log time of its newest run
+``footer.py`` describes the indexes, or *parts*. For each partition, the footer also stores the log time of its newest run
 (``last_time_ms``) and the bytes appended before that run (``last_bytes_before``).
 """
 

@@ -1,8 +1,5 @@
 """Unsealed segments: file names, headers, the in-memory indexes, and the writer of the open segment.
 
-A segment is one file of the log. It is *unsealed* until it is full and its indexes have been appended to it. It holds *frames*
-(encoded log entries), which contain *runs* (batches of one partition's records). A *uid* identifies a partition.
-
 A frame whose index is not greater than the previous one replaces that entry and all later ones. Replacing a suffix of the log
 is therefore an ordinary append, which a crash cannot leave half done. Only torn tails are ever truncated.
 

@@ -1,12 +1,8 @@
 """Segment verification: reads every byte and checks every checksum, either all at once or incrementally.
 
-A segment is one file of the log. It holds a header and *frames* (log entries), each of whose checksums includes the previous one.
-A full segment is *sealed* by appending a *footer* with its indexes and a fixed-size *trailer* with the final checksums.
-
 An incremental verification, or scrub, is an iterator. Each step reads about 1 MiB and yields the number of bytes read, so the
-caller (``broker/scrubber.py``) controls the rate. Scrubs bypass the page cache (``files.FreshReads``). An entry's checksum
-covers all the records in it. In a *packed* segment, which holds compressed *chunks* of records instead of entries, a chunk's
-checksum covers its compressed bytes, so nothing is decompressed.
+caller (``broker/scrubber.py``) controls the rate. Scrubs bypass the page cache (``files.FreshReads``). An entry's checksum covers
+all the records in it. In a packed segment, a chunk's checksum covers its compressed bytes, so nothing is decompressed.
 
 See guarantee R-16, and Bairavasundaram et al. (SIGMETRICS'07) on latent sector errors.
 """

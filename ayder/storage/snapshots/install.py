@@ -1,7 +1,6 @@
 """Receives a snapshot set into the ``incoming`` directory and replaces the log with it, in crash-safe steps.
 
-A *snapshot set* is a checkpoint with the sealed segments up to it, and each of its files is a *part* (``snapshot_set.py``). A
-follower receives one from the leader when it needs entries that the leader no longer has.
+A follower receives a snapshot set (``snapshot_set.py``) when it needs entries that the leader no longer has.
 
 ``incoming/manifest`` holds the set's manifest. Each part is written as ``NAME.part``, then verified, fsynced and renamed, so
 a file with its final name is complete. Parts left from before a crash or from a previous set are reused if their name, size

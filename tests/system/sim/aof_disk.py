@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ayder.broker.broker import Broker, SegmentEnd
+from ayder.broker.broker import Broker
+from ayder.broker.cleaning.segment_ends import SegmentEnd
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Placement, Term
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.model.runs import Run

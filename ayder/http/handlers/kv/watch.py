@@ -2,10 +2,9 @@
 
 ``http/fan_out/keys.py`` encodes changes and wakes watchers, and ``http/fan_out/feeds.py`` sends streams.
 
-Every change has a sequence number, its *revision*. Any node can serve a watch from its applied state, and all nodes assign the
-same revision to a change. A client can therefore resume on any node after the last revision that it saw; a lagging node waits
-until it has that revision. A stream survives a leader change. The leader never lags, so it rejects a revision that it does
-not have yet with status 400.
+Any node can serve a watch from its applied state, and all nodes assign the same revision to a change. A client can therefore
+resume on any node after the last revision that it saw; a lagging node waits until it has that revision. A stream survives a
+leader change. The leader never lags, so it rejects a revision that it does not have yet with status 400.
 
 Invariants: revisions in a stream only increase; no matching change between the first and the last is omitted; a watcher
 buffers one chunk at a time. Reference: HTML Living Standard 9.2 (server-sent events).

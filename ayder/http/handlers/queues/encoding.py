@@ -5,8 +5,6 @@ headers. Such records take a fast path, which escapes all their values in one ca
 once. The fast path repeats the message format of ``http/encoding/pages.py``, and a test checks that the two agree.
 
 A receipt has 32 hexadecimal digits: 16 for the record's offset, followed by 16 for its partition and lease number.
-
-A *run* is a stored batch of one partition's records, and a ``Slice`` is a range of the records of one run.
 """
 
 from __future__ import annotations
