@@ -15,6 +15,8 @@ x-settings: &settings
   AYDER_CLUSTER__TLS_CA: /run/ayder/ca.pem
   AYDER_CLUSTER__TLS_CERTIFICATE: /run/ayder/certificate.pem
   AYDER_CLUSTER__TLS_KEY: /run/ayder/key.pem
+  # Clients that connect through a published port may all appear to have one address.
+  AYDER_HTTP__MAX_CONNECTIONS_PER_ADDRESS: "1000000"
   AYDER_HTTP__WORKERS: auto
   AYDER_LOGGING__FORMAT: json
 

@@ -25,6 +25,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from ayder.kv.backend import Expiry, KvBackend, KvBatch, KvDamaged, KvStats
@@ -44,6 +45,7 @@ from ayder.kv.history import ChangeRing
 from ayder.kv.idempotency import apply_forget, apply_once, mismatch
 from ayder.kv.items import (
     CHECKSUM_BYTES,
+    ITEM_HEADER_BYTES,
     Change,
     ChangeKind,
     ChangeRun,
@@ -84,6 +86,8 @@ _MAX_LAST_WRITTEN_BYTES: Final = 8 << 20
 _PUT: Final = ChangeKind.PUT.value
 _UNLIMITED: Final = 1 << 62
 _MARK_BYTES: Final = 4
+_INTERNAL_START, _INTERNAL_END = b"_", b"`"
+"""The range of the stored keys of internal items, whose namespaces start with an underscore."""
 
 
 class KvEntry(NamedTuple):
@@ -146,6 +150,7 @@ class KvStateMachine:
         self.live_bytes = stats.live_bytes
         self.ttl_keys = stats.ttl_keys
         self.state_hash = stats.state_hash
+        self._restart_internal_count()
         self._active = Generation()
         self._frozen: Generation | None = None
         self._last_written: dict[bytes, bytes | None] = {}
@@ -333,6 +338,9 @@ class KvStateMachine:
             self.live_bytes += len(key) + len(item)
             if self._recently_expired:
                 self._recently_expired.pop(key, None)
+        if _INTERNAL_START <= key < self._counted_until:
+            self._count_internal(key, old, -1)
+            self._count_internal(key, item, 1)
         self._active.put(key, item)
 
     def _remember_expiry(self, key: bytes) -> None:
@@ -513,6 +521,33 @@ class KvStateMachine:
             revision=self.revision,
         )
 
+    # -- usage ----------------------------------------------------------------------------------------------------
+    def user_usage(self, max_items: int) -> tuple[int, int] | None:
+        """Return the number of clients' keys, and the bytes of their namespaces, keys and values. Raises ``KvDamaged``.
+
+        The stored totals include internal items, so those are counted once after the store is opened. Until that is done, each
+        call counts ``max_items`` more and returns ``None``. Applying a command updates the count of the range covered so far.
+        """
+        if self._counted_until != _INTERNAL_END:
+            uncounted = merged(self._generations(), self.backend, self._counted_until, _INTERNAL_END, max_items + 1)
+            for key, item, _ in islice(uncounted, max_items):
+                self._count_internal(key, item, 1)
+                self._counted_until = key + b"\0"
+            if next(uncounted, None) is not None:
+                return None
+            self._counted_until = _INTERNAL_END
+        keys = self.keys - self._internal_keys
+        return keys, self.live_bytes - self._internal_bytes - keys * ITEM_HEADER_BYTES
+
+    def _restart_internal_count(self) -> None:
+        self._internal_keys = self._internal_bytes = 0
+        self._counted_until = _INTERNAL_START
+
+    def _count_internal(self, key: bytes, item: bytes | None, sign: int) -> None:
+        if item is not None:
+            self._internal_keys += sign
+            self._internal_bytes += sign * (len(key) + len(item))
+
     # -- expiry ---------------------------------------------------------------------------------------------------
     def next_expiry_ms(self) -> int | None:
         """Return the log time of the next expiry, which may be an underestimate, or ``None`` if no key expires.
@@ -592,6 +627,7 @@ class KvStateMachine:
         """Switch to a rebuilt or copied backend, which must have the same state hash. Unflushed changes are kept."""
         assert backend.stats.state_hash == self.stored.state_hash, "the new backend has a different state"
         self.backend, self.damage = backend, ""
+        self._restart_internal_count()  # a damaged backend may have hidden items
         self._expiries = ExpiryQueue(backend, self._is_current)
         self._expiries.written([expiry for generation in self._generations() for expiry in generation.expiries])
 

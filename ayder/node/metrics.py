@@ -110,7 +110,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_http_bodies_in_flight_bytes": "Bytes of request bodies that are being received",
     "ayder_http_answers_in_flight_bytes": "Bytes of responses buffered for slow clients",
     "ayder_stream_subscribers": "Open SSE tails",
-    "ayder_kv_watchers": "Open KV watch streams",
+    "ayder_kv_watchers": "Open KV watches: event streams and waiting long polls",
     "ayder_aof_pending_writes": "Log entries (blocks of commands) waiting to be written to disk",
     "ayder_sealed_queue_depth": "Old name of ayder_aof_pending_writes",
     "ayder_queue_bytes": "Bytes of records waiting to be written to disk or applied",
@@ -137,7 +137,8 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_feature_level": "Feature level of the log: releases that do not support it cannot read it",
     "ayder_topics": "Topics",
     "ayder_partitions": "Partitions of all topics",
-    "ayder_consumer_groups": "Consumer groups with a committed offset",
+    "ayder_consumer_groups": "Consumer groups with a committed offset on disk",
+    "ayder_known_groups": "Consumer groups, including those that have only read (complete on the leader)",
     "ayder_schemas": "Schemas in the registry",
     "ayder_schema_versions": "Versions of all schemas",
     "ayder_streams": "Continuous queries",
@@ -147,9 +148,11 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_schedules": "Schedules (leader only)",
     "ayder_schedules_failing": "Schedules that are due and cannot fire (leader only)",
     "ayder_schedule_lateness_seconds": "Seconds for which the most overdue schedule has been due (leader only)",
-    "ayder_kv_keys": "Keys in the KV store, including expired keys that have not been removed yet",
+    "ayder_kv_user_keys": "KV keys that clients can list, and expired ones that have not been removed yet",
+    "ayder_kv_user_bytes": "Total size of the namespaces, names and values of clients' KV keys",
+    "ayder_kv_keys": "Items in the KV store, including internal ones such as idempotency keys and query state",
     "ayder_kv_ttl_keys": "KV keys that have a TTL",
-    "ayder_kv_live_bytes": "Total size of KV keys and values",
+    "ayder_kv_live_bytes": "Total size of the items in the KV store, including internal ones",
     "ayder_kv_overlay_bytes": "Bytes of KV changes that have not been flushed to the store yet",
     "ayder_kv_fill_ratio": "Fraction of kv.map_bytes in use; puts are rejected at 0.9",
     "ayder_kv_revision": "Newest revision of the KV store",
@@ -188,7 +191,7 @@ GAUGES: Final[dict[str, str]] = {
     "ramforge_ha_joint_active": "1 while a membership change is in progress",
     "ramforge_ha_fresh_quorum": "1 when this node has heard from a majority recently",
 }
-"""Help text for each gauge. The ``ramforge_`` names come from ayder's predecessor. Rocket topics are held only in memory."""
+"""Help text for each gauge. The ``ramforge_`` names come from ayder's predecessor."""
 
 COUNTERS: Final[dict[str, str]] = {
     "ayder_http_frontend_exits": "Frontend processes that exited or hung, and whose clients were disconnected",
@@ -214,10 +217,7 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_repair_fetched_bytes": "Bytes fetched from peers to replace damaged records",
     "ayder_kv_changes_sent": "KV changes sent to watchers, counted once per watcher",
 }
-"""Help text for each unlabelled counter. The exported name ends in ``_total``.
-
-A rocket topic's *epoch* is the period in which one leader process holds its records in memory.
-"""
+"""Help text for each unlabelled counter. The exported name ends in ``_total``."""
 
 
 class LabelledMetric(NamedTuple):
@@ -444,8 +444,8 @@ class _Families(Collector):
             for name, help in (
                 ("ayder_topic_records_in", "Records produced"),
                 ("ayder_topic_bytes_in", "Bytes produced, as stored"),
-                ("ayder_topic_records_out", "Records read"),
-                ("ayder_topic_bytes_out", "Bytes of responses that carried records"),
+                ("ayder_topic_records_out", "Records sent to consumers, workers and webhook receivers"),
+                ("ayder_topic_bytes_out", "Bytes of the responses and webhook requests that carried records"),
             )
         ]
         for topic, traffic in bounded(self._sample.topics).items():
@@ -461,7 +461,7 @@ class _Families(Collector):
     def _queues(self) -> Iterator[Metric]:
         labels = ("group", "topic")
         families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
-            "ready": GaugeMetricFamily("ayder_queue_ready_records", "Records available for delivery", labels=labels),
+            "ready": GaugeMetricFamily("ayder_queue_ready_records", "Records that the queue has not read yet", labels=labels),
             "in_flight": GaugeMetricFamily("ayder_queue_in_flight_records", "Records leased to a worker", labels=labels),
             "delayed": GaugeMetricFamily(
                 "ayder_queue_delayed_records",

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
@@ -123,6 +124,35 @@ class UnfinishedJobs:
         if (state := self._queue.in_flight[partition.uid].state_of(offset)) is not None:
             matches[offset] = state
         return (await look_up(self._fetcher, partition, list(matches), partial(self._job, partition, matches))).get(offset)
+
+    async def counts(self, share: float) -> dict[str, int]:
+        """Count the jobs by state, using this ``share`` of a request's budget. Raises ``AyderError``.
+
+        Only reading a record shows whether it is delayed. Unread records beyond the budget count as waiting, and also as
+        ``unchecked``. The object must have been created for the state ``delayed``.
+        """
+        self._budget = int(self._budget * share)
+        counts = Counter(dict.fromkeys((WAITING, DELAYED, LEASED, RETRYING, "unchecked"), 0))
+        for partition in list(self._topic.partitions):
+            if (records := self._queue.in_flight.get(partition.uid)) is None:
+                break
+            offset, delayed = records.frontier, dict[int, RecordState]()
+            while offset < partition.next_offset and self._budget > 0:
+                offset = max(await self._search_unread(partition, offset, _MAX_EXAMINED, delayed), records.frontier)
+                await self._time_slice.next()
+            unread, unread_delayed = records.unread(partition.next_offset), sum(at >= records.frontier for at in delayed)
+            counts[WAITING] += unread - unread_delayed
+            counts[DELAYED] += unread_delayed
+            counts["unchecked"] += min(unread, max(0, partition.next_offset - offset))
+            for chunk in list(records.chunks):
+                if chunk.has_expired(self._now_ms) or _has_nonzero(chunk.attempts):
+                    states = map(RecordState, chunk.until, chunk.leases, chunk.attempts)
+                    counts.update(state_name(state, self._now_ms) for state in states)
+                else:
+                    counts[DELAYED] += len(chunk.offsets)
+                if self._time_slice.is_over:
+                    await self._time_slice.next()
+        return dict(counts)
 
     async def _search(self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState]) -> int | None:
         """Add up to ``limit`` records to ``matches``. Return the offset to continue at, or ``None`` at the partition's end."""

@@ -27,6 +27,7 @@ _TIMEOUT_S: Final = 5.0
 
 
 class Sample(NamedTuple):
+    url: str
     taken_at: float
     values: dict[tuple[str, str], float]
     """The value of each metric, by name and labels."""
@@ -49,6 +50,9 @@ def run(options: Options) -> None:
     while shown != options.count:
         time.sleep(max(0.1, options.interval / 1000))
         now = _sample(node)
+        if now.url != before.url:  # the leader has changed, and the counters of two nodes are unrelated
+            before = now
+            continue
         topics, groups = _topics(node, before, now, options.topics), _groups(before, now, options.topics)
         if options.output == "json":
             print_json([*topics, *groups])
@@ -61,7 +65,7 @@ def _sample(node: Node) -> Sample:
     """Sample the metrics of the leader, which handles all records."""
     url = leader_url(node)
     try:
-        return Sample(time.monotonic(), samples(get(url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode()))
+        return Sample(url, time.monotonic(), samples(get(url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode()))
     except NoResponse as error:
         raise CommandExit(UNAVAILABLE, str(error)) from None
 

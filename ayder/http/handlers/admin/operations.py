@@ -1,9 +1,7 @@
 """Handlers for operators: health, readiness, metrics, disk usage, snapshots and backups.
 
-The log consists of files called *segments*, which are *sealed* once they are full. ``/admin/sealed/gc``, ``/admin/compact`` and
-``/admin/sealed/release`` all run the same garbage collection (``broker/log_cleaner.py``). It deletes the sealed segments that
-have no retained records. The others are *packed* (grouped by partition and compressed) or, if they have few retained records,
-rewritten with only those.
+``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` all run the same garbage collection
+(``broker/log_cleaner.py``).
 
 A request to ``/admin/sealed/gc`` may give ``max_age_ms`` (the age of a segment's newest entry) and ``max_bytes`` (the total size
 of all segments). They do not affect what is deleted: the response only reports, in ``targets_met``, whether the log is within
@@ -16,6 +14,7 @@ off the event loop.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from operator import attrgetter
 from typing import Annotated, Final
 
@@ -30,6 +29,7 @@ from ayder.http.messages import HandlerResult, Request, Response, Work, json_res
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope
+from ayder.kv.backend import KvDamaged
 from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, TopicTraffic
 from ayder.node.traffic_history import INTERVAL_S
 from ayder.raft.consensus import Consensus, Role
@@ -44,6 +44,8 @@ _INITIALIZING, _READY, _DEGRADED = 0, 1, 3
 """Values of the gauge ``ramforge_ha_state``. The prefix ``ramforge_`` marks legacy metric names."""
 _ITEMS_PER_SLICE: Final = 2000
 """Number of topics or partitions that a scrape processes before it lets other tasks run."""
+_KV_ITEMS_PER_SLICE: Final = 100
+_KV_COUNT_S: Final = 0.5
 _HEALTHY: Final = b'{"ok":1}'
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
@@ -159,6 +161,8 @@ def _peers(context: Context) -> dict[str, PeerSample]:
     sampled = {}
     for name, status in context.node.peer_status().items():
         match = progress[name].match_index if name in progress else None
+        if match == 0 and not status.connected:  # a new leader does not know how much an absent peer has
+            match = None
         sampled[name] = PeerSample(
             status.connected,
             status.queued_bytes,
@@ -206,6 +210,7 @@ def _gauges(context: Context) -> dict[str, float]:
         "ayder_tail_cache_bytes": broker.tail.size_bytes,
         "ayder_topics": len(broker.state.catalogue.by_name),
         "ayder_consumer_groups": len(broker.state.groups.committed),
+        "ayder_known_groups": len(context.group_lag.names()),
         "ayder_rocket_memory_bytes": context.rocket.memory.used_bytes,
         "ayder_rocket_memory_limit_bytes": context.rocket.memory.limit_bytes,
         "ayder_scrub_last_pass_seconds": scrubber.last_pass_ms / 1000,
@@ -246,9 +251,18 @@ async def _sample(context: Context) -> Sample:
     sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
     sample.gauges["ayder_idempotency_memory_bytes"] = await _idempotency_key_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
+    await _add_kv_usage(context, sample)
     await _add_lag(context, sample)
     await _add_queues(context, sample)
     return context.metrics.sample(sample)
+
+
+async def _add_kv_usage(context: Context, sample: Sample) -> None:
+    """Add the number and size of clients' keys. After a start, counting a large store may take several scrapes."""
+    with suppress(KvDamaged), trio.move_on_after(_KV_COUNT_S):
+        while (usage := context.kv.store.user_usage(_KV_ITEMS_PER_SLICE)) is None:
+            await trio.lowlevel.checkpoint()
+        sample.gauges["ayder_kv_user_keys"], sample.gauges["ayder_kv_user_bytes"] = usage
 
 
 async def _add_traffic(context: Context, sample: Sample) -> int:

@@ -95,10 +95,12 @@ async def _poll(context: Context, selection: _Watch, limit: int, wait_s: float) 
         if trio.current_time() >= deadline or context.broker.shutting_down:
             return _page(context, KvChanges([], position, kv.store.revision))
         watch = kv.watch(selection.namespace, selection.prefix, one_key=selection.one_key)
+        context.watchers.subscribers += 1
         try:
             with trio.move_on_at(deadline):
                 await watch.changed.wait()
         finally:
+            context.watchers.subscribers -= 1
             position = max(position, watch.quiet_until(kv.store.revision))  # skip the revisions that changed only other keys
             kv.unwatch(watch)
 
