@@ -5,8 +5,8 @@ It needs PySpark 4.2 or later and otherwise only the standard library, so that S
 A Spark offset such as ``{"0": 1500, "1": 1498, "topic_id": "…"}`` holds the next offset of every partition, and the topic's ID to
 detect a recreated topic. Each partition of a micro-batch is one task, which reads the same range again if Spark retries it.
 
-A writing task splits its rows into *chunks*, one per request. Each request's idempotency key identifies the query, micro-batch,
-task and chunk. A replayed micro-batch is therefore written once, as long as the topic remembers the keys
+A writing task splits its rows into *parts*, one per request. Each request's idempotency key identifies the query, micro-batch,
+task and part. A replayed micro-batch is therefore written once, as long as the topic remembers the keys
 (``topics.idempotency_window_entries``).
 """
 
@@ -42,8 +42,8 @@ __all__ = ["AyderDataSource"]
 SCHEMA = "key binary, value binary, topic string, partition int, offset long, timestamp timestamp, headers map<string,string>"
 _PAGE_RECORDS = 10_000
 _PAGE_BYTES = 8 << 20
-_CHUNK_RECORDS = 5_000
-_CHUNK_BYTES = 4 << 20
+_PART_RECORDS = 5_000
+_PART_BYTES = 4 << 20
 _TIMEOUT_S = 30
 """Timeout, in seconds, of each read and write on a connection."""
 _RETRY_PAUSE_S = 0.2
@@ -422,26 +422,26 @@ def _produce(options: dict[str, str], columns: list[str], rows: Iterator[Row], k
     client, topic = _Client(options), _quoted(_topic_of(options))
     lines = sorted(_line(columns, row) for row in rows)
     records = duplicates = 0
-    for number, chunk in enumerate(_chunks(lines)):
+    for number, part in enumerate(_parts(lines)):
         query = urllib.parse.urlencode({"idempotency_key": f"{key}/{number}"})
-        response = client.call("POST", f"/broker/topics/{topic}/produce-ndjson?{query}", b"\n".join(chunk), _RECORDS_TYPE)
+        response = client.call("POST", f"/broker/topics/{topic}/produce-ndjson?{query}", b"\n".join(part), _RECORDS_TYPE)
         records += response["count"]
         duplicates += response["count"] if response["duplicate"] else 0
     client.close()
     return _Written(records, duplicates)
 
 
-def _chunks(lines: list[bytes]) -> Iterator[list[bytes]]:
-    chunk: list[bytes] = []
+def _parts(lines: list[bytes]) -> Iterator[list[bytes]]:
+    part: list[bytes] = []
     size = 0
     for line in lines:
-        if chunk and (len(chunk) >= _CHUNK_RECORDS or size + len(line) > _CHUNK_BYTES):
-            yield chunk
-            chunk, size = [], 0
-        chunk.append(line)
+        if part and (len(part) >= _PART_RECORDS or size + len(line) > _PART_BYTES):
+            yield part
+            part, size = [], 0
+        part.append(line)
         size += len(line) + 1
-    if chunk:
-        yield chunk
+    if part:
+        yield part
 
 
 def _line(columns: list[str], row: Row) -> bytes:

@@ -3,7 +3,7 @@
 ```
 <history>/log/<first index>[-<revision>]   committed entries, starting at that index
 <history>/copies/<snapshot>                a snapshot's manifest, written last
-<history>/pieces/<snapshot>/<number>       the chunks of the snapshot's files
+<history>/pieces/<snapshot>/<number>       the pieces of the snapshot's files
 <history>/heads/<index>-<log time>         says that the log still ended at that index at that time
 erasures/<timestamp>-<history>-<index>     pending erasures; deleted once they have been applied
 ```
@@ -26,7 +26,7 @@ from ayder.model.entries import LogIndex, Term
 
 LOG: Final = "log"
 SNAPSHOTS: Final = "copies"
-CHUNKS: Final = "pieces"
+PIECES: Final = "pieces"
 HEADS: Final = "heads"
 ERASURES: Final = "erasures"
 _INDEX_DIGITS: Final = 16
@@ -119,8 +119,8 @@ def manifest_name(history_id: HistoryId, snapshot: SnapshotId) -> str:
     return f"{history_id}/{SNAPSHOTS}/{snapshot}"
 
 
-def chunk_name(history_id: HistoryId, snapshot: SnapshotId, number: int) -> str:
-    return f"{history_id}/{CHUNKS}/{snapshot}/{number:06x}"
+def piece_name(history_id: HistoryId, snapshot: SnapshotId, number: int) -> str:
+    return f"{history_id}/{PIECES}/{snapshot}/{number:06x}"
 
 
 def log_index_of(name: str) -> LogIndex | None:

@@ -1,6 +1,6 @@
 """Deletes the objects that ``pruning_rules.py`` selects. All calls block and run in worker threads.
 
-Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone. Of a history's heads, only the newest
+Manifests are deleted first, so that a restore never finds a snapshot whose pieces are gone. Of a history's heads, only the newest
 is needed.
 """
 
@@ -13,7 +13,7 @@ from ayder.archive import pruning_rules
 from ayder.archive.bucket import MissingObject
 from ayder.archive.catalog import ArchiveCatalog, histories_of, log_of, snapshots_of
 from ayder.archive.histories import Histories
-from ayder.archive.layout import CHUNKS, ERASURES, HEADS, LOG, SNAPSHOTS, HistoryId, SnapshotId, manifest_name
+from ayder.archive.layout import ERASURES, HEADS, LOG, PIECES, SNAPSHOTS, HistoryId, SnapshotId, manifest_name
 from ayder.archive.pruning_rules import HistoryListing
 from ayder.model.errors import CorruptLog
 
@@ -27,7 +27,7 @@ class Pruner:
         self._catalog = catalog.allowing_unencrypted()
         self._keep_ms = keep_ms
         self._clock_ms = clock_ms
-        self._chunks: dict[str, set[str]] = {}
+        self._pieces: dict[str, set[str]] = {}
         """The names of the objects that hold each snapshot's files, by manifest name."""
         self.unrelated: list[HistoryId] = []
         """The histories that share no ancestry with the current one.
@@ -69,7 +69,7 @@ class Pruner:
         others += pruning_rules.old_lists(erasure_lists, [snapshot for _, snapshot in kept], oldest_ms)
         others += pruning_rules.temporary_files(erasure_lists, now_ms)
         bucket.delete(manifests)
-        others += self._unreferenced_chunks([history.name for history in related], kept, now_ms)
+        others += self._unreferenced_pieces([history.name for history in related], kept, now_ms)
         bucket.delete(others)
         return len(manifests) + len(others)
 
@@ -78,25 +78,25 @@ class Pruner:
         snapshots, log = snapshots_of(bucket, history_id), log_of(bucket, history_id, 0)
         return HistoryListing(history_id, snapshots, log, list(bucket.objects(f"{history_id}/{HEADS}")))
 
-    def _unreferenced_chunks(
+    def _unreferenced_pieces(
         self, histories: list[HistoryId], kept: list[tuple[HistoryId, SnapshotId]], now_ms: int
     ) -> list[str]:
         """Return the names of the snapshot data objects in ``histories`` that no snapshot in ``kept`` uses.
 
         The list is empty if the manifest of a kept snapshot is unreadable, because that snapshot might use any of them.
         """
-        known, self._chunks = self._chunks, {}
+        known, self._pieces = self._pieces, {}
         for history_id, snapshot in kept:
             name = manifest_name(history_id, snapshot)
             try:
-                self._chunks[name] = known.get(name) or self._catalog.read_snapshot(history_id, snapshot).pieces
+                self._pieces[name] = known.get(name) or self._catalog.read_snapshot(history_id, snapshot).pieces
             except (CorruptLog, MissingObject) as unknown:  # encrypted with an older key, or pruned by another node
                 if history_id not in self.unrelated:  # unrelated histories are never removed, so they must not block pruning
                     logger.warning(
-                        "cannot prune old snapshot chunks, because a snapshot's manifest is unreadable",
+                        "cannot prune old snapshot pieces, because a snapshot's manifest is unreadable",
                         extra={"reason": str(unknown)},
                     )
                     return []
-        needed = set().union(*self._chunks.values())
-        objects = [info for history_id in histories for info in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
-        return pruning_rules.unreferenced_chunks(objects, needed, now_ms)
+        needed = set().union(*self._pieces.values())
+        objects = [info for history_id in histories for info in self._catalog.bucket.objects(f"{history_id}/{PIECES}")]
+        return pruning_rules.unreferenced_pieces(objects, needed, now_ms)

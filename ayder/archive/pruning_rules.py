@@ -4,11 +4,11 @@ An erasure writes a new version of each archived object that contains erased dat
 
 Any point in the last ``keep_ms`` must be restorable, so a history keeps its newest snapshot from before that period and all
 the log after it. A history that is no longer written is deleted once its last write is older than ``keep_ms`` and the current
-history has a complete snapshot. Chunks are deleted when no remaining snapshot references them.
+history has a complete snapshot. Pieces are deleted when no remaining snapshot references them.
 
 Two nodes may safely prune at once, even with stale listings, because snapshots and time only move forward. A snapshot that is
-being uploaded has no manifest yet, so chunks younger than ``GRACE_PERIOD_MS`` are kept. An upload is abandoned before that
-period ends, and reuses chunks only from snapshots that will not be pruned in the meantime.
+being uploaded has no manifest yet, so pieces younger than ``GRACE_PERIOD_MS`` are kept. An upload is abandoned before that
+period ends, and reuses pieces only from snapshots that will not be pruned in the meantime.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def old_lists(lists: Sequence[ObjectInfo], kept: Sequence[SnapshotId], oldest_ms
     return [info.name for info in lists if (time_ms := erasure_time_of(info.name)) is not None and time_ms < first_ms]
 
 
-def unreferenced_chunks(objects: Sequence[ObjectInfo], needed: Collection[str], now_ms: int) -> list[str]:
+def unreferenced_pieces(objects: Sequence[ObjectInfo], needed: Collection[str], now_ms: int) -> list[str]:
     """Return the snapshot data objects that are not in ``needed`` and are too old to belong to an upload in progress."""
     return [info.name for info in objects if info.name not in needed and info.modified_ms < now_ms - GRACE_PERIOD_MS]
 
@@ -96,5 +96,5 @@ def temporary_files(objects: Sequence[ObjectInfo], now_ms: int) -> list[str]:
 
 
 def may_refer_to(snapshot: SnapshotId, newest: SnapshotId, now_ms: int, keep_ms: int) -> bool:
-    """Return whether ``snapshot`` is safe from pruning during an upload, so that a new snapshot may reuse its chunks."""
+    """Return whether ``snapshot`` is safe from pruning during an upload, so that a new snapshot may reuse its pieces."""
     return snapshot == newest or snapshot.timestamp_ms > now_ms - keep_ms + GRACE_PERIOD_MS

@@ -49,11 +49,11 @@ class ArchivedSet:
     def __init__(
         self, catalog: ArchiveCatalog, manifest: SnapshotManifest, name: str, on_progress: Callable[[int], None]
     ) -> None:
-        """Wrap the snapshot that ``manifest`` describes. ``on_progress`` is called with the size of each chunk that is read."""
+        """Wrap the snapshot that ``manifest`` describes. ``on_progress`` is called with the size of each piece that is read."""
         self.path = name
         self.set: Manifest = manifest.backup.set
         self._catalog = catalog
-        self._chunks = {file_info.name: chunked.pieces for file_info, chunked in manifest.files}
+        self._pieces = {file_info.name: stored.pieces for file_info, stored in manifest.files}
         self._parts = {part.name: part for part in self.set.parts}
         self._on_progress = on_progress
         self._trailers: dict[str, bytes] = {}
@@ -65,12 +65,12 @@ class ArchivedSet:
         self.begun = True
         crc = size = 0
         trailer = b""
-        for chunk in read_ahead(self._chunks[name], self._catalog.read_content):
-            crc = crc32c(chunk, crc)
-            size += len(chunk)
-            trailer = (trailer + chunk[-TRAILER_BYTES:])[-TRAILER_BYTES:]
-            self._on_progress(len(chunk))
-            yield chunk
+        for piece in read_ahead(self._pieces[name], self._catalog.read_content):
+            crc = crc32c(piece, crc)
+            size += len(piece)
+            trailer = (trailer + piece[-TRAILER_BYTES:])[-TRAILER_BYTES:]
+            self._on_progress(len(piece))
+            yield piece
         if (size, crc) != (self._parts[name].size, self._parts[name].crc):
             raise CorruptLog(f"{name} in {self.path} fails its checksum")
         self._trailers[name] = trailer

@@ -1,4 +1,4 @@
-"""The JSON manifest of an archived snapshot: backup metadata, plus the objects (*chunks*) that each file is split into."""
+"""The JSON manifest of an archived snapshot: backup metadata, plus the objects (*pieces*) that each file is split into."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ FORMAT_VERSION: Final = 1
 
 
 def segment_identity(trailer: bytes) -> str:
-    """Return the ``ChunkedFile.identity`` of the sealed segment that ends with ``trailer``."""
+    """Return the ``FilePieces.identity`` of the sealed segment that ends with ``trailer``."""
     return hashlib.blake2b(trailer, digest_size=16).hexdigest()
 
 
-class ChunkedFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class FilePieces(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The location of one file's contents."""
 
     pieces: tuple[str, ...]
@@ -40,7 +40,7 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The same metadata as in a backup."""
     written_ms: int
     """The writer's wall-clock time when the upload completed."""
-    parts: tuple[ChunkedFile, ...]
+    parts: tuple[FilePieces, ...]
     """The location of each file in ``backup.parts``, in the same order."""
 
     @property
@@ -49,7 +49,7 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return EntryId(self.backup.index, self.backup.term, self.backup.log_time_ms)
 
     @property
-    def files(self) -> list[tuple[BackupPart, ChunkedFile]]:
+    def files(self) -> list[tuple[BackupPart, FilePieces]]:
         """Each file's name, size and checksum, paired with the location of its contents in the archive."""
         return list(zip(self.backup.parts, self.parts, strict=True))
 
@@ -71,7 +71,7 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             manifest = msgspec.json.decode(data, type=cls)
             if len(manifest.parts) != len(manifest.backup.parts):
                 raise CorruptLog(
-                    f"{name}: is corrupt, because it lists chunks for {len(manifest.parts)} files but describes "
+                    f"{name}: is corrupt, because it lists pieces for {len(manifest.parts)} files but describes "
                     f"{len(manifest.backup.parts)}"
                 )
             manifest.backup.set.check()

@@ -1,4 +1,4 @@
-"""Uploads a snapshot's files in objects of up to 8 MiB (*chunks*), and then the manifest that lists them.
+"""Uploads a snapshot's files in objects of up to 8 MiB (*pieces*), and then the manifest that lists them.
 
 All calls block and run in a worker thread, one at a time.
 
@@ -18,25 +18,25 @@ from crc32c import crc32c
 
 from ayder.archive.bucket import MissingObject
 from ayder.archive.catalog import ArchiveCatalog
-from ayder.archive.layout import HistoryId, SnapshotId, chunk_name, manifest_name
+from ayder.archive.layout import HistoryId, SnapshotId, manifest_name, piece_name
 from ayder.archive.pruning_rules import may_refer_to
 from ayder.archive.reader import SnapshotRef
-from ayder.archive.snapshot_manifest import FORMAT_VERSION, ChunkedFile, SnapshotManifest, segment_identity
+from ayder.archive.snapshot_manifest import FORMAT_VERSION, FilePieces, SnapshotManifest, segment_identity
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart, changed_since_pinning
 from ayder.storage.snapshots.snapshot_set import is_segment
 
-CHUNK_BYTES: Final = 8 << 20
+PIECE_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
 _MIXING_RELEASE: Final = "0.1.0"
 """The version string in manifests written by release 0.2.0, which reports itself as 0.1.0.
 
-An encrypted snapshot from that release may refer to unencrypted chunks, uploaded before encryption was turned on. An encrypted
+An encrypted snapshot from that release may refer to unencrypted pieces, uploaded before encryption was turned on. An encrypted
 archive therefore does not reuse its segments.
 """
 
-KnownSegments = dict[tuple[BackupPart, str], ChunkedFile]
+KnownSegments = dict[tuple[BackupPart, str], FilePieces]
 """Sealed segments that are already in the archive, by name, size, checksum and the hash of their trailer."""
 
 
@@ -61,12 +61,12 @@ class SnapshotWriter:
     _clock_ms: Callable[[], int]
     written_bytes: int = attrs.field(init=False, default=0)
     """Bytes uploaded so far, after compression."""
-    _done: list[ChunkedFile] = attrs.field(init=False, factory=list)
-    _chunks: list[str] = attrs.field(init=False, factory=list)
-    """The uploaded chunks of the current file."""
+    _done: list[FilePieces] = attrs.field(init=False, factory=list)
+    _pieces: list[str] = attrs.field(init=False, factory=list)
+    """The uploaded pieces of the current file."""
     _crcs: list[int] = attrs.field(init=False, factory=list)
-    """The running checksum of the current file, at its start and after each chunk."""
-    _next_chunk: int = attrs.field(init=False, default=0)
+    """The running checksum of the current file, at its start and after each piece."""
+    _next_piece: int = attrs.field(init=False, default=0)
 
     @property
     def segments(self) -> KnownSegments:
@@ -74,7 +74,7 @@ class SnapshotWriter:
         return _segments_among(zip(self._backup.parts, self._done, strict=False))
 
     def step(self) -> bool:
-        """Upload the next chunk or the manifest. Return ``False`` once the snapshot is complete.
+        """Upload the next piece or the manifest. Return ``False`` once the snapshot is complete.
 
         Raise ``BucketError``, after which the call may be retried, or ``CorruptLog`` if a file does not match the manifest.
         """
@@ -83,33 +83,33 @@ class SnapshotWriter:
             self._finish()
             return False
         part = self._backup.parts[number]
-        if not self._chunks:
+        if not self._pieces:
             identity = self._identity(number)
             known = self._known.get((part, identity))
             if identity and known is not None:
                 self._done.append(known)
                 return True
             self._crcs = self._verified_crcs(number)
-        at = len(self._chunks) * CHUNK_BYTES
-        data = self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at))
-        if crc32c(data, self._crcs[len(self._chunks)]) != self._crcs[len(self._chunks) + 1]:
+        at = len(self._pieces) * PIECE_BYTES
+        data = self._pinned.read(number, at, min(PIECE_BYTES, part.size - at))
+        if crc32c(data, self._crcs[len(self._pieces)]) != self._crcs[len(self._pieces) + 1]:
             raise changed_since_pinning(part)
-        name = chunk_name(self._history_id, self.name, self._next_chunk)
+        name = piece_name(self._history_id, self.name, self._next_piece)
         encoded = self._catalog.envelope.encode(name, data)
         self._catalog.bucket.put_new(name, encoded)  # if the name exists, an earlier attempt wrote the same data
-        self._next_chunk += 1
-        self._chunks.append(name)
+        self._next_piece += 1
+        self._pieces.append(name)
         self.written_bytes += len(encoded)
         if at + len(data) == part.size:
-            self._done.append(ChunkedFile(tuple(self._chunks), self._identity(number)))
-            self._chunks = []
+            self._done.append(FilePieces(tuple(self._pieces), self._identity(number)))
+            self._pieces = []
         return True
 
     def _verified_crcs(self, number: int) -> list[int]:
         """Check a file against the manifest before any of it is uploaded, and return its running checksums."""
         part, crcs = self._backup.parts[number], [0]
-        for at in range(0, part.size, CHUNK_BYTES):
-            crcs.append(crc32c(self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at)), crcs[-1]))
+        for at in range(0, part.size, PIECE_BYTES):
+            crcs.append(crc32c(self._pinned.read(number, at, min(PIECE_BYTES, part.size - at)), crcs[-1]))
         if f"{crcs[-1]:08x}" != part.crc32c:
             raise changed_since_pinning(part)
         return crcs
@@ -125,8 +125,8 @@ class SnapshotWriter:
         self._catalog.write(manifest_name(self._history_id, self.name), manifest.encode())
 
 
-def _segments_among(files: Iterable[tuple[BackupPart, ChunkedFile]]) -> KnownSegments:
-    return {(file_info, chunked.identity): chunked for file_info, chunked in files if chunked.identity}
+def _segments_among(files: Iterable[tuple[BackupPart, FilePieces]]) -> KnownSegments:
+    return {(file_info, stored.identity): stored for file_info, stored in files if stored.identity}
 
 
 def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:
@@ -134,7 +134,7 @@ def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSe
 
     No manifest lists these objects yet, so the task that removes erased data from the archive may have deleted some.
     """
-    folders = {chunk.rpartition("/")[0] for part in segments.values() for chunk in part.pieces}
+    folders = {piece.rpartition("/")[0] for part in segments.values() for piece in part.pieces}
     existing = {info.name for folder in folders for info in catalog.bucket.objects(folder)}
     return {name: part for name, part in segments.items() if existing.issuperset(part.pieces)}
 

@@ -27,14 +27,14 @@ from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 logger = logging.getLogger("ayder.archive")
 
 _LIMIT_S: Final = GRACE_PERIOD_MS / 2000
-"""Maximum seconds for an upload: half of the grace period, after which pruning deletes the chunks of an unfinished one."""
+"""Maximum seconds for an upload: half of the grace period, after which pruning deletes the pieces of an unfinished one."""
 _GIVE_UP_S: Final = 600.0
 _RETRY_S: Final = 5.0
 _PAUSE_S: Final = 60.0
 """Pause after an abandoned upload, in seconds. Each attempt closes a log segment, so attempts must not be frequent."""
 _PRUNE_INTERVAL_S: Final = 24 * 3600
 _PAUSE_DIVISOR: Final = 4
-"""After each chunk, the upload pauses for a quarter of the time that the chunk took, to leave CPU time for clients."""
+"""After each piece, the upload pauses for a quarter of the time that the piece took, to leave CPU time for clients."""
 
 
 class SnapshotUploader:

@@ -4,13 +4,13 @@ Nothing is written to disk or replicated, so a topic loses its records when the 
 ADR 0021). The period until then is an *epoch*, and offsets are valid only within their epoch.
 
 * A *run* is a batch of records in the log's compact encoding, which has about ten bytes of overhead per record.
-* A *chunk* is a run in memory, with its offsets and times. A partition is a list of chunks.
-* The *open chunk* collects records that were appended singly and have only a value. It is encoded as a run when it is full.
+* A *buffer* is a run in memory, with its offsets and times. A partition is a list of buffers.
+* The *open buffer* collects records that were appended singly and have only a value. It is encoded as a run when it is full.
 * An object's *charge* is the number of bytes that it counts against the memory limit.
 * *Log time* is the cluster's clock, which never goes back. Adding the *correction* to it gives a record's wall-clock timestamp.
 * A partition's *window* holds its recent idempotency keys.
 
-Invariants: within an epoch, offsets increase by one and are never reused. There are no gaps between chunks.
+Invariants: within an epoch, offsets increase by one and are never reused. There are no gaps between buffers.
 ``RocketMemory.used_bytes`` is the sum of all charges, and a request that would exceed the limit changes nothing.
 """
 
@@ -23,7 +23,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from ayder.broker.rocket_memory import CHUNK_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES, RocketMemory
+from ayder.broker.rocket_memory import BUFFER_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES, RocketMemory
 from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.key_limits import KeyLimits
 from ayder.broker.state.key_window import KEY_BYTES, RUN_BYTES, CompactWindow
@@ -33,19 +33,19 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import PartitionUid, partition_of, partition_uid, topic_of
 from ayder.model.runs import DIGEST_BYTES, TIMESTAMPS, Run, encode_run
 
-CHUNK_RECORDS: Final = 256
-CHUNK_BYTES: Final = 64 << 10
+BUFFER_RECORDS: Final = 256
+BUFFER_BYTES: Final = 64 << 10
 _COMPACT_AT: Final = 1024
-"""The chunk list is compacted once this many dropped chunks have accumulated at its front."""
+"""The buffer list is compacted once this many dropped buffers have accumulated at its front."""
 _RELEASED_KEYS: Final = 1024
 """Maximum number of idempotency keys that one sweep frees per partition."""
 
 
-class _Chunk(CachedRun, kw_only=True):
+class _Buffer(CachedRun, kw_only=True):
     """An in-memory batch of records and its accounted memory. It stays encoded, which is smaller than lists of values."""
 
     bytes_before: int
-    """Total size of all records that the partition received before this chunk, including deleted ones."""
+    """Total size of all records that the partition received before this buffer, including deleted ones."""
     last_ms: int
     """Log time at which the last record arrived."""
     stamped: bool
@@ -54,7 +54,7 @@ class _Chunk(CachedRun, kw_only=True):
 
     @property
     def run(self) -> Run:
-        """The chunk's records as a ``Run``, decoded on every access."""
+        """The buffer's records as a ``Run``, decoded on every access."""
         return Run(self.payload)
 
     def first_at(self, time_ms: int) -> int:
@@ -76,7 +76,7 @@ class RocketPartition(Partition):
     """A partition whose records exist only in the leader's memory. ``ttl_ms`` and ``max_bytes`` limit them, unless 0."""
 
     __slots__ = (
-        "_chunks", "_correction_ms", "_first_chunk", "_key_charge", "_last_ms", "_open", "_open_base", "_open_charge",
+        "_buffers", "_correction_ms", "_first_buffer", "_key_charge", "_last_ms", "_open", "_open_base", "_open_charge",
         "_open_times", "_open_view", "epoch", "live", "max_bytes", "memory", "ttl_ms",
     )  # fmt: skip
 
@@ -90,16 +90,16 @@ class RocketPartition(Partition):
         """False once the epoch has ended or the topic was deleted: all records are gone."""
         self.ttl_ms = 0
         self.max_bytes = 0
-        self._chunks: list[_Chunk] = []
-        self._first_chunk = 0
-        """Index in ``_chunks`` of the first retained chunk."""
+        self._buffers: list[_Buffer] = []
+        self._first_buffer = 0
+        """Index in ``_buffers`` of the first retained buffer."""
         self._open: list[bytes] = []
-        """Values of the open chunk: the newest records, which are not encoded yet."""
+        """Values of the open buffer: the newest records, which are not encoded yet."""
         self._open_times: list[int] = []
         self._open_base = 0
         self._open_charge = 0
-        self._open_view: _Chunk | None = None
-        """The open chunk as a run, encoded for readers; dropped when the next value is appended."""
+        self._open_view: _Buffer | None = None
+        """The open buffer as a run, encoded for readers; dropped when the next value is appended."""
         self._last_ms = 0
         self._correction_ms = 0
         self._key_charge = 0
@@ -111,10 +111,10 @@ class RocketPartition(Partition):
         size = len(value)
         charge = size + VALUE_OVERHEAD_BYTES
         if not self._open:
-            charge += CHUNK_OVERHEAD_BYTES
+            charge += BUFFER_OVERHEAD_BYTES
         memory = self.memory
         if memory.used_bytes + charge > memory.limit_bytes:
-            charge = size + VALUE_OVERHEAD_BYTES + CHUNK_OVERHEAD_BYTES  # reclaiming memory may close the open chunk
+            charge = size + VALUE_OVERHEAD_BYTES + BUFFER_OVERHEAD_BYTES  # reclaiming memory may close the open buffer
             reclaim_memory([(self, size)], charge, now_ms)
             memory.take(charge)
         else:
@@ -131,7 +131,7 @@ class RocketPartition(Partition):
         self._open_charge += charge
         self.next_offset = offset + 1
         self.bytes_taken += size
-        if len(self._open) >= CHUNK_RECORDS or self._open_charge >= CHUNK_BYTES:
+        if len(self._open) >= BUFFER_RECORDS or self._open_charge >= BUFFER_BYTES:
             self._close()
         if self.max_bytes and self.bytes_taken - self.bytes_before_start > self.max_bytes:
             self._keep_within(self.max_bytes)
@@ -144,7 +144,7 @@ class RocketPartition(Partition):
         self._last_ms = max(self._last_ms, now_ms)
         base, before = self.append(run.count, run.record_bytes)
         time_ms = self._last_ms
-        self._chunks.append(self._chunk(base, run.count, data, before, (time_ms, time_ms), stamped=False))
+        self._buffers.append(self._buffer(base, run.count, data, before, (time_ms, time_ms), stamped=False))
         if self.max_bytes and self.retained_bytes > self.max_bytes:
             self._keep_within(self.max_bytes)
         return base, run.count
@@ -154,12 +154,12 @@ class RocketPartition(Partition):
         if not self.max_bytes or self.retained_bytes + incoming_bytes <= self.max_bytes:
             return 0
         target = self.bytes_taken + incoming_bytes - self.max_bytes  # records that start before this byte would be dropped
-        at = bisect_left(self._chunks, target, lo=self._first_chunk, key=_bytes_before_of) - 1
-        if at >= self._first_chunk:
-            dropped, _ = self._chunks[at].first_beyond(target)
-            if dropped == self._chunks[at].count:
+        at = bisect_left(self._buffers, target, lo=self._first_buffer, key=_bytes_before_of) - 1
+        if at >= self._first_buffer:
+            dropped, _ = self._buffers[at].first_beyond(target)
+            if dropped == self._buffers[at].count:
                 at += 1
-        return sum(chunk.charge for chunk in self._chunks[self._first_chunk : at])
+        return sum(buffer.charge for buffer in self._buffers[self._first_buffer : at])
 
     def trim_for(self, incoming_bytes: int) -> None:
         """Apply size-based retention in advance, dropping the records that ``freed_by`` counts."""
@@ -167,16 +167,16 @@ class RocketPartition(Partition):
             self._keep_within(max(0, self.max_bytes - incoming_bytes))
 
     def _close(self) -> None:
-        """Encode the values that were appended singly, and add them to ``_chunks``. This never increases the accounted memory."""
+        """Encode the values that were appended singly, and add them to ``_buffers``. The accounted memory never grows."""
         if not self._open:
             return
-        chunk = self._open_view or self._encode_open()
+        buffer = self._open_view or self._encode_open()
         self._drop_view()
-        self._chunks.append(chunk)
-        self.memory.give(self._open_charge - chunk.charge)
+        self._buffers.append(buffer)
+        self.memory.give(self._open_charge - buffer.charge)
         self._open, self._open_times, self._open_charge = [], [], 0
 
-    def _encode_open(self) -> _Chunk:
+    def _encode_open(self) -> _Buffer:
         values, times = self._open, self._open_times
         columns = array("I", accumulate(map(len, values))).tobytes()
         stamped = times[0] != times[-1]
@@ -185,15 +185,15 @@ class RocketPartition(Partition):
         flags = TIMESTAMPS if stamped else 0
         data = encode_run(topic_of(self.uid), partition_of(self.uid), len(values), columns, b"".join(values), flags=flags)
         before = self.bytes_taken - sum(map(len, values))
-        return self._chunk(self._open_base, len(values), data, before, (times[0], times[-1]), stamped=stamped)
+        return self._buffer(self._open_base, len(values), data, before, (times[0], times[-1]), stamped=stamped)
 
-    def _chunk(self, base: int, count: int, data: bytes, before: int, times: tuple[int, int], *, stamped: bool) -> _Chunk:
+    def _buffer(self, base: int, count: int, data: bytes, before: int, times: tuple[int, int], *, stamped: bool) -> _Buffer:
         """Wrap the encoded records ``data``, which start at offset ``base``. ``times`` are the first and last arrival times."""
         first_ms, last_ms = times
         by_ms, size = self._correction_ms, len(data)
-        return _Chunk(
+        return _Buffer(
             base, count, first_ms + by_ms, data, 0, size, by_ms,
-            bytes_before=before, last_ms=last_ms, stamped=stamped, charge=size + CHUNK_OVERHEAD_BYTES,
+            bytes_before=before, last_ms=last_ms, stamped=stamped, charge=size + BUFFER_OVERHEAD_BYTES,
         )  # fmt: skip
 
     def correct_timestamps(self, correction_ms: int) -> None:
@@ -237,69 +237,69 @@ class RocketPartition(Partition):
         """Return the total size of all records before ``offset``, which must be retained or equal to ``next_offset``."""
         if self._open and offset >= self._open_base:
             return self.bytes_taken - sum(map(len, self._open[offset - self._open_base :]))
-        chunk = self.find(offset)
-        if chunk is None:
+        buffer = self.find(offset)
+        if buffer is None:
             return self.bytes_taken
-        return chunk.bytes_before + chunk.run.bytes_until(offset - chunk.base_offset)
+        return buffer.bytes_before + buffer.run.bytes_until(offset - buffer.base_offset)
 
     def _keep_within(self, max_bytes: int) -> None:
         """Keep the longest suffix of the partition that fits into ``max_bytes``, exact to the record."""
         target = self.bytes_taken - max_bytes
-        at = bisect_left(self._chunks, target, lo=self._first_chunk, key=_bytes_before_of) - 1
-        if at >= self._first_chunk:
-            first, before = self._chunks[at].first_beyond(target)
+        at = bisect_left(self._buffers, target, lo=self._first_buffer, key=_bytes_before_of) - 1
+        if at >= self._first_buffer:
+            first, before = self._buffers[at].first_beyond(target)
             if before >= target:
-                self._drop(self._chunks[at].base_offset + first, before)
+                self._drop(self._buffers[at].base_offset + first, before)
                 return
-        self._close()  # the first record to keep is in the open chunk
-        chunk = self._chunks[-1]
-        first, before = chunk.first_beyond(target)
-        self._drop(chunk.base_offset + first, before)
+        self._close()  # the first record to keep is in the open buffer
+        buffer = self._buffers[-1]
+        first, before = buffer.first_beyond(target)
+        self._drop(buffer.base_offset + first, before)
 
     def _drop(self, offset: int, bytes_before: int) -> tuple[int, int]:
-        """Move the log start to ``offset`` and free the chunks before it."""
+        """Move the log start to ``offset`` and free the buffers before it."""
         gone = self.trim(offset, bytes_before)
         if self._open and offset == self.next_offset:
             self._close()
-        chunks, head = self._chunks, self._first_chunk
-        while head < len(chunks) and chunks[head].end_offset <= offset:
-            self.memory.give(chunks[head].charge)
-            chunks[head] = _DROPPED
+        buffers, head = self._buffers, self._first_buffer
+        while head < len(buffers) and buffers[head].end_offset <= offset:
+            self.memory.give(buffers[head].charge)
+            buffers[head] = _DROPPED
             head += 1
-        if head == len(chunks) or head >= _COMPACT_AT:
-            del chunks[:head]
+        if head == len(buffers) or head >= _COMPACT_AT:
+            del buffers[:head]
             head = 0
-        self._first_chunk = head
+        self._first_buffer = head
         return gone
 
     # -- read -----------------------------------------------------------------------------------------------------
-    def find(self, offset: int) -> _Chunk | None:
+    def find(self, offset: int) -> _Buffer | None:
         """Return the batch of records that contains ``offset``, or ``None`` if that offset is not retained."""
         if not (self.live and self.log_start_offset <= offset < self.next_offset):
             return None
         if self._open and offset >= self._open_base:
             return self._view_open()
-        return self._chunks[bisect_right(self._chunks, offset, lo=self._first_chunk, key=_base_of) - 1]
+        return self._buffers[bisect_right(self._buffers, offset, lo=self._first_buffer, key=_base_of) - 1]
 
     def log_time_of(self, offset: int) -> int:
         """Return the log time at which a retained record was appended."""
-        chunk = self.find(offset)
-        assert chunk is not None, offset
-        at = offset - chunk.base_offset
-        times = chunk.run.timestamps(at, at + 1) if chunk.stamped else None
-        return chunk.last_ms if times is None else times[0] - chunk.correction_ms
+        buffer = self.find(offset)
+        assert buffer is not None, offset
+        at = offset - buffer.base_offset
+        times = buffer.run.timestamps(at, at + 1) if buffer.stamped else None
+        return buffer.last_ms if times is None else times[0] - buffer.correction_ms
 
     def offset_at_time(self, time_ms: int) -> int:
         """Return the first offset that arrived at or after log time ``time_ms``, or ``next_offset`` if there is none."""
-        chunks = self._chunks
-        at = bisect_left(chunks, time_ms, lo=self._first_chunk, key=_last_ms_of)
-        if at < len(chunks):
-            offset = chunks[at].base_offset + chunks[at].first_at(time_ms)
+        buffers = self._buffers
+        at = bisect_left(buffers, time_ms, lo=self._first_buffer, key=_last_ms_of)
+        if at < len(buffers):
+            offset = buffers[at].base_offset + buffers[at].first_at(time_ms)
         else:
             offset = self.next_offset - len(self._open) + bisect_left(self._open_times, time_ms)
         return max(self.log_start_offset, offset)
 
-    def _view_open(self) -> _Chunk | None:
+    def _view_open(self) -> _Buffer | None:
         """Return an encoded copy of the newest, unencoded records. It is shared by readers until the next append."""
         if self._open_view is None and self._open:
             self._open_view = self._encode_open()
@@ -316,16 +316,16 @@ class RocketPartition(Partition):
         """Drop all records and keys and release their memory."""
         self.live = False
         self._drop_view()
-        kept = sum(chunk.charge for chunk in self._chunks[self._first_chunk :])
+        kept = sum(buffer.charge for buffer in self._buffers[self._first_buffer :])
         self.memory.give(kept + self._open_charge + self._key_charge)
-        self._chunks, self._first_chunk = [], 0
+        self._buffers, self._first_buffer = [], 0
         self._open, self._open_times, self._open_charge = [], [], 0
         self._key_charge = 0
         self.window = self.window.cleared()
 
 
-_DROPPED: Final = _Chunk(0, 0, 0, b"", 0, 0, bytes_before=0, last_ms=0, stamped=False, charge=0)
-"""Placeholder that takes a dropped chunk's slot until the chunk list is compacted."""
+_DROPPED: Final = _Buffer(0, 0, 0, b"", 0, 0, bytes_before=0, last_ms=0, stamped=False, charge=0)
+"""Placeholder that takes a dropped buffer's slot until the buffer list is compacted."""
 
 
 _bytes_before_of: Final = attrgetter("bytes_before")
@@ -401,9 +401,9 @@ class RocketTopic:
         self._unkeyed_records = 0
 
     def next_partition(self) -> int:
-        """Choose the partition for a record without a key, moving to the next after every ``CHUNK_RECORDS`` records."""
+        """Choose the partition for a record without a key, moving to the next after every ``BUFFER_RECORDS`` records."""
         self._unkeyed_records += 1
-        return self._unkeyed_records // CHUNK_RECORDS % len(self.partitions)
+        return self._unkeyed_records // BUFFER_RECORDS % len(self.partitions)
 
     def grow(self, partitions: int) -> None:
         """Extend the topic to this number of partitions. The list is changed in place because readers refer to it."""
@@ -440,7 +440,7 @@ class RocketTopic:
 
     def _charge(self, runs: Sequence[tuple[int, bytes]], key_charge: int, now_ms: int) -> None:
         memory = self.partitions[0].memory
-        total = sum(len(run) + CHUNK_OVERHEAD_BYTES for _, run in runs) + key_charge
+        total = sum(len(run) + BUFFER_OVERHEAD_BYTES for _, run in runs) + key_charge
         if memory.used_bytes + total > memory.limit_bytes:
             reclaim_memory([(self.partitions[number], Run(run).record_bytes) for number, run in runs], total, now_ms)
         memory.take(total)

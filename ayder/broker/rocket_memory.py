@@ -7,7 +7,7 @@ from typing import Final
 
 from ayder.model.errors import AyderError, ErrorCode
 
-CHUNK_OVERHEAD_BYTES: Final = 448
+BUFFER_OVERHEAD_BYTES: Final = 448
 """Memory that a batch of records uses beyond its encoded bytes: two objects, their integers and a list slot."""
 VALUE_OVERHEAD_BYTES: Final = 96
 """Memory that a value uses beyond its own bytes until it is encoded: a bytes object, its time and two list slots."""

@@ -12,7 +12,6 @@ MOVED_MODULES: Final = {
     "ayder.archive.eraser": "ayder.archive.erasure.eraser",
     "ayder.archive.erasing_pass": "ayder.archive.erasure.rewrite",
     "ayder.archive.erasure_list": "ayder.archive.erasure.pending",
-    "ayder.archive.piece_files": "ayder.archive.chunked_files",
     "ayder.archive.survey": "ayder.archive.catalog",
     "ayder.backup": "ayder.node.backup",
     "ayder.broker.erased_records": "ayder.broker.erasure_mask",

@@ -5,20 +5,18 @@ from typing import Final
 MOVED_NAMES: Final = {
     ("ayder.archive.bucket", "ayder.archive.bucket"): "Stored=ObjectInfo",
     ("ayder.archive.copier", "ayder.archive.uploader"): "Copier=SnapshotUploader",
-    ("ayder.archive.copy_manifest", "ayder.archive.snapshot_manifest"): "CopyManifest=SnapshotManifest CopyPart=ChunkedFile",
-    ("ayder.archive.copy_writer", "ayder.archive.snapshot_writer"): (
-        "CopyWriter=SnapshotWriter PIECE_BYTES=CHUNK_BYTES still_there=intact_segments"
-    ),
+    ("ayder.archive.copy_manifest", "ayder.archive.snapshot_manifest"): "CopyManifest=SnapshotManifest CopyPart=FilePieces",
+    ("ayder.archive.copy_writer", "ayder.archive.snapshot_writer"): ("CopyWriter=SnapshotWriter still_there=intact_segments"),
     ("ayder.archive.course", "ayder.archive.cursor"): (
         "Course=ArchiveCursor CourseLimits=SnapshotSchedule FoundLine=HistorySummary"
     ),
     ("ayder.archive.erased_files", "ayder.archive.erasure.files"): "forget_keys=clear_kv_checksum",
     ("ayder.archive.erasing_pass", "ayder.archive.erasure.rewrite"): "ErasingPass=ErasurePass",
     ("ayder.archive.layout", "ayder.archive.layout"): (
-        "COPIES=SNAPSHOTS CopyName=SnapshotId LineName=HistoryId Mark=EntryId PIECES=CHUNKS edition_of=revision_of"
+        "COPIES=SNAPSHOTS CopyName=SnapshotId LineName=HistoryId Mark=EntryId edition_of=revision_of"
     ),
     ("ayder.archive.pruning_rules", "ayder.archive.pruning_rules"): (
-        "LineContent=HistoryListing YOUNG_MS=GRACE_PERIOD_MS needless_log=obsolete_log needless_pieces=unreferenced_chunks "
+        "LineContent=HistoryListing YOUNG_MS=GRACE_PERIOD_MS needless_log=obsolete_log needless_pieces=unreferenced_pieces "
         "old_copies=expired_snapshots old_lines=expired_histories remains=temporary_files"
     ),
     ("ayder.archive.reader", "ayder.archive.reader"): "FoundCopy=SnapshotRef entries_behind=entries_after",
@@ -64,9 +62,13 @@ MOVED_NAMES: Final = {
     ("ayder.broker.queues.shelf", "ayder.broker.queues.shared_partition"): "Shelf=SharedPartition key_number=key_hash",
     ("ayder.broker.queues.workers", "ayder.broker.queues.assignor"): "Workers=PartitionAssignor",
     ("ayder.broker.rocket", "ayder.broker.rocket"): "Taken=AppendResult demand_epoch=require_epoch",
+    ("ayder.broker.rocket_memory", "ayder.broker.rocket_memory"): "CHUNK_OVERHEAD_BYTES=BUFFER_OVERHEAD_BYTES",
     ("ayder.broker.state.checkpoint", "ayder.broker.state.checkpoint"): "snapshot=Snapshot",
     ("ayder.broker.state.conditions", "ayder.broker.state.conditions"): "judge=evaluate_conditions",
-    ("ayder.broker.state.ledger", "ayder.broker.state.in_flight"): "Ledger=InFlightRecords LedgerImage=InFlightImage",
+    (
+        "ayder.broker.state.ledger",
+        "ayder.broker.state.in_flight",
+    ): "Chunk=RowGroup Ledger=InFlightRecords LedgerImage=InFlightImage",
     ("ayder.broker.state.machine", "ayder.broker.state.machine"): "BatchJudged=BatchChecked",
     ("ayder.broker.state.queues", "ayder.broker.state.queues"): "StepsTaken=OpsApplied",
     ("ayder.cli.bench.jobs", "ayder.cli.bench.jobs"): "KeysJob=KvJob",

@@ -68,7 +68,7 @@ __all__ = ["AsgiLaunch", "GuardedServer", "RunningNode", "app", "install"]
 
 TCP_SERVER_PARAMETERS = ["self", "app", "config", "context", "state", "stream"]
 """The expected parameters of the constructor that ``GuardedServer`` inherits."""
-WRITE_CHUNK_BYTES = 65536
+WRITE_PIECE_BYTES = 65536
 """Maximum size of one write. The write stall timeout applies to each write separately."""
 DRAIN_MARGIN_S = 1.0
 """Seconds that hypercorn waits for connections to close, in addition to the node's drain timeout."""
@@ -301,17 +301,17 @@ class GuardedServer(TCPServer):
             await super().protocol_send(event)
             return
         async with self.send_lock:
-            if not await self._send_chunks(event.data, launch.server.write_stall_timeout):
+            if not await self._send_pieces(event.data, launch.server.write_stall_timeout):
                 self.disconnect()
                 await self.protocol.handle(Closed())
 
-    async def _send_chunks(self, data: bytes, seconds: float) -> bool:
+    async def _send_pieces(self, data: bytes, seconds: float) -> bool:
         view = memoryview(data)
         try:
-            for start in range(0, len(view), WRITE_CHUNK_BYTES):
+            for start in range(0, len(view), WRITE_PIECE_BYTES):
                 # Shielded as in hypercorn: cancelling one stream must not leave a partial frame on the shared connection.
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + seconds) as scope:
-                    await self.stream.send_all(view[start : start + WRITE_CHUNK_BYTES])
+                    await self.stream.send_all(view[start : start + WRITE_PIECE_BYTES])
                 if scope.cancelled_caught:
                     return False
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -348,7 +348,7 @@ class GuardedH2Protocol(H2Protocol):
             await self._flush()
         await super().stream_send(event)
         unsent = self.stream_buffers.get(event.stream_id)
-        if isinstance(event, Body) and unsent is not None and len(unsent.buffer) > WRITE_CHUNK_BYTES:
+        if isinstance(event, Body) and unsent is not None and len(unsent.buffer) > WRITE_PIECE_BYTES:
             await unsent.drain()  # hypercorn does not wait while the flow-control window is closed
 
     def _reset(self, number: int, code: ErrorCodes = ErrorCodes.NO_ERROR) -> None:

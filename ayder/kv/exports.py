@@ -210,7 +210,7 @@ class KvExports:
 
 
 def export_pieces(view: KvView, pause: Callable[[], None] = lambda: None) -> Iterator[bytes]:
-    """Yield the contents of a KV export file for ``view`` in chunks of about 256 KiB, calling ``pause`` periodically."""
+    """Yield the contents of a KV export file for ``view`` in pieces of about 256 KiB, calling ``pause`` periodically."""
     head = _HEAD.pack(FORMAT_VERSION, 0, 0, *view.stats)
     crc = crc32c(head)
     yield _MAGIC + crc.to_bytes(_CRC_BYTES, "little") + head

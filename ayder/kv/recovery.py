@@ -308,9 +308,9 @@ def fill(backend: LmdbKv | MemoryKv, view: KvView) -> None:
 
     Raises ``KvDamaged`` if an item fails its checksum.
     """
-    for items in _chunks(view.items()):
+    for items in _batches(view.items()):
         backend.write(KvBatch(dict(items), list(_expiries(items)), (), (), EMPTY_STATS))
-    for changes in _chunks(view.history()):
+    for changes in _batches(view.history()):
         backend.write(KvBatch({}, (), (), changes, EMPTY_STATS._replace(revision=changes[-1][0])))
     backend.write(KvBatch({}, (), (), (), view.stats))
 
@@ -323,18 +323,18 @@ def _expiries(items: list[tuple[bytes, bytes]]) -> Iterator[Expiry]:
             yield Expiry(expires_at_ms, version, key)
 
 
-def _chunks(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]]:
+def _batches(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]]:
     """Yield lists of items bounded in count and size, because the store may be larger than memory."""
-    chunk: list[tuple[K, bytes]] = []
+    batch: list[tuple[K, bytes]] = []
     size = 0
     for key, value in source:
-        chunk.append((key, value))
+        batch.append((key, value))
         size += len(value)
-        if len(chunk) == _ITEMS_PER_BATCH or size >= _FLUSH_BYTES:
-            yield chunk
-            chunk, size = [], 0
-    if chunk:
-        yield chunk
+        if len(batch) == _ITEMS_PER_BATCH or size >= _FLUSH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 def catch_up(

@@ -186,7 +186,7 @@ class Backups:
             return manifest.index
 
     async def send(self, send: Callable[[bytes], Awaitable[None]]) -> None:
-        """Take a snapshot and pass it to ``send`` as a tar stream, one chunk at a time. ``send`` provides the backpressure.
+        """Take a snapshot and pass it to ``send`` as a tar stream, one piece at a time. ``send`` provides the backpressure.
 
         Raises ``AyderError`` (overloaded, or any code of ``snapshot``), ``OSError``, or any exception from
         ``send``. The backup is incomplete in all of these cases.
@@ -196,9 +196,9 @@ class Backups:
         self.busy = True
         try:
             async with self.pinned() as (manifest, pinned):
-                chunks = archive_pieces(manifest, pinned.read)
-                while chunk := await trio.to_thread.run_sync(next, chunks, b""):
-                    await send(chunk)
+                pieces = archive_pieces(manifest, pinned.read)
+                while piece := await trio.to_thread.run_sync(next, pieces, b""):
+                    await send(piece)
         finally:
             self.busy = False
 

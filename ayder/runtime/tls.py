@@ -27,7 +27,7 @@ import trio
 
 _RECORD_BYTES: Final = 16 << 10
 """Maximum plaintext size of a TLS record."""
-_CHUNK_BYTES: Final = 64 << 10
+_PIECE_BYTES: Final = 64 << 10
 """Maximum plaintext encrypted at a time. It bounds the ciphertext that is buffered for a slow reader."""
 _MAX_SEND_BYTES: Final = 256 << 10
 """One call stops encrypting after this many bytes, so that it does not stall the event loop."""
@@ -145,7 +145,7 @@ class TlsSocket:
 
         On a full socket they wait for ``send``.
         """
-        if not self._flush() and self._outgoing.pending > _CHUNK_BYTES:
+        if not self._flush() and self._outgoing.pending > _PIECE_BYTES:
             raise ConnectionAbortedError(errno.ECONNABORTED, "the other side sends TLS messages but does not read the replies")
 
     def send(self, data: bytes | memoryview) -> int:
@@ -154,22 +154,22 @@ class TlsSocket:
         After a short count, the next call must continue at that position. It may pass more or fewer bytes than remained.
         """
         size = len(data)
-        if self._is_byte_withheld or not 0 < size <= _CHUNK_BYTES:
-            return self._send_chunks(memoryview(data))
+        if self._is_byte_withheld or not 0 < size <= _PIECE_BYTES:
+            return self._send_pieces(memoryview(data))
         size = self._tls.write(data)
         if self._flush():
             return size
         self._is_byte_withheld = True
         return size - 1
 
-    def _send_chunks(self, data: memoryview) -> int:
+    def _send_pieces(self, data: memoryview) -> int:
         sent = 0
         if self._is_byte_withheld:
             if not data or not self._flush():
                 return 0
             self._is_byte_withheld, sent = False, 1
         while sent < min(len(data), _MAX_SEND_BYTES) and not self._is_byte_withheld:
-            sent += self.send(data[sent : sent + _CHUNK_BYTES])
+            sent += self.send(data[sent : sent + _PIECE_BYTES])
         return sent
 
     def sendmsg(self, pieces: Iterable[bytes]) -> int:
@@ -230,7 +230,7 @@ class TlsStream(trio.abc.Stream):
         while True:
             await trio.lowlevel.wait_readable(self._open_socket())
             try:
-                return self.tls.recv(max_bytes or _CHUNK_BYTES)
+                return self.tls.recv(max_bytes or _PIECE_BYTES)
             except BlockingIOError:
                 pass
             except OSError as error:

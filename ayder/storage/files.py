@@ -241,7 +241,7 @@ def write_exactly(files: Files, fd: int, data: Buffer, position: int) -> None:
 
 
 def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:
-    """Create a file from the given chunks and sync it."""
+    """Create a file from the given pieces and sync it."""
     with open_file(files, path, create=True) as fd:
         position = 0
         for piece in pieces:
@@ -348,7 +348,7 @@ class FreshReads:
         return taken
 
     def pieces(self, position: int, end: int) -> Iterator[bytes]:
-        """Yield the bytes from ``position`` up to ``end`` in 1 MiB chunks, stopping early at the end of the file."""
+        """Yield the bytes from ``position`` up to ``end`` in 1 MiB pieces, stopping early at the end of the file."""
         while position < end and (data := self.read(min(_COPY_BYTES, end - position), position)):
             yield data
             position += len(data)

@@ -384,10 +384,10 @@ class _Recovery:
         last = position
         at = position
         while at < size:
-            chunk = self._files.pread(fd, _READ_BYTES, at)
-            if not chunk:
+            piece = self._files.pread(fd, _READ_BYTES, at)
+            if not piece:
                 break
-            if chunk.count(0) != len(chunk):
-                last = at + len(chunk.rstrip(b"\0"))
-            at += len(chunk)
+            if piece.count(0) != len(piece):
+                last = at + len(piece.rstrip(b"\0"))
+            at += len(piece)
         return last - position

@@ -200,14 +200,14 @@ def test_a_time_that_the_clock_jumped_over_is_known_only_if_no_node_ran(was_off:
             state_at(world, before + HOUR // 2)
 
 
-def test_an_erasure_drops_the_old_chunks_of_a_snapshot_taken_with_a_clock_ahead() -> None:
+def test_an_erasure_drops_the_old_pieces_of_a_snapshot_taken_with_a_clock_ahead() -> None:
     world = World()
     log = started(world)
     line = histories_of(world.bucket)[0]
     replaced, being_written = (f"{line}/pieces/{SnapshotId(index, world.now_ms + HOUR, '0' * 8)}/000000" for index in (3, 7))
     for name in (replaced, being_written):
         world.bucket.put_new(name, b"")
-    ErasurePass(world.archived, [], log.position, world.nonce)._drop_chunks()
+    ErasurePass(world.archived, [], log.position, world.nonce)._drop_pieces()
     assert replaced not in world.bucket.held and being_written in world.bucket.held
 
 
@@ -235,7 +235,7 @@ def test_a_new_key_begins_an_encrypted_history_and_the_old_one_is_still_erased_a
     assert histories_of(world.bucket) == [new]
 
 
-def test_an_encrypted_snapshot_reuses_no_chunk_from_the_release_that_mixed_encrypted_and_plain_ones() -> None:
+def test_an_encrypted_snapshot_reuses_no_piece_from_the_release_that_mixed_encrypted_and_plain_ones() -> None:
     for release, reused in (("0.1.0", 0), ("0.3.0", 1)):
         world = World(key=KEY)
         world.release = release

@@ -184,16 +184,16 @@ def assert_same(queue: Queue, uid: int, model: ModelQueue) -> None:
     ledger = queue.in_flight[uid]
     found = {
         offset: ModelRecord(until, lease, attempts, key)
-        for chunk in ledger.chunks
+        for rows in ledger.row_groups
         for offset, until, lease, attempts, key in zip(
-            chunk.offsets, chunk.until, chunk.leases, chunk.attempts, chunk.keys or [0] * len(chunk.offsets), strict=True
+            rows.offsets, rows.until, rows.leases, rows.attempts, rows.keys or [0] * len(rows.offsets), strict=True
         )
     }
     assert found == model.records
     assert list(found) == sorted(found)
     assert (ledger.frontier, ledger.size, ledger.floor) == (model.frontier, len(found), model.floor)
     assert ledger.leased == sum(record.lease > 0 for record in found.values())
-    assert all(chunk.offsets for chunk in ledger.chunks)
+    assert all(rows.offsets for rows in ledger.row_groups)
     assert (queue.removed, queue.dead, queue.is_paused) == (model.removed, model.dead, model.is_paused)
     assert ledger.cancelled == {offset for offset in model.cancelled if offset >= model.frontier}
     assert ledger.expedited == {offset for offset in model.expedited - model.cancelled if offset >= model.frontier}

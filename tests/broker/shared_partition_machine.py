@@ -140,7 +140,7 @@ class SharedPartitionMachine(RuleBasedStateMachine):
                         self.done.add(offset)
                 self.held.clear()
         assert self.done == set(range(len(self.records)))
-        assert self.ledger.floor == len(self.records) and not self.ledger.chunks
+        assert self.ledger.floor == len(self.records) and not self.ledger.row_groups
 
 
 SharedPartitionMachine.TestCase.settings = drawn(150, stateful_step_count=50)

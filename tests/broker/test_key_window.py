@@ -221,6 +221,6 @@ def test_a_checkpoint_that_lacks_keys_is_refused():
     log = Log()
     log.upgrade()
     log.send(range(100))
-    log.state.catalogue.partition(1 << 16).window._chunks.pop()
+    log.state.catalogue.partition(1 << 16).window._pages.pop()
     with pytest.raises(CorruptLog, match="idempotency keys"):
         StateMachine(Sink()).restore(log.state.capture())

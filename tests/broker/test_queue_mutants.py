@@ -47,7 +47,7 @@ STATE = {
         "finish_all", lambda real: lambda self, first, leases: bool(self.size) and (self.finish(first, len(leases)), True)[1]
     ),
     "records after a nacked one stay leased": in_state("end_leases", lambda _real: lambda self, _offset: None),
-    "a checkpoint changes with the state": in_state("share", lambda _real: lambda self: self.chunks[:]),
+    "a checkpoint changes with the state": in_state("share", lambda _real: lambda self: self.row_groups[:]),
     "the committed offset runs ahead": replaced(
         in_flight.InFlightRecords, "floor", lambda _real: property(lambda self: self.frontier)
     ),
@@ -77,7 +77,7 @@ SHARED_PARTITION = {
     ],
 )
 def test_a_mutant_is_detected(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(in_flight, "CHUNK_RECORDS", 8)
+    monkeypatch.setattr(in_flight, "ROW_GROUP_RECORDS", 8)
     monkeypatch.setattr(in_flight, "_SPARSE_RECORDS", 3)
     patch(monkeypatch)
     quick = settings(drawn(3000, stateful_step_count=50), phases=[Phase.generate], database=None, report_multiple_bugs=False)

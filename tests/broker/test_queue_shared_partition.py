@@ -13,9 +13,9 @@ from tests.broker.shared_partition_machine import LEASE_MS, SharedPartitionMachi
 
 
 @pytest.fixture(autouse=True, scope="module")
-def small_chunks() -> Any:
+def small_row_groups() -> Any:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ledgers, "CHUNK_RECORDS", 8)
+        patch.setattr(ledgers, "ROW_GROUP_RECORDS", 8)
         patch.setattr(ledgers, "_SPARSE_RECORDS", 3)
         yield
 

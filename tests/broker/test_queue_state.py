@@ -27,10 +27,10 @@ from tests.broker.queue_state_machine import QueueStateMachine
 
 
 @pytest.fixture(autouse=True, scope="module")
-def small_chunks() -> Any:
-    """Use small chunks, so that a few records fill several of them."""
+def small_row_groups() -> Any:
+    """Use small row groups, so that a few records fill several of them."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(in_flight, "CHUNK_RECORDS", 8)
+        patch.setattr(in_flight, "ROW_GROUP_RECORDS", 8)
         patch.setattr(in_flight, "_SPARSE_RECORDS", 3)
         yield
 

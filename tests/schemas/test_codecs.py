@@ -47,6 +47,7 @@ async def test_a_plug_in_error_is_reported_with_its_path() -> None:
         await build_codec(Decode(type="xml"), "source.decode")
 
 
+@pytest.mark.filterwarnings("ignore:deprecated import path")
 def test_errors_are_importable_from_their_old_path() -> None:
     from ayder.streams import schemas
 

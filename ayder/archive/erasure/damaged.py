@@ -11,9 +11,9 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import cache, partial
 
-from ayder.archive.chunked_files import ArchivedFiles
 from ayder.archive.erasure.entries import EntryMask
 from ayder.archive.erasure.files import Replace
+from ayder.archive.piece_files import ArchivedFiles
 from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.broker.state.checkpoint import decode_image, log_starts_of
 from ayder.kv.exports import ExportReader, needs_log
@@ -38,8 +38,8 @@ def erase_damaged_segment(
     Raises ``CorruptLog`` if the segment cannot be rewritten, or ``OSError``.
     """
     read = cache(read)  # the records are read by partition, not in file order
-    for chunk in next(chunked.pieces for part, chunked in manifest.files if part.name == name):
-        read(chunk)  # fail here, or the survey would take an unreadable object for lost records
+    for piece in next(stored.pieces for part, stored in manifest.files if part.name == name):
+        read(piece)  # fail here, or the survey would take an unreadable object for lost records
     files, names = ArchivedFiles(manifest, read), manifest.backup.set.segments
     checkpoint = read_file(files, manifest.backup.set.checkpoint)
     image, at = decode_image(read_checkpoint(checkpoint)[1]), names.index(name.removeprefix(f"{LOG}/"))

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 
-from ayder.archive.chunked_files import opened_segment
 from ayder.archive.erasure.entries import EntryMask
+from ayder.archive.piece_files import opened_segment
 from ayder.kv.erasure import ViewWithout
 from ayder.kv.exports import ExportReader, export_pieces
 from ayder.storage.files import Files, read_file, write_pieces

@@ -1,8 +1,8 @@
 """Rewrites an archive without erased data, one object at a time. Calls block and run in a worker thread, one at a time.
 
 The order of the steps keeps every retained point in time restorable. A replacement is written under a new name before the
-original is deleted: a log object gets the next *revision* number, and a snapshot gets new chunks and then a new manifest.
-Unreferenced chunks are deleted at the end. Last of all, the caller deletes the list of pending erasures. Until then, a restore
+original is deleted: a log object gets the next *revision* number, and a snapshot gets new pieces and then a new manifest.
+Unreferenced pieces are deleted at the end. Last of all, the caller deletes the list of pending erasures. Until then, a restore
 applies those erasures itself.
 
 If a pass is interrupted, a later one skips the objects that are already clean and finishes the work.
@@ -20,24 +20,24 @@ import msgspec
 
 from ayder.archive.bucket import MissingObject, ObjectInfo
 from ayder.archive.catalog import ArchiveCatalog, histories_of, snapshots_of
-from ayder.archive.chunked_files import ArchivedFiles, NewFile
 from ayder.archive.erasure.damaged import erase_damaged_segment
 from ayder.archive.erasure.entries import ArchivedErasure, EntryMasks
 from ayder.archive.erasure.files import clear_kv_checksum, erase_file
 from ayder.archive.layout import (
-    CHUNKS,
     LOG,
+    PIECES,
     HistoryId,
     Position,
     SnapshotId,
-    chunk_name,
     log_index_of,
     log_name,
     manifest_name,
+    piece_name,
     revision_of,
 )
 from ayder.archive.log_object import LogObject
-from ayder.archive.snapshot_manifest import ChunkedFile, SnapshotManifest
+from ayder.archive.piece_files import ArchivedFiles, NewFile
+from ayder.archive.snapshot_manifest import FilePieces, SnapshotManifest
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files
@@ -51,8 +51,8 @@ _MAX_BATCH_BYTES: Final = 64 << 10
 _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
 """Pause, in seconds, after scanning ``_PAUSE_BYTES``. Hashing keys holds the GIL, so the event loop needs these pauses."""
-_Described = tuple[BackupPart, ChunkedFile]
-"""What a snapshot manifest says about one file: its name, size and checksum, and the chunks that hold its contents."""
+_Described = tuple[BackupPart, FilePieces]
+"""What a snapshot manifest says about one file: its name, size and checksum, and the pieces that hold its contents."""
 
 
 class ErasurePass:
@@ -65,7 +65,7 @@ class ErasurePass:
         self._masks = EntryMasks(erasures, self._on_scanned)
         self._began = began
         self._new_nonce = new_nonce
-        self._seen: dict[tuple[HistoryId, ChunkedFile], _Described | None] = {}
+        self._seen: dict[tuple[HistoryId, FilePieces], _Described | None] = {}
         """The replacement of each file, or ``None`` if it was clean. Snapshots share segments, so this avoids repeated work."""
         self._log_done: dict[HistoryId, LogIndex] = {}
         """For each history, the first index of the newest log object that has been processed."""
@@ -89,7 +89,7 @@ class ErasurePass:
                     self._snapshots_done.add((history_id, snapshot))
         if not self.problems:
             yield
-            self._drop_chunks()
+            self._drop_pieces()
 
     def _rewriter_of(self, name: str) -> ArchiveCatalog:
         """Return a catalog for writing replacements of the object ``name``. It encrypts them only if that object is encrypted."""
@@ -164,7 +164,7 @@ class ErasurePass:
             manifest = self._catalog.read_snapshot(history_id, snapshot)
             yield from self._erase_files(history_id, snapshot, manifest)
         except MissingObject:
-            self._catalog.bucket.delete([name])  # pruned, or missing a chunk and so impossible to restore
+            self._catalog.bucket.delete([name])  # pruned, or missing a piece and so impossible to restore
         except (CorruptLog, OSError) as damage:
             self.problems.append(f"{name}: {damage}")
 
@@ -174,16 +174,16 @@ class ErasurePass:
         files = ArchivedFiles(manifest, self._catalog.read_content)
         new_snapshot = SnapshotId(snapshot.index, snapshot.timestamp_ms, self._new_nonce())
         rewriter = self._rewriter_of(manifest_name(history_id, snapshot))
-        chunk_names = (chunk_name(history_id, new_snapshot, number) for number in count())
+        piece_names = (piece_name(history_id, new_snapshot, number) for number in count())
         new: dict[str, _Described] = {}
 
-        def upload_chunk(data: bytes) -> str:
-            name = next(chunk_names)
+        def upload_piece(data: bytes) -> str:
+            name = next(piece_names)
             rewriter.write(name, data)
             return name
 
         def replace(name: str, write: Callable[[Files, str], object]) -> None:
-            file = NewFile(upload_chunk)
+            file = NewFile(upload_piece)
             write(file, name)
             new[name] = file.described(name)
 
@@ -213,7 +213,7 @@ class ErasurePass:
         self.written += 1
         yield
 
-    def _drop_chunks(self) -> None:
+    def _drop_pieces(self) -> None:
         """Delete the snapshot data that no manifest refers to, except that of a newer snapshot that may still be uploading."""
         histories = histories_of(self._catalog.bucket)
         needed: set[str] = set()
@@ -221,12 +221,12 @@ class ErasurePass:
             for snapshot in snapshots_of(self._catalog.bucket, history_id):
                 needed |= self._catalog.read_snapshot(history_id, snapshot).pieces
         for history_id in histories:
-            chunks = [info.name for info in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
-            self._catalog.bucket.delete([name for name in chunks if name not in needed and self._is_older(name)])
+            pieces = [info.name for info in self._catalog.bucket.objects(f"{history_id}/{PIECES}")]
+            self._catalog.bucket.delete([name for name in pieces if name not in needed and self._is_older(name)])
 
-    def _is_older(self, chunk: str) -> bool:
-        """Return whether the object named ``chunk`` belongs to no snapshot, or to one taken before this rewrite began."""
-        snapshot = SnapshotId.read(chunk.split("/")[2])  # <history>/pieces/<snapshot>/<number>
+    def _is_older(self, piece: str) -> bool:
+        """Return whether the object named ``piece`` belongs to no snapshot, or to one taken before this rewrite began."""
+        snapshot = SnapshotId.read(piece.split("/")[2])  # <history>/pieces/<snapshot>/<number>
         # The index is compared too, because an old snapshot has a future timestamp if the clock was wrong when it was taken.
         began = self._began
         return snapshot is None or snapshot.timestamp_ms <= began.timestamp_ms or snapshot.index <= began.index

@@ -8,7 +8,7 @@ modules prefetch records, move them to and from dead-letter topics, and report s
 Terms used throughout the package:
 
 * A partition's *frontier* is the first offset that the queue has not read, and its *floor* is the first that is not finished.
-* The *in-flight* records are those before the frontier that are not finished. A *chunk* stores the state of many of them.
+* The *in-flight* records are those before the frontier that are not finished. A *row group* stores the state of many of them.
 * A record is *due* once its delay, backoff or lease has expired. Times are in milliseconds, on the clock of the log's entries.
 * A *dead letter* is the copy of a failed record in the dead-letter topic. Variables call that topic ``dead``.
 

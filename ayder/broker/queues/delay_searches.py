@@ -24,7 +24,7 @@ from ayder.broker.queues.delays import requested_delivery
 from ayder.broker.queues.leased_batch import erased_offsets, has_headers
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.record_reader import Fetcher, Page
-from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.in_flight import RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.model.commands import LEVEL_4
@@ -58,8 +58,8 @@ class DelaySearch(ABC):
         """Take note of new events, and return whether ``search_page`` has work to do."""
 
     @abstractmethod
-    def _may_be_affected(self, chunk: Chunk, at: int, now_ms: int) -> bool:
-        """Return whether the record in row ``at`` of ``chunk`` is worth reading."""
+    def _may_be_affected(self, rows: RowGroup, at: int, now_ms: int) -> bool:
+        """Return whether the record in row ``at`` of ``rows`` is worth reading."""
 
     @abstractmethod
     def _corrections(self, page: Page, now_ms: int) -> list[QueueOp] | None:
@@ -97,13 +97,13 @@ class DelaySearch(ABC):
     async def _search(self, uid: int, offsets: range, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> int:
         """Search the beginning of ``offsets``, and return the offset at which to continue."""
         partition, now_ms = self._state.catalogue.partition(uid), self._driver.clock_ms()
-        chunk = self._queue.in_flight[uid].chunk_from(offsets.start)
-        if partition is None or chunk is None:
+        rows = self._queue.in_flight[uid].row_group_from(offsets.start)
+        if partition is None or rows is None:
             return offsets.stop
-        rest = range(bisect_left(chunk.offsets, offsets.start), len(chunk.offsets))
-        first = next((chunk.offsets[at] for at in rest if self._may_be_affected(chunk, at, now_ms)), None)
+        rest = range(bisect_left(rows.offsets, offsets.start), len(rows.offsets))
+        first = next((rows.offsets[at] for at in rest if self._may_be_affected(rows, at, now_ms)), None)
         if first is None or first >= offsets.stop:
-            return chunk.offsets[-1] + 1
+            return rows.offsets[-1] + 1
         page = await self._fetcher.fetch(partition, first, min(_PAGE_RECORDS, offsets.stop - first), _PAGE_BYTES)
         ops = self._corrections(page, now_ms)
         if ops:
@@ -139,8 +139,8 @@ class ErasedDelays(DelaySearch):
             self._add(uid, offset, offset + 1)
         return self._next_uid() is not None
 
-    def _may_be_affected(self, chunk: Chunk, at: int, now_ms: int) -> bool:
-        return chunk.until[at] > now_ms
+    def _may_be_affected(self, rows: RowGroup, at: int, now_ms: int) -> bool:
+        return rows.until[at] > now_ms
 
     def _corrections(self, page: Page, now_ms: int) -> list[QueueOp]:
         records, ops = self._queue.in_flight[page.uid], []
@@ -177,8 +177,8 @@ class AbsoluteDelays(DelaySearch):
         """Return whether a record in ``page`` only seems due, because the search has yet to reach it."""
         return self.is_pending() and any(due_ms > self._driver.clock_ms() for _, _, due_ms in self._outdated(page))
 
-    def _may_be_affected(self, chunk: Chunk, at: int, _now_ms: int) -> bool:
-        return chunk.until[at] > 0 and not chunk.attempts[at]
+    def _may_be_affected(self, rows: RowGroup, at: int, _now_ms: int) -> bool:
+        return rows.until[at] > 0 and not rows.attempts[at]
 
     def _corrections(self, page: Page, now_ms: int) -> list[QueueOp] | None:
         if page.count:

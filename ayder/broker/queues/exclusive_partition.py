@@ -53,12 +53,12 @@ class ExclusivePartition:
         """Return the first unfinished record without an unexpired lease, as (offset, log time when available)."""
         if self._leased_until_ms <= now_ms:
             self._leased_to, self._leased_until_ms = 0, _NEVER
-        while (chunk := self.records.chunk_from(self._leased_to)) is not None:
-            for at in range(bisect_left(chunk.offsets, self._leased_to), len(chunk.offsets)):
-                until_ms = chunk.until[at]
-                if until_ms <= now_ms or not chunk.leases[at]:
-                    return chunk.offsets[at], until_ms
-                self._leased_to, self._leased_until_ms = chunk.offsets[at] + 1, min(self._leased_until_ms, until_ms)
+        while (rows := self.records.row_group_from(self._leased_to)) is not None:
+            for at in range(bisect_left(rows.offsets, self._leased_to), len(rows.offsets)):
+                until_ms = rows.until[at]
+                if until_ms <= now_ms or not rows.leases[at]:
+                    return rows.offsets[at], until_ms
+                self._leased_to, self._leased_until_ms = rows.offsets[at] + 1, min(self._leased_until_ms, until_ms)
         return None
 
     def _next_due_ms(self, now_ms: int) -> int:
@@ -98,10 +98,10 @@ class ExclusivePartition:
             return None
         (first, _), count = unleased, 0
         for number, begin, end in self.records.pieces(first, limit):
-            chunk = self.records.chunks[number]
+            rows = self.records.row_groups[number]
             for at in range(begin, end):
-                is_delayed = chunk.until[at] > now_ms and not chunk.leases[at]
-                if is_delayed or chunk.offsets[at] != first + count:
+                is_delayed = rows.until[at] > now_ms and not rows.leases[at]
+                if is_delayed or rows.offsets[at] != first + count:
                     return first, count
                 count += 1
         return first, count

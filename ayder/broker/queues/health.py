@@ -1,7 +1,7 @@
 """Detect queues that are full, stuck or misconfigured.
 
 ``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so that the cost of ``/ready`` and of the
-metrics does not depend on the number of queues. Only the first and last chunk of each partition are examined.
+metrics does not depend on the number of queues. Only the first and last row group of each partition are examined.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import trio
 from ayder.broker.queues import limits
 from ayder.broker.queues.dead_letters import can_dead_letter, is_redrive_queue
 from ayder.broker.queues.stats import QueueStats
-from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.in_flight import RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic, TopicCatalogue
@@ -60,8 +60,8 @@ def _full(queue: Queue, max_in_flight: int) -> Iterator[Problem]:
 
 def _stuck(queue: Queue) -> Iterator[Problem]:
     for uid, records in queue.in_flight.items():
-        if records.chunks and (attempts := max(records.chunks[0].attempts)) >= _STUCK_ATTEMPTS:
-            offset = records.chunks[0].offsets[records.chunks[0].attempts.index(attempts)]
+        if records.row_groups and (attempts := max(records.row_groups[0].attempts)) >= _STUCK_ATTEMPTS:
+            offset = records.row_groups[0].offsets[records.row_groups[0].attempts.index(attempts)]
             yield Problem(
                 STUCK,
                 f"the record at offset {offset} of partition {partition_of(uid)} has been delivered {attempts} times and will be "
@@ -80,10 +80,10 @@ def _misconfigured(
             "deleted and cannot be created automatically; create it as a sealed topic",
         )
     for uid, records in queue.in_flight.items():
-        if not records.chunks:
+        if not records.row_groups:
             continue
         ttl_ms = catalogue.job_ttl_ms(topic, partition_of(uid))
-        if ttl_ms and any(_is_delayed_beyond(chunk, now_ms + ttl_ms) for chunk in (records.chunks[0], records.chunks[-1])):
+        if ttl_ms and any(_is_delayed_beyond(rows, now_ms + ttl_ms) for rows in (records.row_groups[0], records.row_groups[-1])):
             yield Problem(
                 MISCONFIGURED,
                 f"retention ({ttl_ms} ms) will delete records of partition {partition_of(uid)} before their delay expires; "
@@ -109,9 +109,9 @@ def _overdue(queue: Queue, topic: Topic, catalogue: TopicCatalogue, stats: Queue
             )
 
 
-def _is_delayed_beyond(chunk: Chunk, time_ms: int) -> bool:
-    return max(chunk.until) > time_ms and any(
-        until_ms > time_ms and not lease for until_ms, lease in zip(chunk.until, chunk.leases, strict=True)
+def _is_delayed_beyond(rows: RowGroup, time_ms: int) -> bool:
+    return max(rows.until) > time_ms and any(
+        until_ms > time_ms and not lease for until_ms, lease in zip(rows.until, rows.leases, strict=True)
     )
 
 

@@ -9,8 +9,8 @@
 
 A request has a *budget* of records to examine, so a page may be short or empty although the list continues.
 
-In-flight records are in memory, and a chunk that cannot hold a match is skipped. Records after the frontier must be read from the
-log.
+In-flight records are in memory, and a row group that cannot hold a match is skipped. Records after the frontier must be read from
+the log.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ayder.broker.queues.failure_reasons import last_reason
 from ayder.broker.queues.leased_batch import deliveries, page_bytes
 from ayder.broker.queues.record_lookup import look_up
 from ayder.broker.record_reader import Fetcher
-from ayder.broker.state.in_flight import Chunk, InFlightRecords, RecordState
+from ayder.broker.state.in_flight import InFlightRecords, RecordState, RowGroup
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
@@ -158,44 +158,44 @@ class UnfinishedJobs:
         """Add up to ``limit`` records to ``matches``. Return the offset to continue at, or ``None`` at the partition's end."""
         while True:
             records = self._queue.in_flight[partition.uid]
-            chunk = records.chunk_from(offset)
-            if chunk is None:
+            rows = records.row_group_from(offset)
+            if rows is None:
                 offset = max(offset, records.frontier)
                 if offset >= partition.next_offset or self._wanted in (LEASED, RETRYING):
                     return None
-            elif not self._may_match(chunk):
-                offset = chunk.offsets[-1] + 1
+            elif not self._may_match(rows):
+                offset = rows.offsets[-1] + 1
                 continue
             if len(matches) >= limit or self._budget <= 0:
                 return offset
-            if chunk is None:
+            if rows is None:
                 offset = await self._search_unread(partition, offset, limit, matches)
             else:
-                offset = self._search_chunk(chunk, offset, limit, matches)
+                offset = self._search_row_group(rows, offset, limit, matches)
             if self._time_slice.is_over:
                 await self._time_slice.next()
 
-    def _may_match(self, chunk: Chunk) -> bool:
+    def _may_match(self, rows: RowGroup) -> bool:
         if self._wanted == WAITING:
-            return chunk.has_expired(self._now_ms)
+            return rows.has_expired(self._now_ms)
         if self._wanted == LEASED:
-            return _has_nonzero(chunk.attempts) and _has_nonzero(chunk.leases)
-        return self._wanted != RETRYING or _has_nonzero(chunk.attempts)
+            return _has_nonzero(rows.attempts) and _has_nonzero(rows.leases)
+        return self._wanted != RETRYING or _has_nonzero(rows.attempts)
 
     def _is_wanted(self, state: RecordState) -> bool:
         return not self._wanted or state_name(state, self._now_ms) == self._wanted
 
-    def _search_chunk(self, chunk: Chunk, offset: int, limit: int, matches: dict[int, RecordState]) -> int:
-        for at in range(bisect_left(chunk.offsets, offset), len(chunk.offsets)):
+    def _search_row_group(self, rows: RowGroup, offset: int, limit: int, matches: dict[int, RecordState]) -> int:
+        for at in range(bisect_left(rows.offsets, offset), len(rows.offsets)):
             self._budget -= 1
-            if self._wanted in (LEASED, RETRYING) and not chunk.attempts[at]:
+            if self._wanted in (LEASED, RETRYING) and not rows.attempts[at]:
                 continue
-            state = RecordState(chunk.until[at], chunk.leases[at], chunk.attempts[at])
+            state = RecordState(rows.until[at], rows.leases[at], rows.attempts[at])
             if self._is_wanted(state):
                 if len(matches) >= limit:
-                    return chunk.offsets[at]
-                matches[chunk.offsets[at]] = state
-        return chunk.offsets[-1] + 1
+                    return rows.offsets[at]
+                matches[rows.offsets[at]] = state
+        return rows.offsets[-1] + 1
 
     async def _search_unread(
         self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState], max_records: int = _PAGE_RECORDS

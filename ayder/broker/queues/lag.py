@@ -6,7 +6,7 @@ keep up, however many records are delayed, and grows steadily once they stop.
 
 Due times come from two places:
 
-* Before the frontier, the queue stores them, in *chunks* that each cover many records.
+* Before the frontier, the queue stores them, in *row groups* that each cover many records.
 * From the frontier on, any delay is in the record's headers. A thread *scans* these up to the first record without a delay. One
   measurement scans a limited amount, and the next continues from there. Until its scan begins, a partition counts as undelayed.
 
@@ -27,7 +27,7 @@ import trio
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.queues.delays import delivery_of
 from ayder.broker.record_times import PAUSE_S, Place, append_times
-from ayder.broker.state.in_flight import Chunk, InFlightRecords
+from ayder.broker.state.in_flight import InFlightRecords, RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
@@ -42,8 +42,8 @@ _RECORD_COST: Final = 512
 """Decoding a record's headers counts as reading this many bytes."""
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 256 << 10
-_MAX_DUE_CHUNKS: Final = 4
-"""Maximum number of chunks with due records to examine in a partition. A later chunk rarely has the longest-waiting record."""
+_MAX_DUE_ROW_GROUPS: Final = 4
+"""Maximum number of row groups with due records to examine in a partition. A later one rarely has the longest-waiting record."""
 
 
 class QueueAges(NamedTuple):
@@ -169,8 +169,8 @@ class QueueLag:
             if is_redrive_queue(queue):  # an internal queue without workers, so it has no lag
                 continue
             now_ms = self._driver.clock_ms()
-            if queue.settings.order == BY_PARTITION and records.chunks:
-                head = records.chunks[0]  # every other record waits for the first one
+            if queue.settings.order == BY_PARTITION and records.row_groups:
+                head = records.row_groups[0]  # every other record waits for the first one
                 if head.until[0] <= now_ms:
                     part.note_due(head.offsets[0], head.until[0])
                 continue
@@ -184,24 +184,24 @@ class QueueLag:
 
 async def _note_due_records(part: _PartitionLag, now_ms: int, time_slice: TimeSlice) -> None:
     """Note the in-flight records that are due and do not wait for an earlier record with their key."""
-    keys, passed_over, due_chunks = set[int](), list[Chunk](), 0
-    for chunk in list(part.records.chunks):
-        if chunk.has_expired(now_ms):
+    keys, passed_over, due_row_groups = set[int](), list[RowGroup](), 0
+    for rows in list(part.records.row_groups):
+        if rows.has_expired(now_ms):
             while passed_over:
                 keys.update(passed_over.pop().keys or ())
                 if time_slice.is_over:
                     await time_slice.next()
             has_due = False
-            for offset, until_ms, key in zip(chunk.offsets, chunk.until, chunk.keys or repeat(0), strict=False):
+            for offset, until_ms, key in zip(rows.offsets, rows.until, rows.keys or repeat(0), strict=False):
                 if until_ms <= now_ms and not (key and key in keys):
                     part.note_due(offset, until_ms)
                     has_due = True
                 keys.add(key)
-            due_chunks += has_due
-            if due_chunks == _MAX_DUE_CHUNKS:
+            due_row_groups += has_due
+            if due_row_groups == _MAX_DUE_ROW_GROUPS:
                 return
-        elif chunk.keys is not None:
-            passed_over.append(chunk)  # its keys matter only if a later chunk has due records
+        elif rows.keys is not None:
+            passed_over.append(rows)  # its keys matter only if a later row group has due records
         if time_slice.is_over:
             await time_slice.next()
 

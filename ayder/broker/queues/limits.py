@@ -65,8 +65,8 @@ def prefetchable(records: InFlightRecords, first: int, count: int, settings: Que
     """
     in_order, shareable = settings.order == BY_PARTITION, 0
     for number, begin, end in records.pieces(first, count):
-        chunk = records.chunks[number]
-        for attempts, lease in zip(chunk.attempts[begin:end], chunk.leases[begin:end], strict=True):
+        rows = records.row_groups[number]
+        for attempts, lease in zip(rows.attempts[begin:end], rows.leases[begin:end], strict=True):
             is_last_attempt = 0 < settings.max_attempts <= attempts + 1
             if lease or (in_order and attempts) or is_last_attempt:
                 return shareable

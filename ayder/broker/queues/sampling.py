@@ -114,11 +114,11 @@ def _first_leases(partitions: Iterable[InFlightRecords], now_ms: int) -> list[in
     for records in partitions:
         if not records.leased:
             continue
-        for chunk in records.chunks:
-            column = chunk.leases.tobytes()  # finding the first nonzero byte is much faster than visiting each record
+        for rows in records.row_groups:
+            column = rows.leases.tobytes()  # finding the first nonzero byte is much faster than visiting each record
             if column != bytes(len(column)):
-                at = (len(column) - len(column.lstrip(b"\0"))) // chunk.leases.itemsize
-                if chunk.until[at] > now_ms:
-                    leases.append(chunk.leases[at])
+                at = (len(column) - len(column.lstrip(b"\0"))) // rows.leases.itemsize
+                if rows.until[at] > now_ms:
+                    leases.append(rows.leases[at])
                 break
     return leases

@@ -29,9 +29,9 @@ from ayder.model.queue_ops import QueueOp, QueueOpKind
 
 _HEAP_SLACK: Final = 1024
 """Number of outdated heap entries that are tolerated, however few records are in flight."""
-_CHUNKS: Final = 50
-_KEYED_CHUNKS: Final = 1
-"""Number of chunks that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
+_ROW_GROUPS: Final = 50
+_KEYED_ROW_GROUPS: Final = 1
+"""Number of row groups that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
 
@@ -130,7 +130,7 @@ class SharedPartition:
         """Maps an offset to the offset of the next record with the same key."""
         self._scanned_to = 0
         """Offset at which the initial scan of the in-flight records continues."""
-        self.is_complete = not records.chunks
+        self.is_complete = not records.row_groups
         records.watcher = self
 
     def scan_more(self) -> None:
@@ -139,23 +139,23 @@ class SharedPartition:
         The scan is incremental because a new leader may find a million records in flight.
         """
         records = self.records
-        for _ in range(_KEYED_CHUNKS if records.keyed else _CHUNKS):
-            chunk = records.chunk_from(self._scanned_to)
-            if chunk is None:
+        for _ in range(_KEYED_ROW_GROUPS if records.keyed else _ROW_GROUPS):
+            rows = records.row_group_from(self._scanned_to)
+            if rows is None:
                 self.is_complete = True
                 return
-            first, last = chunk.offsets[0], chunk.offsets[-1]
-            heappush(self._heap, (min(chunk.until), first, last - first + 1, True))
-            if chunk.keys is not None:
-                for offset, key in zip(chunk.offsets, chunk.keys, strict=True):
+            first, last = rows.offsets[0], rows.offsets[-1]
+            heappush(self._heap, (min(rows.until), first, last - first + 1, True))
+            if rows.keys is not None:
+                for offset, key in zip(rows.offsets, rows.keys, strict=True):
                     if offset >= self._scanned_to:
                         self._enqueue(key, offset)
             self._scanned_to = last + 1
 
     def _rebuild_heap(self) -> None:
-        """Rebuild the heap with one entry for each chunk of in-flight records."""
+        """Rebuild the heap with one entry for each row group of in-flight records."""
         self._heap = sorted(
-            (min(chunk.until), chunk.offsets[0], chunk.offsets[-1] - chunk.offsets[0] + 1, True) for chunk in self.records.chunks
+            (min(rows.until), rows.offsets[0], rows.offsets[-1] - rows.offsets[0] + 1, True) for rows in self.records.row_groups
         )
 
     # -- Watcher --------------------------------------------------------------------------------------------------
@@ -272,9 +272,9 @@ class SharedPartition:
             self._add_ready(first, count)
             return count
         for number, begin, end in self.records.pieces(first, count):
-            chunk = self.records.chunks[number]
+            rows = self.records.row_groups[number]
             for at in range(begin, end):
-                offset, key = chunk.offsets[at], 0 if chunk.keys is None else chunk.keys[at]
+                offset, key = rows.offsets[at], 0 if rows.keys is None else rows.keys[at]
                 if offset not in reserved and (not key or self._comes_first(key, offset)):
                     reserved.add(offset)
                     self._add_ready(offset, 1)
@@ -301,8 +301,8 @@ class SharedPartition:
         Yield (first offset, count, due log time) for each group. A time of 0 means that the records are due now.
         """
         for number, begin, end in list(self.records.pieces(start, count)):
-            chunk = self.records.chunks[number]
-            offsets, until = chunk.offsets, chunk.until
+            rows = self.records.row_groups[number]
+            offsets, until = rows.offsets, rows.until
             if max(until[begin:end]) <= now_ms and offsets[end - 1] - offsets[begin] == end - begin - 1:
                 yield offsets[begin], end - begin, 0
                 continue

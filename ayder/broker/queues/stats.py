@@ -8,7 +8,7 @@ from itertools import islice, repeat
 import attrs
 
 from ayder.broker.queues.lag import QueueLag
-from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.in_flight import RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
@@ -72,7 +72,7 @@ async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[t
     """
     count, first, time_slice = 0, set[tuple[int, int]](), TimeSlice()
     for uid, records in list(queue.in_flight.items()):
-        for due in _due_offsets(list(records.chunks), now_ms, in_order=queue.settings.order == BY_PARTITION):
+        for due in _due_offsets(list(records.row_groups), now_ms, in_order=queue.settings.order == BY_PARTITION):
             count += len(due)
             first.update((partition_of(uid), offset) for offset in due[: limit - len(first)])
             if time_slice.is_over:
@@ -80,22 +80,22 @@ async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[t
     return count, first
 
 
-def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Iterator[list[int]]:
-    """Yield, in batches, the offsets of the records in ``chunks`` that are not leased, delayed or blocked at ``now_ms``.
+def _due_offsets(row_groups: Sequence[RowGroup], now_ms: int, *, in_order: bool) -> Iterator[list[int]]:
+    """Yield, in batches, the offsets of the records in ``row_groups`` that are not leased, delayed or blocked at ``now_ms``.
 
     A record is blocked by an earlier one with the same key or, with ``in_order``, by an earlier one that is delayed.
     """
-    keys, passed_over = set[int](), list[Chunk]()
-    for chunk in chunks:
-        if not in_order and not chunk.has_expired(now_ms):
-            passed_over.append(chunk)  # nothing in it is due; collect its keys only if a later chunk needs them
+    keys, passed_over = set[int](), list[RowGroup]()
+    for rows in row_groups:
+        if not in_order and not rows.has_expired(now_ms):
+            passed_over.append(rows)  # nothing in it is due; collect its keys only if a later row group needs them
             continue
         while passed_over:
             keys.update(passed_over.pop().keys or ())
             keys.discard(0)  # 0 stands for no key
             yield []  # lets the caller pause
         due = list[int]()
-        for offset, until_ms, lease, key in zip(chunk.offsets, chunk.until, chunk.leases, chunk.keys or repeat(0), strict=False):
+        for offset, until_ms, lease, key in zip(rows.offsets, rows.until, rows.leases, rows.keys or repeat(0), strict=False):
             if not lease and until_ms <= now_ms and key not in keys:
                 due.append(offset)
             elif in_order and not lease:
@@ -113,6 +113,6 @@ def records_in_flight(queue: Queue, limit: int) -> list[InFlightRecord]:
 
 def _in_flight(queue: Queue) -> Iterator[InFlightRecord]:
     for uid, records in queue.in_flight.items():
-        for chunk in records.chunks:
-            for offset, until_ms, lease, attempts in zip(chunk.offsets, chunk.until, chunk.leases, chunk.attempts, strict=True):
+        for rows in records.row_groups:
+            for offset, until_ms, lease, attempts in zip(rows.offsets, rows.until, rows.leases, rows.attempts, strict=True):
                 yield InFlightRecord(partition_of(uid), offset, attempts, lease > 0, until_ms)

@@ -34,20 +34,20 @@ _INTERVAL_S: Final = 5.0
 
 
 def exhausted_records(queue: Queue, now_ms: int) -> Iterator[list[Exhausted]]:
-    """Yield the due records that have no attempts left, as one list for each chunk. The caller may await between lists."""
+    """Yield the due records that have no attempts left, as one list for each row group. The caller may await between lists."""
     max_attempts = queue.settings.max_attempts
     for uid, records in list(queue.in_flight.items()):
         is_ordered = queue.settings.order == BY_PARTITION  # then only the first record can be finished
-        for chunk in records.chunks[: 1 if is_ordered else None]:
+        for rows in records.row_groups[: 1 if is_ordered else None]:
             found = list[Exhausted]()
-            if chunk.has_expired(now_ms) and max(chunk.attempts, default=0) >= max_attempts:
-                for at in range(1 if is_ordered else len(chunk.offsets)):
-                    if chunk.attempts[at] < max_attempts or chunk.until[at] > now_ms:
+            if rows.has_expired(now_ms) and max(rows.attempts, default=0) >= max_attempts:
+                for at in range(1 if is_ordered else len(rows.offsets)):
+                    if rows.attempts[at] < max_attempts or rows.until[at] > now_ms:
                         continue
-                    if found and found[-1].first + found[-1].length == chunk.offsets[at]:
+                    if found and found[-1].first + found[-1].length == rows.offsets[at]:
                         found[-1] = found[-1]._replace(length=found[-1].length + 1)
                     else:
-                        found.append(Exhausted(partition_of(uid), chunk.offsets[at], 1, is_erased=False))
+                        found.append(Exhausted(partition_of(uid), rows.offsets[at], 1, is_erased=False))
             yield found
 
 

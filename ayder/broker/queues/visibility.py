@@ -5,8 +5,8 @@ record whose lease has expired is visible, so is one that only waits for an earl
 a delay is not.
 
 Autoscalers poll, so a count must not cost more for a longer backlog. Only a record's headers say whether it is delayed, so each
-unread record is examined once and the hidden ones are remembered. The count of each chunk is kept until that chunk changes or one
-of its deadlines passes.
+unread record is examined once and the hidden ones are remembered. The count of each row group is kept until that row group
+changes or one of its deadlines passes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import attrs
 
 from ayder.broker.queues.leased_batch import deliveries, has_headers, page_bytes
 from ayder.broker.record_reader import Fetcher, Page
-from ayder.broker.state.in_flight import CHUNK_RECORDS, Chunk, InFlightRecords
+from ayder.broker.state.in_flight import ROW_GROUP_RECORDS, InFlightRecords, RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import Queue
@@ -51,15 +51,15 @@ class VisibilityCounts:
 class _HiddenUnread:
     """The unread records of a partition that were not due when they were examined.
 
-    They are kept in chunks like those of in-flight records, so that ``Chunk.count_hidden`` can count them. A record that the
-    queue will skip is stored as if it had a lease that never expires.
+    They are kept in row groups like those of in-flight records, so that ``RowGroup.count_hidden`` can count them. A record that
+    the queue will skip is stored as if it had a lease that never expires.
     """
 
     def __init__(self, records: InFlightRecords, correction_ms: int) -> None:
         self.records = records
         self.correction_ms = correction_ms
         self.read_to = records.frontier
-        self.chunks: list[Chunk] = []
+        self.row_groups: list[RowGroup] = []
 
     def add(self, page: Page, group: str, now_ms: int) -> None:
         self.read_to = page.next_offset
@@ -68,32 +68,34 @@ class _HiddenUnread:
         for offset, (until_ms, only_for) in enumerate(deliveries(page, self.correction_ms), page.start_offset):
             is_skipped = only_for not in ("", group)
             if is_skipped or until_ms > now_ms:
-                if not self.chunks or len(self.chunks[-1].offsets) >= CHUNK_RECORDS:
-                    self.chunks.append(Chunk(array("Q"), array("q"), array("Q"), array("H"), None))
-                chunk = self.chunks[-1]
-                chunk.offsets.append(offset)
-                chunk.until.append(_NEVER if is_skipped else min(until_ms, _NEVER))
-                chunk.leases.append(_SKIPPED if is_skipped else 0)
-                chunk.hidden = None  # discard the cached count
+                if not self.row_groups or len(self.row_groups[-1].offsets) >= ROW_GROUP_RECORDS:
+                    self.row_groups.append(RowGroup(array("Q"), array("q"), array("Q"), array("H"), None))
+                rows = self.row_groups[-1]
+                rows.offsets.append(offset)
+                rows.until.append(_NEVER if is_skipped else min(until_ms, _NEVER))
+                rows.leases.append(_SKIPPED if is_skipped else 0)
+                rows.hidden = None  # discard the cached count
 
     def count(self, now_ms: int) -> tuple[int, int]:
         """Return how many of the records will be skipped and how many are delayed, leaving out cancelled ones."""
         frontier = self.records.frontier
-        self.chunks = [chunk for chunk in self.chunks if chunk.offsets[-1] >= frontier and any(chunk.count_hidden(now_ms))]
-        if not self.chunks:
+        self.row_groups = [rows for rows in self.row_groups if rows.offsets[-1] >= frontier and any(rows.count_hidden(now_ms))]
+        if not self.row_groups:
             return 0, 0
-        first = self.chunks[0]
+        first = self.row_groups[0]
         if read := bisect_left(first.offsets, frontier):  # the queue has read the records before ``frontier`` by now
             del first.offsets[:read], first.until[:read], first.leases[:read]
             first.hidden = None
-        totals = [chunk.count_hidden(now_ms) for chunk in self.chunks]
+        totals = [rows.count_hidden(now_ms) for rows in self.row_groups]
         skipped, delayed = map(sum, zip(*totals, strict=True))
         # A record no longer counts as delayed once it is cancelled or expedited (set to run now), nor as skipped once cancelled.
         for offset in self.records.cancelled | self.records.expedited:
-            chunk = self.chunks[bisect_left(self.chunks, offset, hi=len(self.chunks) - 1, key=lambda chunk: chunk.offsets[-1])]
-            at = bisect_left(chunk.offsets, offset, hi=len(chunk.offsets) - 1)
-            if chunk.offsets[at] == offset and chunk.until[at] > now_ms:
-                if chunk.leases[at] == _SKIPPED:
+            rows = self.row_groups[
+                bisect_left(self.row_groups, offset, hi=len(self.row_groups) - 1, key=lambda rows: rows.offsets[-1])
+            ]
+            at = bisect_left(rows.offsets, offset, hi=len(rows.offsets) - 1)
+            if rows.offsets[at] == offset and rows.until[at] > now_ms:
+                if rows.leases[at] == _SKIPPED:
                     skipped -= offset in self.records.cancelled
                 else:
                     delayed -= 1
@@ -128,8 +130,8 @@ class VisibilityCounter:
             # Start by counting all in-flight records as visible. The loop below subtracts those that are leased or delayed.
             counts.visible += records.unread(partition.next_offset) + records.size - skipped - delayed
             counts.delayed += delayed
-            for chunk in list(records.chunks):
-                leased, delayed = chunk.count_hidden(now_ms)
+            for rows in list(records.row_groups):
+                leased, delayed = rows.count_hidden(now_ms)
                 counts.visible -= leased + delayed
                 counts.leased += leased
                 counts.delayed += delayed

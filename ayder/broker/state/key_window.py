@@ -6,7 +6,7 @@ request that may have several runs under one idempotency key.
 A cluster uses this form once its feature level (the version of its log format) is 2 or more. Keys that were added before then
 stay in the previous form, an ``IdempotencyWindow``, until they expire.
 
-Each key is a fixed-size *row* (``_RECORD``), and rows are stored in arrival order in *chunks* of up to 256. The newest chunk is
+Each key is a fixed-size *row* (``_RECORD``), and rows are stored in arrival order in *pages* of up to 256. The newest page is
 *open*. A full one is an immutable ``bytes`` object that checkpoints share, so neither taking nor writing a checkpoint does any
 work per key. A row has this little-endian layout::
 
@@ -16,13 +16,13 @@ work per key. A row has this little-endian layout::
 
 * For a request that is not a batch, it is the number of records appended.
 * For a batch with one run, it is that number with bit 30 set.
-* For a batch with several runs, it is a position in the *tail* (the bytes after the chunk's last row) with bit 31 set. That
+* For a batch with several runs, it is a position in the *tail* (the bytes after the page's last row) with bit 31 set. That
   position holds a u16 number of runs and, for each run, a u64 base offset and a u32 count.
 
-``find`` decides whether a key has expired from its age and the number of newer keys. Memory is released later, a chunk at a
+``find`` decides whether a key has expired from its age and the number of newer keys. Memory is released later, a page at a
 time, and at the same log entry on every node.
 
-The index is a linear hash table, derived from the chunks and not part of the replicated state. Each bucket is a byte string of
+The index is a linear hash table, derived from the pages and not part of the replicated state. Each bucket is a byte string of
 8-byte *slots*: the first four bytes of a key's hash (its *fingerprint*) and its row number. A key's bucket number is its hash
 masked with ``_mask``, or with one bit fewer if that bucket does not exist yet. That calculation is repeated inline, because a
 call would slow every request.
@@ -51,8 +51,8 @@ _RUN_COUNT: Final = struct.Struct("<H")
 _RUN: Final = struct.Struct("<QI")
 _ONE_RUN: Final = 1 << 30
 _SEVERAL_RUNS: Final = 1 << 31
-_MAX_CHUNK_KEYS: Final = 256
-_MIN_CHUNK_KEYS: Final = 8
+_MAX_PAGE_KEYS: Final = 256
+_MIN_PAGE_KEYS: Final = 8
 
 _SLOT: Final = struct.Struct("<4sI")
 """An entry of the index: the first four bytes of the key's hash, and the key's position modulo 2**32."""
@@ -86,11 +86,11 @@ def hash_keys(keys: Sequence[bytes]) -> list[bytes]:
 class WindowImage(NamedTuple):
     """A partition's idempotency keys, as a checkpoint stores them.
 
-    ``keys`` is their number. Each of ``chunks`` encodes equally many, except the last, which has fewer or none.
+    ``keys`` is their number. Each of ``pages`` encodes equally many, except the last, which has fewer or none.
     """
 
     keys: int
-    chunks: tuple[bytes, ...]
+    pages: tuple[bytes, ...]
 
 
 class CompactWindow:
@@ -101,8 +101,22 @@ class CompactWindow:
     """
 
     __slots__ = (
-        "_buckets", "_chunk_keys", "_chunks", "_count", "_first", "_limits", "_looked_up", "_mask", "_open",
-        "_open_tail", "_sizes", "_uid", "entries", "excess_bytes", "older", "window_ms",
+        "_buckets",
+        "_count",
+        "_first",
+        "_limits",
+        "_looked_up",
+        "_mask",
+        "_open",
+        "_open_tail",
+        "_page_keys",
+        "_pages",
+        "_sizes",
+        "_uid",
+        "entries",
+        "excess_bytes",
+        "older",
+        "window_ms",
     )  # fmt: skip
 
     def __init__(
@@ -112,13 +126,13 @@ class CompactWindow:
         self.window_ms = window_ms
         self.older = older or None
         self.excess_bytes = 0
-        """Memory, in bytes, of the chunks that hold only keys older than the newest ``entries`` keys."""
+        """Memory, in bytes, of the pages that hold only keys older than the newest ``entries`` keys."""
         self._limits = limits or KeyLimits()
         self._uid = uid
-        self._chunk_keys = min(max(entries // 8, _MIN_CHUNK_KEYS), _MAX_CHUNK_KEYS)
-        self._chunks: list[bytes] = []
+        self._page_keys = min(max(entries // 8, _MIN_PAGE_KEYS), _MAX_PAGE_KEYS)
+        self._pages: list[bytes] = []
         self._sizes = deque([0])
-        """Running total of the chunks' memory: one element before each chunk and one after the last."""
+        """Running total of the pages' memory: one element before each page and one after the last."""
         self._open = bytearray()
         self._open_tail = bytearray()
         self._first = 0
@@ -184,7 +198,7 @@ class CompactWindow:
             return self.older.oldest_index()
         if not self._count:
             return None
-        _, _, _, log_index, _, _ = _RECORD.unpack_from(self._chunks[0] if self._chunks else self._open)
+        _, _, _, log_index, _, _ = _RECORD.unpack_from(self._pages[0] if self._pages else self._open)
         return int(log_index)
 
     def _remembers(self, rank: int, time_ms: int, now_ms: int) -> bool:
@@ -197,17 +211,17 @@ class CompactWindow:
 
     def _read(self, place: int, hashed: bytes) -> Seen | None:
         """Return the first use stored at position ``place``, counted from the oldest key, or ``None`` if its hash differs."""
-        number, within = divmod(place, self._chunk_keys)
-        is_open = number == len(self._chunks)
-        chunk = self._open if is_open else self._chunks[number]
-        stored, digest, base, index, time_ms, result = _RECORD.unpack_from(chunk, within * _RECORD_BYTES)
+        number, within = divmod(place, self._page_keys)
+        is_open = number == len(self._pages)
+        page = self._open if is_open else self._pages[number]
+        stored, digest, base, index, time_ms, result = _RECORD.unpack_from(page, within * _RECORD_BYTES)
         if stored != hashed:
             return None
         if result < _ONE_RUN:
             return Seen(base, result, digest, index, time_ms)
         if result < _SEVERAL_RUNS:
             return Seen(base, result - _ONE_RUN, digest, index, time_ms, ((base, result - _ONE_RUN),))
-        tail = self._open_tail if is_open else chunk[self._chunk_keys * _RECORD_BYTES :]
+        tail = self._open_tail if is_open else page[self._page_keys * _RECORD_BYTES :]
         at = result - _SEVERAL_RUNS + _RUN_COUNT.size
         (runs,) = _RUN_COUNT.unpack_from(tail, result - _SEVERAL_RUNS)
         parts = tuple(_RUN.iter_unpack(tail[at : at + runs * _RUN.size]))
@@ -224,8 +238,8 @@ class CompactWindow:
         count = self._count
         self._buckets[number] += _SLOT.pack(hashed, (self._first + count) & _POSITION_MASK)
         self._count = count = count + 1
-        if not count % self._chunk_keys:
-            self._close_chunk(first.log_time_ms)
+        if not count % self._page_keys:
+            self._close_page(first.log_time_ms)
         if self.older is not None:
             self._release_older(self.older, first.log_time_ms)
 
@@ -234,7 +248,7 @@ class CompactWindow:
 
         ``record_keys`` has 32 bytes per record: the hash of its idempotency key, then the digest of its value.
         """
-        buckets, chunk_keys = self._buckets, self._chunk_keys
+        buckets, page_keys = self._buckets, self._page_keys
         for offset, at in enumerate(range(0, len(record_keys), RECORD_KEY_BYTES), base_offset):
             record_key = record_keys[at : at + RECORD_KEY_BYTES]
             number = _U32.unpack_from(record_key)[0] & self._mask
@@ -244,16 +258,16 @@ class CompactWindow:
             count = self._count
             buckets[number] += _SLOT.pack(record_key, (self._first + count) & _POSITION_MASK)
             self._count = count = count + 1
-            if not count % chunk_keys:
-                self._close_chunk(now_ms)
+            if not count % page_keys:
+                self._close_page(now_ms)
             if self.older is not None:
                 self._release_older(self.older, now_ms)
 
-    def _close_chunk(self, now_ms: int) -> None:
-        """Move the newest keys, which now fill a chunk, into an immutable byte string. Free expired keys and grow the index."""
+    def _close_page(self, now_ms: int) -> None:
+        """Move the newest keys, which now fill a page, into an immutable byte string. Free expired keys and grow the index."""
         self._keep(bytes(self._open + self._open_tail))
         self._open, self._open_tail = bytearray(), bytearray()
-        self.release(now_ms, 2 * self._chunk_keys)
+        self.release(now_ms, 2 * self._page_keys)
         while self._count > _BUCKET_KEYS * len(self._buckets):
             self._split()
 
@@ -264,9 +278,9 @@ class CompactWindow:
         self._open_tail += _RUN_COUNT.pack(len(parts)) + b"".join(starmap(_RUN.pack, parts))
         return _SEVERAL_RUNS + position
 
-    def _keep(self, chunk: bytes) -> None:
-        self._chunks.append(chunk)
-        self._sizes.append(self._sizes[-1] + len(chunk) + self._chunk_keys * _INDEX_BYTES)
+    def _keep(self, page: bytes) -> None:
+        self._pages.append(page)
+        self._sizes.append(self._sizes[-1] + len(page) + self._page_keys * _INDEX_BYTES)
 
     # -- the index ------------------------------------------------------------------------------------------------
     def _split(self) -> None:
@@ -284,21 +298,21 @@ class CompactWindow:
         self._buckets.append(struct.pack(f"<{len(move)}Q", *move))
 
     # -- releasing ------------------------------------------------------------------------------------------------
-    def has_forgotten_chunk(self, now_ms: int) -> bool:
+    def has_forgotten_page(self, now_ms: int) -> bool:
         """Return whether ``release`` would free anything."""
-        keys = min(self._count, self._chunk_keys)
+        keys = min(self._count, self._page_keys)
         if not keys:
             return False
-        (time_ms,) = _TIME.unpack_from(self._chunks[0] if self._chunks else self._open, (keys - 1) * _RECORD_BYTES)
+        (time_ms,) = _TIME.unpack_from(self._pages[0] if self._pages else self._open, (keys - 1) * _RECORD_BYTES)
         return not self._remembers(self._count - keys + 1, time_ms, now_ms)
 
     def release(self, now_ms: int, max_keys: int) -> int:
-        """Free expired idempotency keys, a whole chunk of up to 256 at a time, until ``max_keys`` are freed. Return how many."""
+        """Free expired idempotency keys, a whole page of up to 256 at a time, until ``max_keys`` are freed. Return how many."""
         freed = 0
-        while freed < max_keys and self.has_forgotten_chunk(now_ms):
-            keys = min(self._count, self._chunk_keys)
-            if self._chunks:
-                records = self._chunks.pop(0)[: keys * _RECORD_BYTES]
+        while freed < max_keys and self.has_forgotten_page(now_ms):
+            keys = min(self._count, self._page_keys)
+            if self._pages:
+                records = self._pages.pop(0)[: keys * _RECORD_BYTES]
                 self._sizes.popleft()
             else:
                 records, self._open, self._open_tail = bytes(self._open), bytearray(), bytearray()
@@ -329,9 +343,9 @@ class CompactWindow:
                 return
 
     def _report_excess(self) -> None:
-        chunks_in_window = (self.entries + self._chunk_keys - 1) // self._chunk_keys
-        excess_chunks = max(len(self._chunks) - chunks_in_window, 0)
-        self.excess_bytes = self._sizes[excess_chunks] - self._sizes[0]
+        pages_in_window = (self.entries + self._page_keys - 1) // self._page_keys
+        excess_pages = max(len(self._pages) - pages_in_window, 0)
+        self.excess_bytes = self._sizes[excess_pages] - self._sizes[0]
         self._limits.set_excess(self._uid, self.excess_bytes)
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
@@ -342,24 +356,24 @@ class CompactWindow:
 
     def image(self) -> WindowImage | None:
         """Return an immutable image of the compact keys, or ``None`` if there are none."""
-        return WindowImage(self._count, (*self._chunks, bytes(self._open + self._open_tail))) if self._count else None
+        return WindowImage(self._count, (*self._pages, bytes(self._open + self._open_tail))) if self._count else None
 
     def load(self, image: WindowImage) -> None:
         """Fill this empty window from an image and build the index. Raises ``ValueError`` if the image is inconsistent."""
-        full, open_keys = divmod(image.keys, self._chunk_keys)
-        counts = [self._chunk_keys] * min(full, len(image.chunks)) + [open_keys]
-        if any(len(chunk) < keys * _RECORD_BYTES for chunk, keys in zip(image.chunks, counts, strict=True)):
-            raise ValueError("a chunk is too short for its number of keys")
+        full, open_keys = divmod(image.keys, self._page_keys)
+        counts = [self._page_keys] * min(full, len(image.pages)) + [open_keys]
+        if any(len(page) < keys * _RECORD_BYTES for page, keys in zip(image.pages, counts, strict=True)):
+            raise ValueError("a page is too short for its number of keys")
         size = image.keys // _BUCKET_KEYS + 1
         self._mask = mask = (1 << (size - 1).bit_length()) - 1
         self._buckets = buckets = [b""] * size
-        for chunk, keys in zip(image.chunks, counts, strict=True):
-            for position, (fingerprint,) in enumerate(_FINGERPRINT.iter_unpack(chunk[: keys * _RECORD_BYTES]), self._count):
+        for page, keys in zip(image.pages, counts, strict=True):
+            for position, (fingerprint,) in enumerate(_FINGERPRINT.iter_unpack(page[: keys * _RECORD_BYTES]), self._count):
                 number = fingerprint & mask
                 buckets[number if number < size else number & (mask >> 1)] += _SLOT_OF_NUMBERS.pack(fingerprint, position)
             self._count += keys
-        for chunk in image.chunks[:-1]:
-            self._keep(chunk)
-        last, at = image.chunks[-1], open_keys * _RECORD_BYTES
+        for page in image.pages[:-1]:
+            self._keep(page)
+        last, at = image.pages[-1], open_keys * _RECORD_BYTES
         self._open, self._open_tail = bytearray(last[:at]), bytearray(last[at:])
         self._report_excess()

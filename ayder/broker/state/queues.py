@@ -28,7 +28,7 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
+from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused, RowGroup
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
@@ -355,10 +355,10 @@ class QueuesSnapshot:
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
         for fields, in_flight, trailing in self._queues:
             yield ARRAY.head(7 + len(trailing)) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
-            for uid, counters, chunks, controls in in_flight:
+            for uid, counters, row_groups, controls in in_flight:
                 head = ARRAY.head(4 if controls is None else 7)
-                yield _encode(uid) + head + b"".join(map(_encode, counters)) + ARRAY.head(len(chunks))
-                yield from map(_encode_chunk, chunks)
+                yield _encode(uid) + head + b"".join(map(_encode, counters)) + ARRAY.head(len(row_groups))
+                yield from map(_encode_row_group, row_groups)
                 if controls is not None:
                     cancelled, expedited, failures = controls
                     yield from map(_encode, (sorted(cancelled), sorted(expedited), failures))
@@ -379,8 +379,8 @@ def _copy_of_controls(records: InFlightRecords) -> tuple[list[int], list[int], o
     return None
 
 
-def _encode_chunk(chunk: Chunk) -> bytes:
-    return _encode([column.tobytes() for column in chunk.columns()])
+def _encode_row_group(rows: RowGroup) -> bytes:
+    return _encode([column.tobytes() for column in rows.columns()])
 
 
 def _queue_deleted() -> AyderError:

@@ -142,7 +142,7 @@ def _large_message(record: Slice, meter: WorkMeter, *, b64: bool) -> list[bytes]
     # Encode the record with a one-byte placeholder as its value, and then put ``parts`` in its place. The first match of the
     # field name is the right one: only the headers could contain that name too, and they come after the value.
     if parts is None:
-        parts = [b64encode(chunk) for chunk in _chunks(value, meter)]
+        parts = [b64encode(piece) for piece in _pieces(value, meter)]
         before, field, after = open_message_with(record, b"\xff", b64=b64).partition(b',"value_b64":"')
         return [before, field, *parts, after.removeprefix(b"/w==")]  # the placeholder in base64
     before, field, after = open_message_with(record, b"x", b64=False).partition(b',"value":"')
@@ -153,7 +153,7 @@ def _escaped(value: memoryview, meter: WorkMeter) -> list[bytes] | None:
     """Encode a value as fragments of a JSON string, without its quotes. Return ``None`` if the value is not UTF-8."""
     decoder = codecs.getincrementaldecoder("utf-8")()
     try:
-        parts = [_encode(decoder.decode(chunk))[1:-1] for chunk in _chunks(value, meter)]
+        parts = [_encode(decoder.decode(piece))[1:-1] for piece in _pieces(value, meter)]
         decoder.decode(b"", final=True)
     except UnicodeDecodeError:
         return None
@@ -164,11 +164,11 @@ def _join_frames(slices: list[Slice], meter: WorkMeter) -> bytes:
     parts = binary_parts(slices)
     body = io.BytesIO(bytes(sum(map(len, parts))))  # ``bytes.join`` would hold the GIL while it copies memoryviews
     for part in parts:
-        body.writelines(_chunks(memoryview(part), meter))
+        body.writelines(_pieces(memoryview(part), meter))
     return body.getvalue()
 
 
-def _chunks(data: memoryview, meter: WorkMeter) -> Iterator[memoryview]:
+def _pieces(data: memoryview, meter: WorkMeter) -> Iterator[memoryview]:
     for start in range(0, len(data), _STEP_BYTES):
         yield data[start : start + _STEP_BYTES]
         meter.spend(_STEP_US)

@@ -1,7 +1,7 @@
 """Encodes pages of records as JSON (text or base64), NDJSON or binary frames.
 
 For JSON, each record becomes a msgspec struct. If a partition has several readers, its JSON is cached with the runs
-(``broker/run_cache.py``), in *chunks* of 100 records, and shared by pages and event streams. A binary page has one *frame* per
+(``broker/run_cache.py``), in *fragments* of 100 records, and shared by pages and event streams. A binary page has one *frame* per
 slice, which copies the run's columns and so needs no work per record. These encoders are called on the event loop;
 ``large_pages.py`` handles pages that would block it.
 
@@ -35,10 +35,10 @@ NDJSON = b"application/x-ndjson"
 BINARY = b"application/octet-stream"
 
 _FRAME = struct.Struct("<IIQqIBBHIII")
-_CHUNK_RECORDS = 100
-"""Number of records in a cached JSON chunk. It equals the default page size, so that default pages need not split chunks."""
+_FRAGMENT_RECORDS = 100
+"""Number of records in a cached JSON fragment. It equals the default page size, so that default pages need not split one."""
 _MAX_EXCESS_BYTES = 256 << 10
-"""Maximum size of the records outside a page that are encoded only to complete its first or last chunk."""
+"""Maximum size of the records outside a page that are encoded only to complete its first or last fragment."""
 
 
 class _Base64Message(msgspec.Struct, omit_defaults=True, gc=False):  # a page of these must not trigger garbage collection
@@ -141,34 +141,34 @@ def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
         return None
     if _excess_bytes(page) > _MAX_EXCESS_BYTES:
         return None
-    chunks: list[bytes] = []
+    fragments: list[bytes] = []
     for piece in page.slices:
         cached = piece.cached
-        for begin in range(piece.first - piece.first % _CHUNK_RECORDS, piece.last, _CHUNK_RECORDS):
-            end = min(begin + _CHUNK_RECORDS, cached.count)
+        for begin in range(piece.first - piece.first % _FRAGMENT_RECORDS, piece.last, _FRAGMENT_RECORDS):
+            end = min(begin + _FRAGMENT_RECORDS, cached.count)
             lines = cached.encodings.get((form, begin)) if cached.encodings is not None else None
             if lines is None:
                 lines = _encoder.encode_lines(_messages([Slice(cached, begin, end)], b64=b64))[:-1]
                 if cached.cache is not None:
                     cached.cache.keep(page.uid, cached, form, begin, lines)
             elif piece.first <= begin and cached.encodings is not None:
-                # A page that starts inside the chunk is not counted: its reader probably cached the chunk with its previous page.
+                # A page that starts inside the fragment is not counted: its reader probably cached it with its previous page.
                 cached.encodings.was_reused = True
-            if piece.last < end:  # cut off the chunk's lines after and before the slice
+            if piece.last < end:  # cut off the fragment's lines after and before the slice
                 lines = lines.rsplit(b"\n", end - piece.last)[0]
             if begin < piece.first:
                 lines = lines.split(b"\n", piece.first - begin)[-1]
-            chunks.append(lines)
-    return b"\n".join(chunks)
+            fragments.append(lines)
+    return b"\n".join(fragments)
 
 
 def _excess_bytes(page: Page) -> int:
     """Return the size of the records outside the page that must be encoded with it, because JSON is cached in fixed groups."""
     first_slice, last_slice = page.slices[0], page.slices[-1]
     excess = 0
-    if before := first_slice.first % _CHUNK_RECORDS:
+    if before := first_slice.first % _FRAGMENT_RECORDS:
         excess += Slice(first_slice.cached, first_slice.first - before, first_slice.first).weight
-    if last_slice.last < last_slice.cached.count and (after := -last_slice.last % _CHUNK_RECORDS):
+    if last_slice.last < last_slice.cached.count and (after := -last_slice.last % _FRAGMENT_RECORDS):
         excess += Slice(last_slice.cached, last_slice.last, last_slice.last + after).weight
     return excess
 

@@ -135,14 +135,14 @@ def _trailer(size: int, crc: int, created_ms: int) -> bytes:
 
 
 def archive_pieces(manifest: BackupManifest, read: Callable[[int, int, int], bytes]) -> Iterator[bytes]:
-    """Yield a backup archive in chunks of at most ``PIECE_BYTES``.
+    """Yield a backup archive in pieces of at most ``PIECE_BYTES``.
 
     ``read(part, offset, length)`` supplies the contents of file number ``part`` in the manifest, and its errors propagate.
     Raises ``CorruptLog`` if a file does not match its checksum in the manifest. After any error, the archive lacks its
     completion marker.
     """
     crc = size = 0
-    for piece in filter(None, _before_trailer(manifest, read)):  # consumers would mistake an empty chunk for the end
+    for piece in filter(None, _before_trailer(manifest, read)):  # consumers would mistake an empty piece for the end
         crc = crc32c(piece, crc)
         size += len(piece)
         yield piece
@@ -278,7 +278,7 @@ class Archive:
         return crc32c(padding, crc)
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """Yield the contents of the backed-up file ``name`` in 1 MiB chunks. Raises ``OSError``."""
+        """Yield the contents of the backed-up file ``name`` in 1 MiB pieces. Raises ``OSError``."""
         place = self.places[name]
         for at in range(0, place.part.size, _READ_BYTES):
             yield self._files.pread(self._fd, min(_READ_BYTES, place.part.size - at), place.position + at)

@@ -49,7 +49,7 @@ class RestorableSet(Protocol):
         """Return the size in bytes of the snapshot file ``name``."""
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """Yield the contents of the snapshot file ``name`` in chunks. Raises ``CorruptLog`` or ``OSError``."""
+        """Yield the contents of the snapshot file ``name`` in pieces. Raises ``CorruptLog`` or ``OSError``."""
 
     def read(self, name: str, length: int, position: int) -> bytes:
         """Read a range of bytes from the snapshot file ``name``. Raises ``CorruptLog`` or ``OSError``."""

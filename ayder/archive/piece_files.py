@@ -1,6 +1,6 @@
-"""Adapts an archived snapshot's chunks to the ``Files`` interface, so that code written for data directories can use them.
+"""Adapts an archived snapshot's pieces to the ``Files`` interface, so that code written for data directories can use them.
 
-The archive stores each file of a snapshot as a series of objects, its *chunks*. All calls block and run in worker threads.
+The archive stores each file of a snapshot as a series of objects, its *pieces*. All calls block and run in worker threads.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final
 
 from crc32c import crc32c
 
-from ayder.archive.snapshot_manifest import ChunkedFile, SnapshotManifest, segment_identity
-from ayder.archive.snapshot_writer import CHUNK_BYTES
+from ayder.archive.snapshot_manifest import FilePieces, SnapshotManifest, segment_identity
+from ayder.archive.snapshot_writer import PIECE_BYTES
 from ayder.storage.files import Buffer, Files
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments.footer import TRAILER_BYTES
@@ -23,8 +23,8 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.snapshots.backup_tar import BackupPart
 from ayder.storage.snapshots.snapshot_set import is_segment
 
-_CACHED_CHUNKS: Final = 2
-"""Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
+_CACHED_PIECES: Final = 2
+"""Number of cached pieces. Two are enough for a sequential reader that also consults the end of the file."""
 
 
 class ArchivedFiles(ReadOnlyFiles):
@@ -35,7 +35,7 @@ class ArchivedFiles(ReadOnlyFiles):
         self._sizes = [file_info.size for file_info in manifest.backup.parts]
         self._parts = manifest.parts
         self._read = read
-        self._chunks: OrderedDict[str, bytes] = OrderedDict()
+        self._pieces: OrderedDict[str, bytes] = OrderedDict()
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
         """Return a file descriptor for a snapshot file. The descriptor is valid only with this ``ArchivedFiles`` instance."""
@@ -52,34 +52,34 @@ class ArchivedFiles(ReadOnlyFiles):
         end = min(position + length, self._sizes[fd])
         pieces = []
         while position < end:
-            number, start = divmod(position, CHUNK_BYTES)
-            piece = self._chunk(self._parts[fd].pieces[number])[start : start + end - position]
+            number, start = divmod(position, PIECE_BYTES)
+            piece = self._piece(self._parts[fd].pieces[number])[start : start + end - position]
             if not piece:
                 raise OSError(
-                    errno.EIO, f"{self._names[fd]}: an archived chunk of this file is shorter than the snapshot's manifest says"
+                    errno.EIO, f"{self._names[fd]}: an archived piece of this file is shorter than the snapshot's manifest says"
                 )
             pieces.append(piece)
             position += len(piece)
         return b"".join(pieces)
 
-    def _chunk(self, name: str) -> bytes:
-        chunk = self._chunks.pop(name, None)
-        if chunk is None:
-            chunk = self._read(name)
-        self._chunks[name] = chunk
-        if len(self._chunks) > _CACHED_CHUNKS:
-            self._chunks.popitem(last=False)
-        return chunk
+    def _piece(self, name: str) -> bytes:
+        piece = self._pieces.pop(name, None)
+        if piece is None:
+            piece = self._read(name)
+        self._pieces[name] = piece
+        if len(self._pieces) > _CACHED_PIECES:
+            self._pieces.popitem(last=False)
+        return piece
 
 
 class NewFile(ReadOnlyFiles):
-    """A new file that is uploaded as it is written. ``put`` stores a chunk and returns its object name."""
+    """A new file that is uploaded as it is written. ``put`` stores a piece and returns its object name."""
 
     def __init__(self, put: Callable[[bytes], str]) -> None:
         self._put = put
         self._waiting = bytearray()
         self._trailer = b""
-        self._chunks: list[str] = []
+        self._pieces: list[str] = []
         self._size = self._crc = 0
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
@@ -93,23 +93,23 @@ class NewFile(ReadOnlyFiles):
         self._size += len(data)
         self._trailer = (self._trailer + data)[-TRAILER_BYTES:]
         self._waiting += data
-        while len(self._waiting) > CHUNK_BYTES:
+        while len(self._waiting) > PIECE_BYTES:
             self._store()
         return len(data)
 
     def fsync(self, fd: int) -> None:
         """Upload the remaining data. The file is complete after this call."""
-        while self._waiting or not self._chunks:
+        while self._waiting or not self._pieces:
             self._store()
 
     def _store(self) -> None:
-        self._chunks.append(self._put(bytes(self._waiting[:CHUNK_BYTES])))
-        del self._waiting[:CHUNK_BYTES]
+        self._pieces.append(self._put(bytes(self._waiting[:PIECE_BYTES])))
+        del self._waiting[:PIECE_BYTES]
 
-    def described(self, name: str) -> tuple[BackupPart, ChunkedFile]:
-        """Return the file's entries for a snapshot manifest: its size and checksum, and its list of chunks."""
+    def described(self, name: str) -> tuple[BackupPart, FilePieces]:
+        """Return the file's entries for a snapshot manifest: its size and checksum, and its list of pieces."""
         identity = segment_identity(self._trailer) if is_segment(name) else ""
-        return BackupPart(name, self._size, f"{self._crc:08x}"), ChunkedFile(tuple(self._chunks), identity)
+        return BackupPart(name, self._size, f"{self._crc:08x}"), FilePieces(tuple(self._pieces), identity)
 
 
 @contextmanager
