@@ -106,3 +106,12 @@ groups:
       - alert: AyderDeadLetters
         expr: max by (cluster, namespace, job, group, topic) (increase(ayder_queue_dead_records_total[15m]) > 0)
         annotations: {summary: "{{ $labels.group }} dead-lettered records of {{ $labels.topic }}"}
+      - alert: AyderPipelineDeadLetters # a new series counts in full, because `increase` ignores its first value
+        expr: >-
+          sum by (cluster, namespace, job, group, topic) (
+          ayder_pipeline_dead_letters_total unless last_over_time(ayder_pipeline_dead_letters_total[1h] offset 15m)
+          or increase(ayder_pipeline_dead_letters_total[15m]))
+          > 0.5 * sum by (cluster, namespace, job, group, topic) (
+          ayder_pipeline_records_total unless last_over_time(ayder_pipeline_records_total[1h] offset 15m)
+          or increase(ayder_pipeline_records_total[15m]))
+        annotations: {summary: "the pipeline {{ $labels.group }} dead-letters most records of {{ $labels.topic }}"}

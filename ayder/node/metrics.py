@@ -234,6 +234,8 @@ LABELLED: Final = {
         "Age of the oldest record that a group has not processed", ("group", "topic"), is_counter=False
     ),
     "ayder_group_removed_records": LabelledMetric("Records deleted before a group had committed them", ("group", "topic")),
+    "ayder_pipeline_records": LabelledMetric("Source records that SQL pipelines have committed", ("group", "topic")),
+    "ayder_pipeline_dead_letters": LabelledMetric("Source records that SQL pipelines have dead-lettered", ("group", "topic")),
     "ayder_webhook_events": LabelledMetric("Events accepted by inbound webhooks", ("hook", "result")),
     "ayder_webhook_rejections": LabelledMetric("Requests to inbound webhooks that got an error", ("hook", "reason")),
     "ayder_webhook_deliveries": LabelledMetric("Requests of outbound webhooks", ("topic", "group", "result")),
@@ -253,6 +255,9 @@ class Metrics:
         self._block_bytes = Histogram(SIZE_BOUNDS)
         self._out: dict[int, list[int]] = {}
         """``[records, bytes]`` read from each topic, by topic id. Topics beyond ``_MAX_TRACKED_TOPICS`` share the id 0."""
+        self.pipeline_records: Counter[tuple[str, int]] = Counter()
+        self.pipeline_dead_letters: Counter[tuple[str, int]] = Counter()
+        """Both are by group and source topic id, and have the same keys."""
         self._suppliers: dict[str, Callable[[], float]] = {}
         self._series_suppliers: dict[str, Callable[[], Series]] = {}
         self._process = ProcessCollector(registry=None)
@@ -284,6 +289,14 @@ class Metrics:
         out[0] += records
         out[1] += body_bytes
 
+    def pipeline_step(self, group: str, topic_id: int, records: int, dead_letters: int) -> None:
+        """Count the source records that a SQL pipeline has committed, and those of them that it dead-lettered."""
+        key = group, topic_id
+        if key not in self.pipeline_records and len(self.pipeline_records) >= MAX_LABELS:
+            key = OTHER, 0
+        self.pipeline_records[key] += records
+        self.pipeline_dead_letters[key] += dead_letters
+
     def out_of(self, topic_id: int) -> tuple[int, int]:
         """Return the number of records and bytes read from a topic."""
         records, body_bytes = self._out.get(topic_id, (0, 0))
@@ -313,6 +326,8 @@ class Metrics:
         keep = {0, *live}  # the id 0 is shared by the untracked topics
         for topic_id in [topic_id for topic_id in self._out if topic_id not in keep]:
             del self._out[topic_id]
+        for key in [(group, topic_id) for group, topic_id in self.pipeline_records if topic_id not in keep]:
+            del self.pipeline_records[key], self.pipeline_dead_letters[key]
 
     def supply(self, name: str, read: Callable[[], float]) -> None:
         """Register the function that gives the value of a metric in ``GAUGES`` or ``COUNTERS`` at each scrape."""

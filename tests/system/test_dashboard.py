@@ -66,6 +66,27 @@ def test_a_healthy_cluster_does_not_hide_one_without_a_leader(tmp_path: Path) ->
 
 
 @needs_promtool
+def test_a_pipeline_that_dead_letters_most_records_raises_an_alert(tmp_path: Path) -> None:
+    pipelines = {
+        "broken": ("0+10x40", "0x20 9+9x19"),
+        "short": ("_x35 10x5", "_x35 9x5"),
+        "healthy": ("0+10x40", "0+1x40"),
+        "repaired": ("900+1x40", "900x40"),
+    }
+    series = [
+        {"series": f'ayder_pipeline_{name}_total{{group="{group}",topic="t"}}', "values": values}
+        for group, counters in pipelines.items()
+        for name, values in zip(("records", "dead_letters"), counters, strict=True)
+    ]
+    firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("broken", "short")]
+    check = {"eval_time": "40m", "expr": 'count by (group) (ALERTS{alertstate="firing"})', "exp_samples": firing}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
+    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
 def test_prometheus_accepts_its_file() -> None:
     done = run("promtool", "check", "config", str(DEPLOY / "prometheus.yml"))
     assert done.returncode == 0, done.stdout + done.stderr
@@ -103,18 +124,20 @@ def test_the_dashboard_is_laid_out() -> None:
         cells = {(x, y) for x in range(at["x"], at["x"] + at["w"]) for y in range(at["y"], at["y"] + at["h"])}
         assert at["x"] + at["w"] <= 24 and not cells & taken, panel["title"]
         taken |= cells
+    assert [panel["title"] for panel in panels()[:3]] == ["Nodes up", "Leader", "Follower lag"]
     titles = {title for title, _, _ in queries()}
     assert {
         "Role",
         "Term",
-        "Lag behind the newest commit",
+        "Follower lag",
         "Commit latency",
         "Write and sync of one append",
         "Group lag",
     } <= titles
 
 
-METRIC = re.compile(r"\b(?:ayder|process|ramforge|python)_[a-z0-9_]+")
+METRIC = re.compile(r"\b(?:ayder|process|ramforge|python)_[a-z0-9_]+|\bup(?=\{job="\$)")
+TARGET_LABELS = {"job", "cluster", "namespace", "instance"}
 
 
 @pytest.fixture(scope="module")
@@ -136,6 +159,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, set[s
         samples = {  # a node without webhooks has no samples of these
             name + "_total" * metric.is_counter: set(metric.labels) for name, metric in LABELLED.items() if "webhook" in name
         }
+        samples |= {"up": set(), "ayder_raft_peer_lag_entries": {"peer"}}  # test_numbers.py checks these in a cluster
         for path in ("/metrics", "/metrics"):  # the second scrape reports the duration of the first
             for family in text_string_to_metric_families(call(path).decode()):
                 for sample in family.samples:
@@ -149,8 +173,9 @@ def test_a_node_serves_every_metric_that_the_dashboard_queries(
 ) -> None:
     names = METRIC.findall(query)
     assert names, query
+    assert query.count('{job="$job",cluster=~"$cluster",namespace=~"$namespace"') == len(names), f"{title} mixes clusters"
     assert set(names) <= set(served), f"{title}: {sorted(set(names) - set(served))} is not served"
-    known = {"instance", "job"}.union(*(served[name] for name in names))
+    known = TARGET_LABELS.union(*(served[name] for name in names))
     grouped = {label.strip() for labels in re.findall(r"\bby \(([^)]*)\)", query) for label in labels.split(",")}
     matched = set(re.findall(r"[{,]\s*(\w+)=~?\"", query))
     assert grouped | matched <= known, f"{title}: no such label"
@@ -161,10 +186,10 @@ def test_a_node_serves_every_metric_that_the_dashboard_queries(
 def test_the_variables_of_the_dashboard_are_served(served: dict[str, set[str]]) -> None:
     variables = json.loads(DASHBOARD.read_text())["templating"]["list"]
     for variable in variables:
-        asked = re.fullmatch(r"label_values\((\w+), (\w+)\)", variable["query"]["query"])
+        asked = re.fullmatch(r"label_values\((\w+)(?:\{.*\})?, (\w+)\)", variable["query"]["query"])
         assert asked, variable
         metric, label = asked.groups()
-        assert metric in served and label in served[metric] | {"instance"}
+        assert metric in served and label in served[metric] | TARGET_LABELS
     used = {name for _, query, _ in queries() for name in re.findall(r"\$(\w+)", query)} - {"__rate_interval"}
     assert used == {variable["name"] for variable in variables}
 

@@ -30,7 +30,7 @@ from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope
 from ayder.kv.backend import KvDamaged
-from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, TopicTraffic
+from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, Series, TopicTraffic
 from ayder.node.traffic_history import INTERVAL_S
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.snapshot_stream import TransferCounts
@@ -248,6 +248,8 @@ async def _sample(context: Context) -> Sample:
     sample = Sample()
     sample.gauges, sample.counters, sample.peers = _gauges(context), _counters(context), _peers(context)
     context.metrics.forget_topics(context.broker.state.catalogue.by_id)
+    sample.series["ayder_pipeline_records"] = _by_topic_name(context, context.metrics.pipeline_records)
+    sample.series["ayder_pipeline_dead_letters"] = _by_topic_name(context, context.metrics.pipeline_dead_letters)
     sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
     sample.gauges["ayder_idempotency_memory_bytes"] = await _idempotency_key_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
@@ -255,6 +257,11 @@ async def _sample(context: Context) -> Sample:
     await _add_lag(context, sample)
     await _add_queues(context, sample)
     return context.metrics.sample(sample)
+
+
+def _by_topic_name(context: Context, counts: dict[tuple[str, int], int]) -> Series:
+    topics = context.broker.state.catalogue.by_id
+    return {(group, topics[topic_id].name if topic_id else OTHER): count for (group, topic_id), count in counts.items()}
 
 
 async def _add_kv_usage(context: Context, sample: Sample) -> None:
