@@ -132,7 +132,6 @@ class Supervisor:
 
     # -- tasks ----------------------------------------------------------------------------------------------------
     def start_soon(self, nursery: trio.Nursery, *tasks: Task) -> None:
-        """Start the tasks in ``nursery``."""
         for task in tasks:
             self.tasks[task.name] = task
             nursery.start_soon(self.run, task, name=task.name)

@@ -36,7 +36,6 @@ class ArchiveCatalog:
         return self.bucket.put_new(name, self.envelope.encode(name, *content))
 
     def read_content(self, name: str) -> bytes:
-        """Return an object's decoded content."""
         return self.envelope.decode(name, self.bucket.get(name))
 
     def read_log(self, name: str) -> LogObject:
@@ -55,7 +54,6 @@ class ArchiveCatalog:
             return self.read_log(newer[0])
 
     def read_snapshot(self, history_id: HistoryId, snapshot: SnapshotId) -> SnapshotManifest:
-        """Return a snapshot's manifest."""
         name = manifest_name(history_id, snapshot)
         return SnapshotManifest.decode(name, self.read_content(name))
 

@@ -80,7 +80,6 @@ class ArchiveCursor:
         self.log_bytes += size
 
     def snapshot_is_due(self, timestamp_ms: int, applied_index: LogIndex) -> bool:
-        """Return whether a snapshot should be uploaded now."""
         if self.snapshot is None:
             return True
         if applied_index <= self.snapshot.index:

@@ -54,11 +54,9 @@ class Envelope:
 
     @property
     def encrypts(self) -> bool:
-        """Whether an encryption key is set."""
         return bool(self._key)
 
     def allowing_unencrypted(self) -> Envelope:
-        """Return an envelope with the same key that also accepts unencrypted objects."""
         return Envelope(self._key, allow_unencrypted=True)
 
     def like(self, data: bytes) -> Envelope:

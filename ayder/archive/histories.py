@@ -48,7 +48,6 @@ class History:
         """The last log object, unless it is unreadable."""
 
     def read_snapshot(self, snapshot: SnapshotId) -> SnapshotManifest | None:
-        """Return a snapshot's manifest, or ``None`` if it is unreadable."""
         try:
             return self.catalog.read_snapshot(self.name, snapshot)
         except (CorruptLog, MissingObject) as damage:
@@ -98,7 +97,6 @@ class History:
         return max(times, default=self.name.began_ms)
 
     def entry_id_at(self, index: LogIndex) -> EntryId | None:
-        """Return the id of the entry at ``index``, or ``None`` if no readable log object has it."""
         names = [info.name for info in self.log if (log_index_of(info.name) or 0) <= index]
         log = self._read_log(names[-1]) if names else None
         if log is None or index > log.end.index:

@@ -68,7 +68,6 @@ class Position:
 
     @property
     def timestamp_ms(self) -> int:
-        """The timestamp of the last entry."""
         return self.last_entry.log_time_ms + self.correction_ms
 
 
@@ -111,7 +110,6 @@ class SnapshotId:
 
 
 def log_name(history_id: HistoryId, first: LogIndex, revision: int = 0) -> str:
-    """Return the name of the log object that starts at entry ``first``."""
     return f"{history_id}/{LOG}/{first:016x}" + (f"-{revision:04x}" if revision else "")
 
 
@@ -124,7 +122,6 @@ def piece_name(history_id: HistoryId, snapshot: SnapshotId, number: int) -> str:
 
 
 def log_index_of(name: str) -> LogIndex | None:
-    """Return the first index in a log object's name, or ``None`` if the name is not that of a log object."""
     match = _LOG.fullmatch(name.rpartition("/")[2])
     return None if match is None else int(match[1], 16)
 
@@ -135,11 +132,9 @@ def revision_of(name: str) -> int:
 
 
 def erasure_name(history_id: HistoryId, index: LogIndex, timestamp_ms: int) -> str:
-    """Return the object name for a list of pending erasures, the last of which has this log index and timestamp."""
     return f"{ERASURES}/{timestamp_ms:012x}-{history_id}-{index:016x}"
 
 
 def erasure_time_of(name: str) -> int | None:
-    """Return the timestamp in an erasure list's name, or ``None`` for any other name."""
     match = _ERASURE.fullmatch(name)
     return None if match is None else int(match[1], 16)

@@ -52,12 +52,10 @@ class LogObject:
 
     @property
     def first(self) -> LogIndex:
-        """The index of the first entry."""
         return self.before.index + 1
 
     @property
     def end(self) -> EntryId:
-        """The last entry."""
         return self.entry_id_at(self.before.index + len(self.entries))
 
     def entry_id_at(self, index: LogIndex) -> EntryId:

@@ -58,7 +58,6 @@ class ArchivedSet:
         self._on_progress = on_progress
         self._trailers: dict[str, bytes] = {}
         self.begun = False
-        """Whether any file has been requested."""
 
     def pieces(self, name: str) -> Iterator[bytes]:
         """Yield a file's contents. Raise ``CorruptLog`` at the end if its checksum does not match, or ``BucketError``."""

@@ -15,7 +15,6 @@ FORMAT_VERSION: Final = 1
 
 
 def segment_identity(trailer: bytes) -> str:
-    """Return the ``FilePieces.identity`` of the sealed segment that ends with ``trailer``."""
     return hashlib.blake2b(trailer, digest_size=16).hexdigest()
 
 
@@ -45,7 +44,6 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def last_entry(self) -> EntryId:
-        """The id of the last entry that the snapshot includes."""
         return EntryId(self.backup.index, self.backup.term, self.backup.log_time_ms)
 
     @property
@@ -55,7 +53,6 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def pieces(self) -> set[str]:
-        """The names of all archive objects that hold the contents of the snapshot's files."""
         return {name for part in self.parts for name in part.pieces}
 
     def encode(self) -> bytes:

@@ -63,14 +63,12 @@ class SnapshotWriter:
     """Bytes uploaded so far, after compression."""
     _done: list[FilePieces] = attrs.field(init=False, factory=list)
     _pieces: list[str] = attrs.field(init=False, factory=list)
-    """The uploaded pieces of the current file."""
     _crcs: list[int] = attrs.field(init=False, factory=list)
     """The running checksum of the current file, at its start and after each piece."""
     _next_piece: int = attrs.field(init=False, default=0)
 
     @property
     def segments(self) -> KnownSegments:
-        """The segments of this snapshot that are in the archive so far."""
         return _segments_among(zip(self._backup.parts, self._done, strict=False))
 
     def step(self) -> bool:

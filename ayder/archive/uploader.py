@@ -150,7 +150,6 @@ class SnapshotUploader:
         return trio.current_time() - self._pruned_at > _PRUNE_INTERVAL_S
 
     async def prune(self, cursor: ArchiveCursor) -> None:
-        """Prune the archive without uploading a snapshot."""
         try:
             await self._prune(cursor)
         finally:

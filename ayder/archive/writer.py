@@ -127,7 +127,6 @@ class ArchiveWriter:
         return cursor is not None and cursor.end.index >= index and not self._log.erasures.has(index)
 
     def warnings(self) -> list[str]:
-        """Return the current problems, as messages for the operator."""
         problems = (
             ("cannot write to the archive", self.problem),
             ("cannot upload a snapshot to the archive", self._uploader.problem),
@@ -137,7 +136,6 @@ class ArchiveWriter:
         return [f"{what}: {problem}" for what, problem in problems if problem]
 
     async def run(self) -> None:
-        """Archive until cancelled."""
         self._log.cursor = None  # if this task failed before, the cursor may not match the archive
         async with trio.open_nursery() as nursery:
             while True:

@@ -56,5 +56,4 @@ class EntryLimits:
 
 
 def encoded_size(commands: Iterable[tuple[int, bytes]]) -> int:
-    """Return the number of bytes that these encoded commands add to a block."""
     return sum(len(body) + COMMAND_HEADER_BYTES for _, body in commands)

@@ -95,7 +95,6 @@ class Eraser:
             self._erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
 
     async def run(self) -> None:
-        """Complete pending erasures until cancelled."""
         noop_entries_left = _ENTRIES_FOR_FOLLOWERS
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S))

@@ -106,7 +106,6 @@ class GroupActivity:
         return {group for waiter, groups in self._commits if not waiter.done for group in groups}
 
     def is_being_read(self, group: str) -> bool:
-        """Return whether the group has an open read, or has had one within ``READING_MS``."""
         return group in self._open_reads or (group in self._read_ms and _now_ms() - self._read_ms[group] < READING_MS)
 
     def idle_ms(self, group: str) -> int:

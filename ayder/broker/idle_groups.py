@@ -148,7 +148,6 @@ class IdleGroups:
         self._idle_ms = 0 if self._config.storage.pause_expiry else self._config.topics.group_idle_ms
 
     async def run(self) -> None:
-        """Sweep once a minute until cancelled."""
         while True:
             slept_at_ns = clocks.boot_clock_ns()
             await trio.sleep_until(next_wake(trio.current_time(), _INTERVAL_S))

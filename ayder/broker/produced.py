@@ -15,6 +15,5 @@ class Produced:
         self.size_bytes[topic_id] += size_bytes
 
     def forget(self, topic_id: int) -> None:
-        """Drop the counts of a deleted topic."""
         self.records.pop(topic_id, None)
         self.size_bytes.pop(topic_id, None)

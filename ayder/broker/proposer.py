@@ -74,7 +74,6 @@ class Proposer:
 
     @property
     def shutting_down(self) -> bool:
-        """Whether the node is stopping, and rejects all commands."""
         return self._proposals.is_stopping
 
     @property

@@ -159,7 +159,6 @@ _base_offset = attrgetter("base_offset")
 
 
 def average_size(partition: Partition) -> int:
-    """Return the average size of a partition's retained keys and values in bytes, and at least 1."""
     return partition.retained_bytes // max(1, partition.next_offset - partition.log_start_offset) or 1
 
 
@@ -227,7 +226,6 @@ class Fetcher:
         return page, None
 
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
-        """Return the cached batch of records that contains this offset, or ``None`` if it is not in memory."""
         uid = partition.uid
         return self._tail.find(uid, offset) or self.read_cache.find(uid, offset, touch=True)
 
@@ -313,7 +311,6 @@ class Fetcher:
         return cached.cache is self.read_cache and cached.length > self.cache_share(partition)
 
     def _missing(self, offset: int) -> AyderError:
-        """Return the error for a record that should be retained but is not in the log."""
         if self._may_lack_records():
             text = f"this node is still applying its log, and offset {offset} may have been deleted; retry, or use another node"
             return AyderError(ErrorCode.NO_QUORUM, text)

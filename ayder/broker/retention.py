@@ -44,12 +44,10 @@ logger = logging.getLogger("ayder.log_cleaner")
 
 _TASK = "retention"
 _MAX_TRIMS = 250
-"""Maximum number of partitions that one command trims."""
 _LOOKAHEAD_MS = 2000
 """Minimum log time between two full checks. Beyond ``_PARTITIONS_PER_LOOKAHEAD`` partitions it grows in proportion."""
 _PARTITIONS_PER_LOOKAHEAD = 1000
 _CHECKS_PER_YIELD = 1000
-"""Number of partitions to check before yielding to other tasks."""
 _PLANNED_BEFORE_PAUSE, _PAUSE_S = 25, 0.001
 """Partitions to plan between pauses, and seconds to pause, so that the worker thread lets the event loop take the GIL."""
 
@@ -208,7 +206,6 @@ class RetentionEnforcer:
         return self._may_be_older(partition, until_ms - retention.ttl_ms)
 
     def _limited(self) -> list[tuple[Partition, Retention]]:
-        """Return the partitions that have a retention limit."""
         if self._policy_version != self._state.policy_version:
             self._policy_version = self._state.policy_version
             self._refresh_policies()
@@ -282,7 +279,6 @@ class RetentionEnforcer:
         return trims
 
     def _trims(self, excess: _Excess) -> list[TrimPartition]:
-        """Return the trim that one partition needs, if any."""
         try:
             offset, bytes_before = self._new_log_start(excess)
         except DamagedSegment:  # in the offset index; the store has logged it

@@ -54,7 +54,6 @@ class _Buffer(CachedRun, kw_only=True):
 
     @property
     def run(self) -> Run:
-        """The buffer's records as a ``Run``, decoded on every access."""
         return Run(self.payload)
 
     def first_at(self, time_ms: int) -> int:
@@ -92,7 +91,6 @@ class RocketPartition(Partition):
         self.max_bytes = 0
         self._buffers: list[_Buffer] = []
         self._first_buffer = 0
-        """Index in ``_buffers`` of the first retained buffer."""
         self._open: list[bytes] = []
         """Values of the open buffer: the newest records, which are not encoded yet."""
         self._open_times: list[int] = []
@@ -282,7 +280,6 @@ class RocketPartition(Partition):
         return self._buffers[bisect_right(self._buffers, offset, lo=self._first_buffer, key=_base_of) - 1]
 
     def log_time_of(self, offset: int) -> int:
-        """Return the log time at which a retained record was appended."""
         buffer = self.find(offset)
         assert buffer is not None, offset
         at = offset - buffer.base_offset

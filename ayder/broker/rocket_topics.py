@@ -83,7 +83,6 @@ class RocketTopics:
         self._term = -1
         self._policy_version = -1
         self._reclaimed_ms = 0
-        """When memory was last reclaimed."""
         self.groups = ConsumerGroups()
         """Offsets committed in current epochs. They are removed when their epoch ends."""
         self.memory = RocketMemory(self._config.topics.rocket_memory_bytes, self._reclaim)
@@ -213,7 +212,6 @@ class RocketTopics:
 
     # -- retention and the end of epochs --------------------------------------------------------------------------
     def tasks(self) -> list[Task]:
-        """Return the tasks that sweep periodically and release held responses."""
         return [
             Task("rocket_sweep", Policy.RESTART, self._sweep_loop),
             Task("rocket_release", Policy.RESTART, self._release_loop),

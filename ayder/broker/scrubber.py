@@ -78,7 +78,6 @@ class Scrubber:
             await trio.sleep(min(wait_s, _RECHECK_INTERVAL_S) if self.damages else wait_s)
 
     async def scrub(self) -> None:
-        """Make one pass over all files."""
         files = await self._files()
         for file in files:
             await self._read(file)

@@ -22,7 +22,6 @@ class SkippedCopies:
         self._ranges: dict[tuple[str, int], range] = {}
 
     def add(self, group: str, uid: int, offset: int) -> None:
-        """Note that a read by ``group`` skipped the record at ``offset`` in the partition with the id ``uid``."""
         known = self._ranges.get((group, uid))
         if known is None and len(self._ranges) >= _MAX_RANGES:
             self._ranges.clear()

@@ -18,7 +18,6 @@ class BoundedCache(dict[K, V]):
         self._max_entries = max_entries
 
     def add(self, key: K, value: V) -> None:
-        """Cache a value."""
         if len(self) >= self._max_entries:
             self.clear()
         self[key] = value

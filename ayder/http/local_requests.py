@@ -23,7 +23,6 @@ _FOLLOWER_VIA: Final = re.compile(rb"1\.1 [A-Za-z0-9._-]+ \(ayder\)")
 
 
 def via_entry(node_id: str) -> bytes:
-    """Return the entry that a node adds to ``Via`` when it forwards a request to the leader."""
     return b"1.1 %b (ayder)" % node_id.encode()
 
 

@@ -79,7 +79,6 @@ class Credential(ABC):
         """
 
     def warnings(self) -> list[str]:
-        """Return the problems that need an operator's attention."""
         return [f"{self._source}: reload failed, so the previous version stays in use: {self.error}"] if self.error else []
 
     async def check(self) -> None:
@@ -124,12 +123,10 @@ class CredentialReloader:
         metrics.supply("ayder_renewals_failing", lambda: sum(bool(credential.error) for credential in self._credentials))
 
     def add(self, credential: Credential) -> None:
-        """Start monitoring a credential."""
         self._credentials.append(credential)
         self._poked.set()
 
     def warnings(self) -> list[str]:
-        """Return the warnings of all credentials, for ``/ready``."""
         return [warning for credential in self._credentials for warning in credential.warnings()]
 
     def poke(self) -> None:
@@ -138,7 +135,6 @@ class CredentialReloader:
         self._poked.set()
 
     async def check(self) -> None:
-        """Check every credential once."""
         reads_all, self._reads_all = self._reads_all, False
         for credential in list(self._credentials):
             if reads_all:
@@ -147,7 +143,6 @@ class CredentialReloader:
                 await credential.check()
 
     async def run(self) -> None:
-        """Check the credentials periodically until cancelled."""
         while True:
             self._poked = trio.Event()
             await self.check()
@@ -354,7 +349,6 @@ async def handle_sighup(received: AsyncIterator[int], *, had_terminal: bool, rel
 
 
 def has_terminal() -> bool:
-    """Return whether this process has a controlling terminal."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:

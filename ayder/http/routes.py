@@ -76,7 +76,6 @@ def _document_bytes() -> bytes:
 
 
 def formatted_document() -> str:
-    """Return the OpenAPI document, indented as in ``docs/openapi.json``."""
     return msgspec.json.format(_document_bytes(), indent=1).decode() + "\n"
 
 

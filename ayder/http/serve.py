@@ -123,7 +123,6 @@ class ServedNode:
         return HttpApplication(context, table)
 
     def tasks(self) -> list[Task]:
-        """Return the application's background tasks."""
         return [
             Task("credential_reload", Policy.RESTART, self.reloader.run),
             Task("forwarding", Policy.RESTART, self.application.forwarder.run),
@@ -134,7 +133,6 @@ class ServedNode:
         ]
 
     async def run(self) -> None:
-        """Run the application's background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             self._node.supervisor.start_soon(nursery, *self.tasks())
 

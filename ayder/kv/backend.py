@@ -43,7 +43,6 @@ class KvStats(NamedTuple):
     live_bytes: int
     """Total size of the stored keys and items, in bytes."""
     ttl_keys: int
-    """Number of keys that have an expiry time."""
     state_hash: bytes
 
 

@@ -66,7 +66,6 @@ def namespace_prefix(namespace: str) -> bytes:
 
 
 def stored_key(namespace: str, key: bytes) -> bytes:
-    """Return the stored key: ``namespace`` and ``key`` combined into the one byte string that the backend uses."""
     return namespace_prefix(namespace) + key
 
 

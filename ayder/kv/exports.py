@@ -99,7 +99,6 @@ class KvExports:
         return bool(self._damaged) and max(self.indexes(), default=0) in self._damaged
 
     def is_damaged(self, index: LogIndex) -> bool:
-        """Return whether the KV export file for log index ``index`` is known to be corrupt."""
         return index in self._damaged
 
     def verifies(self, index: LogIndex) -> bool:
@@ -114,7 +113,6 @@ class KvExports:
         return True
 
     def path(self, index: LogIndex) -> str:
-        """Return the path of the KV export file for log index ``index``."""
         return f"{self._directory}/{_name(index)}"
 
     def open(self, index: LogIndex) -> ExportReader:
@@ -180,7 +178,6 @@ class KvExports:
             self.files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
-        """Return a ``Scrub`` for each KV export file, for periodic background verification."""
         return [Scrub(_name(index), partial(self._scrub, index)) for index in self.indexes()]
 
     def _scrub(self, index: LogIndex) -> Iterator[int]:

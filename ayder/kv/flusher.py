@@ -103,10 +103,8 @@ class KvFlusher:
         self._exporting = trio.Lock()
         self._writer: WriterThread | None = None
         self._batch: KvBatch | None = None
-        """The batch that is being written."""
         self._batch_written = threading.Event()
         self._durable_index: LogIndex = 0
-        """The log index up to which the backend is durable."""
         self._retired: list[KvBackend] = []
         """Backends that were replaced and are still open."""
         self.repair = None if exports is None else RepairLoop(log, exports, self)
@@ -175,7 +173,6 @@ class KvFlusher:
         await trio.sleep(_FULL_RETRY_S if self._store.backend.shortage else 0)
 
     def warnings(self) -> list[str]:
-        """Return the KV store's health warnings (``Node.warning_sources``)."""
         backend = self._store.backend
         if self.repair is not None and self._store.damage:
             return [f"the KV store is damaged, {self.repair.progress}: {self._store.damage}"]

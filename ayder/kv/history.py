@@ -42,7 +42,6 @@ class ChangeRing:
 
     @property
     def oldest_revision(self) -> int | None:
-        """The revision of the oldest change, or ``None`` if the buffer is empty."""
         return self._runs[0].first_revision if self._runs else None
 
     def after(self, revision: int) -> Iterator[Change] | None:

@@ -144,7 +144,6 @@ class Remembered(NamedTuple):
 
 
 def mismatch(expected: int, current: int, **details: bool) -> AyderError:
-    """Return the error for a write whose expected version did not match."""
     message = "the key's current version does not match the expected version; nothing was changed"
     return AyderError(ErrorCode.CAS_MISMATCH, message, expected=expected, current=current, **details)
 
@@ -210,7 +209,6 @@ def repeated_result(store: InternalItems, body: bytes, log_time_ms: int) -> KvRe
 
 
 def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> bool:
-    """Return whether this idempotency key has already been used within the window."""
     return find(store, identity, window_ms, log_time_ms) is not None
 
 

@@ -93,10 +93,8 @@ class ChangeRun:
         self.log_time_ms = log_time_ms
         bytes_kept = sum([len(key) + len(item) for _, key, item in changes])
         self.size_bytes = bytes_kept + len(changes) * _CHANGE_OVERHEAD_BYTES + _RUN_OVERHEAD_BYTES
-        """Approximate memory use in bytes."""
 
     def changes_from(self, revision: int) -> Iterator[Change]:
-        """Yield the changes from ``revision`` onwards."""
         for number in range(max(revision, self.first_revision), self.last_revision + 1):
             kind, key, item = self.changes[number - self.first_revision]
             yield Change(number, ChangeKind(kind), key, item, self.log_index, self.log_time_ms)
@@ -127,13 +125,11 @@ class ChangeRun:
 
 
 def encode_item(key: bytes, version: int, expires_at_ms: int, value: bytes) -> bytes:
-    """Encode a key's version, expiry time and value as an item, with a checksum that also covers the key."""
     covered = _METADATA.pack(version, expires_at_ms) + value
     return _CRC.pack(_checksum(key, covered)) + covered
 
 
 def _checksum(first: bytes, then: bytes) -> int:
-    """Return the CRC-32C of ``first + then``."""
     return crc32c(first + then) if len(then) <= _SMALL_BYTES else crc32c(then, crc32c(first))
 
 
@@ -148,13 +144,11 @@ def item_value(item: bytes) -> bytes:
 
 
 def verify_item(key: bytes, item: bytes) -> None:
-    """Raise ``KvDamaged`` if the item fails its checksum or belongs to another key."""
     if len(item) < ITEM_HEADER_BYTES or _checksum(key, item[CHECKSUM_BYTES:]) != int.from_bytes(item[:CHECKSUM_BYTES], "little"):
         raise KvDamaged(f"the item of key {key!r} fails its checksum")
 
 
 def encode_change(change: Change) -> bytes:
-    """Encode a history record that contains one change."""
     return _record(change.revision, [(change.kind, change.key, change.item)], change.log_index, change.log_time_ms)
 
 

@@ -36,7 +36,6 @@ class Generation:
         self._new_keys: list[bytes] = []
 
     def put(self, key: bytes, item: bytes | None) -> None:
-        """Set a key's item, or record its removal if ``item`` is ``None``."""
         if key not in self.items:
             self._new_keys.append(key)
             self.size_bytes += len(key) + _ENTRY_OVERHEAD_BYTES

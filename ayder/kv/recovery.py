@@ -54,7 +54,6 @@ K = TypeVar("K")
 
 
 def open_memory_kv(config: KvConfig) -> KvStateMachine:
-    """Return the KV state machine for a node whose log is in memory."""
     revisions, max_bytes = _history(config)
     backend = MemoryKv(history_revisions=revisions, history_bytes=max_bytes, max_bytes=config.map_bytes)
     return KvStateMachine(backend, ring_bytes=config.history_memory_bytes)
@@ -193,7 +192,6 @@ def _open(config: KvConfig, directory: str) -> LmdbKv:
 
 
 def _history(config: KvConfig) -> tuple[int, int]:
-    """Return the history's limits: the maximum number of revisions and the maximum size in bytes."""
     return config.history_revisions, min(config.history_bytes, config.map_bytes // _HISTORY_SHARE)
 
 

@@ -75,7 +75,6 @@ class KvSnapshots:
         )
 
     def installed(self) -> None:
-        """Switch to the store built by ``prepare``."""
         assert self._prepared is not None
         backend, path = self._prepared
         self._prepared = None

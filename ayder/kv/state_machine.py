@@ -129,7 +129,6 @@ class KvStateMachine:
         self.repair_now: Callable[[], None] | None = None
         """Replaces a damaged backend synchronously, or raises ``CorruptLog``. If ``None``, damage stops the node."""
         self._applying = False
-        """Whether an entry is being applied."""
         self.begin(backend)
 
     def limit_overlay(self, max_bytes: int, on_overflow: Callable[[], None]) -> None:
@@ -596,7 +595,6 @@ class KvStateMachine:
 
     @property
     def flushing(self) -> bool:
-        """Whether a batch is being written."""
         return self._frozen is not None
 
     def freeze(self) -> KvBatch:

@@ -88,7 +88,6 @@ class Watches:
             del self._lengths[length]
 
     def notify(self, run: ChangeRun) -> None:
-        """Fire the watches that match these changes."""
         if not self._lengths and not self._of_keys:
             return
         try:

@@ -37,7 +37,6 @@ class CallbackGuard:
             self.report(again)
 
     def fail(self, failed: Callable[[AyderError], None], error: AyderError) -> None:
-        """Call a waiter's ``failed`` method with ``error``."""
         try:
             failed(error)
         except Exception as raised:

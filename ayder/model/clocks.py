@@ -36,7 +36,6 @@ class LogClock:
         self._offset_ns = log_time_ms * _NS_PER_MS - self._boot_ns()
 
     def now_ms(self) -> int:
-        """Return the current log time in milliseconds."""
         return (self._boot_ns() + self._offset_ns) // _NS_PER_MS
 
     def entry_received(self, log_time_ms: int) -> None:

@@ -60,7 +60,6 @@ class Erasure(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def topic_ids(self) -> set[int]:
-        """The ids of the topics that have a partition in ``ends``."""
         return set(map(topic_of, self.ends))
 
 

@@ -106,7 +106,6 @@ class JoinedRecords:
                 self.record_bytes += size
 
     def erase(self, indexes: Iterable[int]) -> None:
-        """Replace records with their erased form (``erasure.py``)."""
         for index in indexes:
             self.erased_sizes.setdefault(index, len(self.keys[index]) + len(self.values[index]))
             self.header_bytes += len(ERASED_HEADERS) - len(self.headers[index])

@@ -123,7 +123,6 @@ def encode_op(op: QueueOp) -> bytes:
 
 
 def set_op_count(body: bytearray, at: int, count: int) -> None:
-    """Overwrite the record count of the encoded operation at byte position ``at``."""
     _COUNT.pack_into(body, at + _COUNT_AT, count)
 
 
@@ -154,7 +153,6 @@ def decode_ops(payload: bytes, position: int, length: int) -> Iterator[QueueOp]:
 
 # -- receipts -----------------------------------------------------------------------------------------------------
 def write_receipts(partition: int, first: int, count: int, lease: int) -> list[bytes]:
-    """Return the receipts for consecutive records of one lease."""
     tail = b"%016x" % (partition << LEASE_BITS | lease)
     return [b"%016x%b" % (offset, tail) for offset in range(first, first + count)]
 

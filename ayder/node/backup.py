@@ -81,7 +81,6 @@ class Backups:
     _taking: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _pinning: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     busy: bool = attrs.field(default=False, init=False)
-    """Whether a backup is being streamed."""
 
     @property
     def possible(self) -> bool:
@@ -247,7 +246,6 @@ class Backups:
             previous = damage
 
     def require_idle(self) -> None:
-        """Raise ``AyderError`` (overloaded) if a backup is being streamed."""
         if self.busy:
             raise AyderError(ErrorCode.OVERLOADED, "another backup of this node is in progress; retry when it has finished")
 

@@ -108,7 +108,6 @@ class NodeClocks:
         self._network = network
 
     def entry_received(self, log_time_ms: int) -> None:
-        """Update the log clock with the log time of an entry received from the leader."""
         if self._had_entries:
             self._log_clock.entry_received(log_time_ms)
         else:
@@ -116,7 +115,6 @@ class NodeClocks:
             self._had_entries = True
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
-        """Register the clock gauges, which are read at each scrape."""
         supply("ayder_log_clock_behind_seconds", lambda: self.behind_ms / 1000)
         supply("ayder_clock_uncounted_seconds", lambda: max(0, self._state.timestamps.uncounted_ms or 0) / 1000)
         supply("ayder_clock_corrections", lambda: self._corrections)
@@ -132,7 +130,6 @@ class NodeClocks:
 
     # -- periodic check -----------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Check the clocks every second until cancelled."""
         while True:
             self.check()
             await self._save_if_due()
@@ -230,7 +227,6 @@ class NodeClocks:
 
     # -- warnings -------------------------------------------------------------------------------------------------
     def warnings(self) -> Iterator[str]:
-        """Yield the clock warnings for ``/ready``."""
         timestamps, behind_ms = self._state.timestamps, self.behind_ms
         if self._log_clock.paused:
             yield (

@@ -141,7 +141,6 @@ class ClusterConversion:
             raise AyderError(ErrorCode.STORAGE_FULL, "the disk is full: free some space before adding nodes")
 
     async def _listen(self, endpoint: PeerEndpoint) -> PeerNetwork:
-        """Create the peer network and start listening on ``endpoint``."""
         assert self._nursery is not None, "the node is not running"
         host, port = endpoint.bind
         try:

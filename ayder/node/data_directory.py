@@ -62,7 +62,6 @@ class DataDirectory:
     """
     start_file: StartFile | None = None
     member_file: MemberFile | None = None
-    """The contents of the ``member`` file, if it exists."""
 
 
 @attrs.frozen
@@ -274,7 +273,6 @@ def load_checkpoint(state: StateMachine, log: LogStore, checkpoints: CheckpointS
 
 
 def older_checkpoint(checkpoints: CheckpointStore, newest: LogIndex) -> LogIndex:
-    """Return the index of the second-newest checkpoint, or 0 if there is none."""
     older = checkpoints.newest_until(newest - 1) if newest else None
     return 0 if older is None else older[0]
 

@@ -66,7 +66,6 @@ def _limit(kind: int, *, hard: bool = False) -> int | None:
 
 
 def memory_limit() -> int:
-    """Return the smallest of physical memory, the cgroup limit and the process's data limit, in bytes."""
     available = platform.memory_bytes()
     return min(available, _limit(resource.RLIMIT_DATA) or available)
 

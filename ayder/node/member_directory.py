@@ -97,7 +97,6 @@ class MemberDirectory:
         self._knows_leaving = False
         """Whether the current addresses include nodes whose removal is not committed yet."""
         self.network = None if endpoint is None else self.new_network(endpoint)
-        """The peer network, or ``None`` while this node is standalone."""
         if endpoint is not None:
             _mark_stored_entries(driver.consensus.log, store)
         self.client_urls: dict[str, str] = {}
@@ -136,7 +135,6 @@ class MemberDirectory:
         return {name: status.erased_index for name, status in self.peer_status().items()}
 
     def connected_versions(self) -> dict[NodeId, int]:
-        """Return the newest protocol version of each peer to which this node is connected."""
         return {name: status.newest_version for name, status in self.peer_status().items() if status.connected}
 
     def peer_status(self) -> Mapping[NodeId, PeerStatus]:
@@ -183,7 +181,6 @@ class MemberDirectory:
         return tuple(address for address in reply.membership.addresses if address.node_id in members)
 
     def no_leader_reasons(self) -> list[str]:
-        """Return the known reasons why this node has no leader, for ``/ready``."""
         removal = self.removal()
         if removal is not None:
             return [removal.message]

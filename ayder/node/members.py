@@ -162,7 +162,6 @@ def parse_address(value: str) -> Address:
 
 
 def bind_address(config: Config) -> Address:
-    """Return the configured address on which this member listens for peers."""
     if config.cluster.join:
         return parse_address(config.cluster.join)
     own = config.cluster.member(config.raft.node_id)
@@ -240,7 +239,6 @@ def member_address(node_id: NodeId, advertise_addr: str, http_addr: str | None, 
 
 # -- repair -----------------------------------------------------------------------------------------------------------
 def stale_directory_message(consensus: Consensus) -> str:
-    """Return the message for a node that was started on a stale data directory."""
     known = consensus.rollback.reason or "its peers remember a newer state of it"
     return f"this node was started on a stale copy of its data directory: {known}."
 

@@ -76,13 +76,11 @@ class BatchWriter:
         self.may_wait = True
         """Whether the poller may briefly block the event loop. It must not if a peer's connection is read by a Trio task."""
         self.last_append_s = 0.0
-        """Duration of the last write and sync, in seconds."""
         self._log = log
         self._source = source
         self._maintenance = maintenance
         self._writer: LogWriter | None = None
         self._is_busy = False
-        """Whether the writer thread is running a call."""
         self._in_flight: Ready | None = None
         """The batch being written, or ``None`` during log maintenance."""
         self._began = 0.0

@@ -19,7 +19,6 @@ MAX_MARKS = 8
 
 
 def mark_of(entry: LogEntry) -> EntryMark:
-    """Return an entry's mark (its index, term and log time), by which the logs of two nodes are compared."""
     return EntryMark(entry.index, entry.term, entry.log_time_ms)
 
 

@@ -79,7 +79,6 @@ class Membership:
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """All voters and learners, including the leader."""
         return _names((*self.voters, *self.outgoing, *self.learners))
 
     def is_voter(self, node_id: NodeId) -> bool:
@@ -91,7 +90,6 @@ class Membership:
         return joint_committed_index(self.voters, self.outgoing, match_index)
 
     def vote(self, granted: Collection[NodeId], rejected: Collection[NodeId] = ()) -> VoteResult:
-        """Return the result of an election with these votes."""
         return joint_vote(self.voters, self.outgoing, granted, rejected)
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:

@@ -65,7 +65,6 @@ class PeerMemory:
         self.hurry()
 
     def reported(self, report: PeerReport) -> None:
-        """Update the record from a peer's report."""
         self.reports[report.sender] = report
         known = self.of(report.sender)
         now = HighWater(report.incarnation, report.starts, report.term, report.confirmed_index)

@@ -164,7 +164,6 @@ class Progress:
 
     # -- flow control ---------------------------------------------------------------------------------------------
     def may_send(self, limits: Limits) -> bool:
-        """Return whether another append may be sent now."""
         if self.is_overdue:
             return True
         if self.state is ProgressState.REPLICATE:
@@ -172,7 +171,6 @@ class Progress:
         return not self.waiting
 
     def sent(self, last_index: LogIndex, size: int, now: int) -> None:
-        """Record that an append up to ``last_index`` was sent."""
         self.last_activity = now
         if self.is_overdue:
             self.is_overdue = False

@@ -22,7 +22,6 @@ class VoteResult(enum.Enum):
 
 
 def majority(voters: int) -> int:
-    """Return the smallest number that is more than half of ``voters``."""
     assert voters > 0, voters
     return voters // 2 + 1
 

@@ -61,7 +61,6 @@ class PendingReads:
             read.released.set()
 
     def applied(self, applied_index: LogIndex) -> None:
-        """Wake the reads whose read index is at most ``applied_index``."""
         for index, applied in self.unapplied:
             if index <= applied_index:
                 applied.set()

@@ -98,7 +98,6 @@ class RollbackCheck:
         self.unrelated.discard(peer)
 
     def cannot_reach(self, peer: NodeId) -> None:
-        """Record a failed attempt to connect to this peer."""
         self._unreachable.add(peer)
 
     # -- replies --------------------------------------------------------------------------------------------------

@@ -167,7 +167,6 @@ class SnapshotSender:
         self._requests.pop(peer, None)
 
     def has_requests(self, peer: NodeId) -> bool:
-        """Return whether this peer has requested snapshot data that has not been sent yet."""
         return bool(self._requests.get(peer))
 
     async def next_chunk(self, peer: NodeId) -> SnapshotChunk | None:
@@ -300,7 +299,6 @@ class SnapshotReceiver:
         """Whether the offer has been passed to consensus and the log is being replaced."""
         self._arriving, self._chunks = trio.open_memory_channel[SnapshotChunk](WINDOW)
         self.installing = False
-        """Whether a snapshot is currently being received or installed."""
         self._lacks_space_at: tuple[LogIndex, str] = (0, "")
         """The index of the last snapshot that did not fit on the disk, and an explanation for the operator."""
 
@@ -445,7 +443,6 @@ class SnapshotReceiver:
         raise _TransferFailed(f"{part.name} failed its checksum twice")
 
     async def _pull(self, index: LogIndex, number: int, part: Part, start: int) -> None:
-        """Download file ``number`` of the snapshot at log index ``index``, from byte ``start`` on, with pipelined requests."""
         received = requested = start
         timeouts = 0
         while received < part.size:
@@ -521,7 +518,6 @@ class SnapshotStreams:
         self.receiver.installed()
 
     async def run(self) -> None:
-        """Run both sides until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sender.run, name="snapshot sender")
             nursery.start_soon(self.receiver.run, name="snapshot receiver")

@@ -13,5 +13,4 @@ __all__ = ["boot_clock_ns", "boot_id", "wall_clock_ms"]
 
 
 def wall_clock_ms() -> int:
-    """Return the milliseconds since the Unix epoch."""
     return time.time_ns() // 1_000_000

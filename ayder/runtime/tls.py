@@ -57,7 +57,6 @@ class TlsSocket:
 
     @property
     def alpn_protocol(self) -> str | None:
-        """The application protocol selected during the handshake, if any."""
         return self._tls.selected_alpn_protocol()
 
     @property

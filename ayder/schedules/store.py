@@ -80,7 +80,6 @@ def is_conflict(error: AyderError) -> bool:
 
 
 def key_of(name: str) -> bytes:
-    """Return the stored KV key of a schedule."""
     return _PREFIX + name.encode()
 
 
@@ -106,7 +105,6 @@ class ScheduleStore:
         return [_decoded(entry) for entry in page.entries], next_after
 
     async def names(self, condition: Callable[[Definition], bool] = lambda _definition: True) -> list[str]:
-        """Return the names of all schedules whose definitions satisfy ``condition``."""
         names: list[str] = []
         after: str | None = ""
         while after is not None:

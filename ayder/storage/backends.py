@@ -49,7 +49,6 @@ def _entry_points() -> dict[str, EntryPoint]:
 
 
 def log_store_names() -> list[str]:
-    """Return the sorted names of all available log stores."""
     return sorted(_entry_points())
 
 

@@ -182,7 +182,6 @@ class Poison:
 
 @contextmanager
 def open_file(files: Files, path: str, *, create: bool = False, write: bool = True) -> Iterator[int]:
-    """Open a file as ``Files.open`` does, yield its descriptor, and close it afterwards."""
     fd = files.open(path, create=create, write=write)
     try:
         yield fd

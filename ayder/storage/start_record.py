@@ -87,7 +87,6 @@ class StartRecord:
     committed_index: int = 0
     """The last entry that this node has synced and knows to be committed."""
     committed_term: int = 0
-    """The term of the entry at ``committed_index``."""
     copied_incarnation: int = 0
     """The value that ``incarnation`` was raised to when the data directory turned out to be an old copy, or 0 if it never did."""
     peers: tuple[tuple[str, PeerRecord], ...] = ()

@@ -121,7 +121,6 @@ class LogWriter:
         self._calls.put(call)
 
     def result(self) -> Any:
-        """Return the finished call's result or raise its exception."""
         self._wakeup.clear()
         result, self._result = self._result, None
         assert result is not None, "no call has finished"

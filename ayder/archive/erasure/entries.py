@@ -128,7 +128,6 @@ class EntryMask:
 
     @property
     def names_keys(self) -> bool:
-        """Whether any KV key is erased."""
         return bool(self._keys)
 
     def ends_before(self, index: LogIndex) -> bool:

@@ -74,7 +74,6 @@ class ErasurePass:
         self.problems: list[str] = []
         """A message for each unreadable object, which may still contain erased data."""
         self.written = 0
-        """The number of objects rewritten."""
 
     def steps(self) -> Iterator[None]:
         """Rewrite the archive without the erased data, yielding after each snapshot file and each batch of log objects.

@@ -19,7 +19,6 @@ from ayder.storage.interface import LogStore
 
 _MIN_SHARE, _MAX_SHARE = 0.04, 0.5
 _MAX_SHARE_BYTES = 256 << 20
-"""The backlog at which packing gets ``_MAX_SHARE``."""
 _SLICE_S = 0.0005
 """Time for which a paced rewrite works between two pauses."""
 _BUSY_S = 0.1

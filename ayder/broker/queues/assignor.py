@@ -27,11 +27,9 @@ class PartitionAssignor:
         """Partitions that are being reassigned, with their next owner. The current owner receives no more records from them."""
 
     def mark_active(self, worker: str, until_ms: int) -> None:
-        """Record that ``worker`` counts as active until at least ``until_ms``."""
         self._active_until[worker] = max(self._active_until.get(worker, 0), until_ms)
 
     def forget(self, worker: str) -> None:
-        """Record that ``worker`` has left."""
         self._active_until.pop(worker, None)
         self._moving = {number: to for number, to in self._moving.items() if to != worker}
 
@@ -40,7 +38,6 @@ class PartitionAssignor:
         return min(self._active_until.values(), default=None)
 
     def may_read(self, worker: str, partition: int) -> bool:
-        """Return whether ``worker``, which owns ``partition``, may receive more records from it."""
         return self._moving.get(partition, worker) == worker
 
     def claims(self, worker: str, owners: Mapping[int, str], now_ms: int, busy: Callable[[int], bool]) -> list[int]:

@@ -108,7 +108,6 @@ class DeadLetterIndex:
         self._partitions.clear()
 
     def topic_of(self, queue: Queue) -> Topic | None:
-        """Return the queue's dead-letter topic, or ``None`` if it has none or the topic does not exist."""
         return self._state.catalogue.by_name.get(queue.settings.dead_letter)
 
     async def count(self, queue: Queue, topic: Topic) -> int | None:

@@ -123,7 +123,6 @@ class LeasedRecord:
 
 
 def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
-    """Iterate over the records of ``page``, all of which are held by ``lease``."""
     offset, partition = page.start_offset, partition_of(page.uid)
     for piece in page.slices:
         run, first, last = piece.cached.run, piece.first, piece.last

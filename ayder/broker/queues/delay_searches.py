@@ -119,7 +119,6 @@ class ErasedDelays(DelaySearch):
     ) -> None:
         super().__init__(state, driver, fetcher, queue, shared)
         self._erasure_index = 0
-        """The log index of the newest erasure that ``_unsearched`` accounts for."""
         self._leased: set[tuple[int, int]] = set()
         """Erased records that a worker holds and may still nack with a delay, as (partition uid, offset)."""
 

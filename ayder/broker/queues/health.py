@@ -129,7 +129,6 @@ class QueueMonitor:
         """The ids of the queues that the current rotation has not reached."""
 
     async def run(self) -> None:
-        """Examine queues in the background until cancelled."""
         while True:
             await trio.sleep(_INTERVAL_S)
             time_slice = TimeSlice()

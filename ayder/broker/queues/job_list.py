@@ -79,7 +79,6 @@ JobPage = tuple[list[ListedJob], Position | None]
 
 
 def state_name(state: RecordState, now_ms: int) -> str:
-    """Return the state under which an unfinished record is listed."""
     if state.lease and state.until_ms > now_ms:
         return LEASED
     if state.attempts:

@@ -83,7 +83,6 @@ class LeasedBatch:
         self.ops: list[QueueOp] = []
         self.count = 0
         self.limit = limit
-        """The maximum number of records."""
         self.incomplete = Incomplete.NO
         """Why due records may have been missed. If the batch is empty and this is not ``NO``, the worker should ask again."""
         self.may_redeliver = False
@@ -170,14 +169,12 @@ class AckAndReceiveWaiter:
 
 
 def empty_batch(incomplete: Incomplete = Incomplete.NO) -> LeasedBatch:
-    """Return the result of a receive that found no records."""
     batch = LeasedBatch(lambda _batch, _all_succeeded: None)
     batch.incomplete = incomplete
     return batch
 
 
 def slice_page(page: Page, first: int, count: int) -> Page:
-    """Return the ``count`` records of ``page`` that start at offset ``first``."""
     if first == page.start_offset and count == page.count:
         return page
     slices = []

@@ -92,7 +92,6 @@ class _Command:
         self.deadline_ns = deadline_ns
         self.done = False
         self.count = 0
-        """Number of operations in the command."""
         self.waiters: list[tuple[OpWaiter, int, int]] = []
         """Each waiter with the start and the exclusive end index of its operations."""
         self.acks: list[_MergedOp] = []

@@ -49,7 +49,6 @@ class Ownership:
         return number in self._assigning or self._partition(number).is_busy(self._driver.clock_ms())
 
     def may_read(self, worker: str, number: int) -> bool:
-        """Return whether ``worker`` may receive records from a partition now."""
         is_owner = self._partition(number).records.owner == worker
         return is_owner and number not in self._assigning and self._assignor.may_read(worker, number)
 

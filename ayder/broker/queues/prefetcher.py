@@ -47,7 +47,6 @@ class Prefetcher:
             self._added.set()
 
     async def run(self) -> None:
-        """Perform the scheduled reads until cancelled."""
         while True:
             while self.pending:
                 uid, (partition, offset) = next(iter(self.pending.items()))

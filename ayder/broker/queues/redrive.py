@@ -153,7 +153,6 @@ class _Redrive:
     _fetcher: Fetcher
     _writer: DeadLetterWriter
     _dispatcher: Dispatcher
-    """The dispatcher of ``_progress``."""
     _group: str
     _topic: Topic
     _progress: Queue

@@ -230,7 +230,6 @@ class SharedPartition:
         return 0 if self._ready else None
 
     def may_have_available(self, now_ms: int) -> bool:
-        """Return whether ``available_range`` might find any records."""
         return bool(self._ready) or (bool(self._heap) and self._heap[0][0] <= now_ms)
 
     def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:

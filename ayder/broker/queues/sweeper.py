@@ -63,7 +63,6 @@ class QueueSweeper:
     _clock_corrected: Callable[[], None]
 
     async def run(self) -> None:
-        """Sweep until cancelled."""
         sweep_at, correction_ms = trio.current_time() + _INTERVAL_S, self._state.timestamps.correction_ms
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _CHECK_S))

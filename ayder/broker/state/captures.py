@@ -42,7 +42,6 @@ class Captures(Generic[S]):
 
     def __init__(self) -> None:
         self.newest = 0
-        """Number of the newest capture."""
         self._open: list[weakref.ref[Capture[S]]] = []
 
     def begin(self) -> Capture[S]:

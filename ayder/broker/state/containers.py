@@ -19,7 +19,6 @@ class _Container(NamedTuple):
     wide: int
 
     def head(self, count: int) -> bytes:
-        """Return the shortest header for a container with ``count`` elements."""
         if count < _SHORT:
             return bytes((self.short | count,))
         return struct.pack(">BH", self.wide, count) if count < 1 << 16 else struct.pack(">BI", self.wide + 1, count)

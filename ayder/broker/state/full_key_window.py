@@ -60,7 +60,6 @@ class IdempotencyWindow:
 
     @property
     def size_bytes(self) -> int:
-        """Estimated memory of all keys held."""
         return self._count * _KEY_BYTES
 
     def generations(self) -> tuple[dict[bytes, Seen], ...]:
@@ -92,19 +91,16 @@ class IdempotencyWindow:
             self._newest = {}
 
     def expire(self, now_ms: int) -> None:
-        """Forget the keys that are older than the window at ``now_ms``."""
         horizon = now_ms - self.window_ms
         while self._count and self.oldest_use().log_time_ms < horizon:
             self.forget_oldest()
 
     def oldest_index(self) -> int | None:
-        """Return the log index of the oldest key held, or ``None`` if there is none."""
         if self._oldest_keys:
             return self._oldest[self._oldest_keys[-1]].log_index
         return next((first.log_index for generation in (*self._settled, self._newest) for first in generation.values()), None)
 
     def oldest_use(self) -> Seen:
-        """Return the first use of the oldest key."""
         if not self._oldest_keys:
             self._begin_generation()
         return self._oldest[self._oldest_keys[-1]]

@@ -75,7 +75,6 @@ class ConsumerGroups:
             self._unshared.discard(group)
 
     def forget_topic(self, topic_id: int) -> None:
-        """Remove the offsets committed in a deleted topic."""
         gone = [(group, uid) for group, offsets in self.committed.items() for uid in offsets if topic_of(uid) == topic_id]
         for group, uid in gone:
             self._forget(group, uid)

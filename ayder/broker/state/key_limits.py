@@ -50,7 +50,6 @@ class KeyLimits:
             self.excess[uid] = size_bytes
 
     def refusal(self) -> AyderError:
-        """Return the error for a new key while the limit is reached."""
         assert self.policy is not None
         return AyderError(
             ErrorCode.MEMORY_FULL,

@@ -74,7 +74,6 @@ _HASHER: Final = blake2b(digest_size=16)
 
 
 def hash_keys(keys: Sequence[bytes]) -> list[bytes]:
-    """Return the hashes under which a window stores these idempotency keys."""
     hashes = []
     for key in keys:
         hasher = _HASHER.copy()
@@ -149,7 +148,6 @@ class CompactWindow:
 
     @property
     def size_bytes(self) -> int:
-        """Estimated memory of all keys held."""
         open_bytes = len(self._open) // _RECORD_BYTES * KEY_BYTES + len(self._open_tail)
         return self._sizes[-1] - self._sizes[0] + open_bytes + (0 if self.older is None else self.older.size_bytes)
 
@@ -193,7 +191,6 @@ class CompactWindow:
         return possible
 
     def oldest_index(self) -> int | None:
-        """Return the log index of the oldest key held, or ``None`` if there is none."""
         if self.older:
             return self.older.oldest_index()
         if not self._count:
@@ -355,7 +352,6 @@ class CompactWindow:
         return () if older is None else older.generations()
 
     def image(self) -> WindowImage | None:
-        """Return an immutable image of the compact keys, or ``None`` if there are none."""
         return WindowImage(self._count, (*self._pages, bytes(self._open + self._open_tail))) if self._count else None
 
     def load(self, image: WindowImage) -> None:

@@ -44,7 +44,6 @@ _ACK: Final = int(QueueOpKind.ACK)
 _READS: Final = (int(QueueOpKind.PARK), int(QueueOpKind.SKIP))
 """Operations that read records without leasing them."""
 _CONTROLS: Final = frozenset((QueueOpKind.PAUSE, QueueOpKind.CANCEL, QueueOpKind.RUN_NOW, QueueOpKind.NOTE_FAILURE))
-"""Operations that ``_control`` applies."""
 MAX_FAILURES: Final = 20_000
 """Number of failure reasons that a queue keeps, divided equally among its partitions."""
 
@@ -153,7 +152,6 @@ class QueueTable:
         return QueueChanged(queue.queue_id)
 
     def delete(self, command: DeleteQueue) -> QueueChanged | AyderError:
-        """Delete a queue, including its settings and leases."""
         queue = self.by_id.get(command.queue_id)
         if queue is None:
             return _queue_deleted()
@@ -298,13 +296,11 @@ class QueueTable:
                 queue.growths.append(ends)
 
     def add_partitions(self, partitions: Sequence[Partition], groups: ConsumerGroups) -> None:
-        """Extend a topic's queues to its new partitions."""
         for partition in partitions:
             for queue in self.of_topic.get(topic_of(partition.uid), ()):
                 _start_partition(queue, partition, groups)
 
     def forget_topic(self, topic_id: int) -> None:
-        """Remove the queues of a deleted topic."""
         for queue in list(self.of_topic.get(topic_id, ())):
             self._remove(queue)
 

@@ -63,11 +63,9 @@ class RemovedRecords:
             self.forget(group, partition.uid)
 
     def forget(self, group: str, uid: int) -> None:
-        """Drop the count of a group that no longer reads the partition."""
         self._counts.pop((group, uid), None)
 
     def forget_deleted(self, exists: Callable[[str, int], bool]) -> None:
-        """Drop the counts for which ``exists(group, uid)`` is false."""
         self._counts = {key: count for key, count in self._counts.items() if exists(*key)}
 
     def _store(self, group: str, partition: Partition, removed: int) -> None:

@@ -21,7 +21,6 @@ _UNFINISHED_ESCAPE: Final = re.compile(r"%[0-9A-Fa-f]?$")
 
 
 def prefix_warnings(prefixes: Iterable[str], routes: Sequence[Route]) -> tuple[str, ...]:
-    """Return one warning for each prefix, listing the endpoints that it exposes."""
     return tuple(_warning(prefix, exposed_routes(prefix, routes)) for prefix in prefixes)
 
 

@@ -32,7 +32,6 @@ _MAX_ID_DIGITS: Final = 18
 
 
 def required_scope(match: Match) -> tuple[str, str | None]:
-    """Return the action and the resource that a matched route requires."""
     scope = match.route.scope
     assert scope is not None
     resource = scope.resource if scope.parameter is None else match.parameters[scope.parameter].decode("utf-8", "replace")

@@ -94,7 +94,6 @@ class HeadTemplates:
         self._authenticated.budget = self._anonymous.budget = COMPILATIONS_PER_TICK
 
     def find(self, signature: Signature) -> HeadTemplate | None:
-        """Return the template with this signature, if there is one."""
         return self._authenticated.templates.get(signature) or self._anonymous.templates.get(signature)
 
     def learn(self, signature: Signature, head: bytes, request: Request, *, keep_alive: bool) -> None:

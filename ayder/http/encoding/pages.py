@@ -99,18 +99,15 @@ def page_fields(page: Page, committed: int | None, extra: bytes = b"") -> bytes:
 
 
 def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = b"") -> bytes:
-    """Encode a page as one JSON object, with ``messages`` and the fields from ``page_fields``."""
     return render([page], JSON, b64=b64, fields=page_fields(page, committed, extra))
 
 
 def render_ndjson(page: Page, *, b64: bool) -> bytes:
-    """Encode a page as NDJSON, with one record per line."""
     lines = _cached_lines(page, b64=b64)
     return _encoder.encode_lines(_messages(page.slices, b64=b64)) if lines is None else lines + b"\n"
 
 
 def encode_messages(page: Page, *, b64: bool) -> list[bytes]:
-    """Return the JSON of each record, in offset order."""
     return render_ndjson(page, b64=b64).split(b"\n")[:-1]
 
 
@@ -255,7 +252,6 @@ def _header_text(value: bytes) -> str:
 
 
 def render_binary(page: Page) -> bytes:
-    """Encode a page as binary frames, one for each run (a batch of one partition's records)."""
     return b"".join(binary_parts(page.slices))
 
 

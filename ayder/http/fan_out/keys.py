@@ -77,7 +77,6 @@ class Watchers:
         return hub
 
     def leave(self, hub: Hub) -> None:
-        """Remove a watcher."""
         hub.subscribers -= 1
         self.subscribers -= 1
         if not hub.subscribers:

@@ -121,11 +121,9 @@ class BatchCache(Generic[K, S]):
         self._bytes = 0
 
     def get(self, key: K) -> EventBatch[S] | None:
-        """Return the cached batch for ``key``, or ``None``."""
         return self._batches.get(key)
 
     def add(self, key: K, batch: EventBatch[S]) -> None:
-        """Cache a batch, unless ``key`` is already cached."""
         if key in self._batches:
             return
         self._batches[key] = batch

@@ -131,7 +131,6 @@ class FanOut:
         return joined
 
     def leave(self, hub: Hub[Any, Any]) -> None:
-        """Remove a subscriber."""
         hub.subscribers -= 1
         self.subscribers -= 1
         if not hub.subscribers and self._hubs.get(hub.uid) is hub:

@@ -150,7 +150,6 @@ class Producer:
 
     # -- blocks ---------------------------------------------------------------------------------------------------
     def send_if_full(self) -> None:
-        """Send the collected records to the node if they are large."""
         if self._shared.block.size_bytes >= _FULL_BLOCK_BYTES:
             self._send_block()
 

@@ -30,7 +30,6 @@ def live_partition(context: Context, topic: Topic, number: int) -> Partition:
 
 
 def consumer_groups(context: Context, topic: Topic) -> ConsumerGroups:
-    """Return the table that holds the offsets committed in a topic."""
     return context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
 
 

@@ -63,7 +63,6 @@ class BodyFormats:
     def _handle_compressed(
         self, route: Route, coding: str, context: Any, request: Request, parameters: tuple[bytes, ...]
     ) -> HandlerResult:
-        """Decompress the body, then call the handler of ``route``."""
         compressed = request.body
         if compressed or route.body is not Body.CONTROL:  # some clients send the header even without a body
             content = decompress_small(coding, compressed)

@@ -78,7 +78,6 @@ class FollowerReads:
             self._added.set()
 
     async def run(self, forwarder: Forwarder) -> None:
-        """Report reads until cancelled."""
         while True:
             self._added = trio.Event()
             await self.report(forwarder)

@@ -83,7 +83,6 @@ class LeaderProbe:
             await self._finished.wait()
 
     async def run(self, forwarder: Forwarder) -> None:
-        """Probe the leader on request, until cancelled."""
         while True:
             await self._wanted.wait()
             if (leader := self._leader()) is not None:

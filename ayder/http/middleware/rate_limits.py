@@ -112,7 +112,6 @@ class RateLimiter:
         self._usage: dict[str, Usage] = {}
 
     def usage_of(self, principal: Principal, now_s: float) -> Usage | None:
-        """Return the usage of a token, or ``None`` if it has no limits."""
         if (principal.requests_per_second is None and principal.daily is None) or not self.enabled:
             return None
         usage = self._usage.get(principal.name)
@@ -129,7 +128,6 @@ def _rate_limited(message: str, *, retry_after: int, limit: int, reset: int) -> 
 
 
 def rate_headers(limit: int, remaining: int, reset: int) -> Headers:
-    """Return the rate limit headers: requests allowed, requests remaining, and the reset time in Unix seconds."""
     return (
         (b"x-ratelimit-limit", b"%d" % limit),
         (b"x-ratelimit-remaining", b"%d" % remaining),

@@ -122,7 +122,6 @@ OPERATIONS: Final[dict[str, tuple[type, Operation]]] = {
     "CancelMessageMoveTask": (requests.CancelMoveTask, _write(moving.cancel_move_task)),
     "ListMessageMoveTasks": (requests.ListMoveTasks, _read(moving.list_move_tasks)),
 }
-"""The body type and the handler of each supported operation."""
 
 
 def handle(context: Context, request: Request, queue_name: str) -> HandlerResult:

@@ -55,7 +55,6 @@ class SqsError(AyderError):
         return "Sender" if self.status < 500 else "Receiver"
 
     def batch_entry(self, entry_id: str) -> dict[str, object]:
-        """Return this error as an element of a batch response's ``Failed`` list."""
         return {"Id": entry_id, "SenderFault": True, "Code": self.query_code, "Message": self.message}
 
 
@@ -76,7 +75,6 @@ def no_such_queue() -> SqsError:
 
 
 def translated(error: AyderError) -> SqsError:
-    """Return the SQS error that corresponds to any error."""
     if isinstance(error, SqsError):
         return error
     if error.code in (ErrorCode.TOPIC_NOT_FOUND, ErrorCode.GROUP_NOT_FOUND):
@@ -99,7 +97,6 @@ def retry_headers(error: AyderError) -> Headers:
 
 
 def render(error: AyderError) -> Response:
-    """Return the JSON response for any error."""
     sqs = translated(error)
     body = {"__type": f"com.amazonaws.sqs#{sqs.name}", "message": sqs.message, "outcome": error.code.outcome.value}
     return response(body, sqs.status, ((b"x-amzn-query-error", f"{sqs.query_code};{sqs.fault}".encode()), *retry_headers(error)))

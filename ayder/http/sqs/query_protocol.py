@@ -133,7 +133,6 @@ def _map_entry(name: str, entry: Any, key_field: str) -> tuple[str, Any]:
 
 # -- responses ----------------------------------------------------------------------------------------------------
 def response(action: str, body: object) -> Response:
-    """Return the XML response to ``action``, given the body of its JSON response."""
     result, identifier = "", request_id()
     if action not in _WITHOUT_RESULT:
         content = "".join(_members(action, msgspec.to_builtins(body)))
@@ -143,7 +142,6 @@ def response(action: str, body: object) -> Response:
 
 
 def render_error(error: AyderError) -> Response:
-    """Return the XML response for any error."""
     sqs, identifier = translated(error), request_id()
     message = sqs.message
     if sqs.name == "QueueDoesNotExist":

@@ -17,10 +17,8 @@ _encode = msgspec.json.Encoder().encode
 
 
 def request_id() -> bytes:
-    """Return a new request id, in the form of a UUID."""
     return _REQUEST_ID % next(_requests)
 
 
 def response(body: object, status: int = 200, headers: Headers = ()) -> Response:
-    """Return a response with ``body`` encoded as JSON."""
     return Response(status, _encode(body), _CONTENT_TYPE, ((b"x-amzn-requestid", request_id()), *headers))

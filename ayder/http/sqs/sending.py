@@ -169,7 +169,6 @@ def _idempotency_key(*parts: bytes) -> bytes:
 
 # -- appending ----------------------------------------------------------------------------------------------------
 def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> HandlerResult:
-    """Append the messages, and respond with ``result`` once they are committed."""
     if queue.topic.schema is None:
         return _append(call, queue, messages, result)
 

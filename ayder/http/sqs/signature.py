@@ -54,7 +54,6 @@ class _Credential(NamedTuple):
 
 
 def hash_body(body: bytes) -> bytes:
-    """Return the SHA-256 of a body, in hex."""
     return hashlib.sha256(body).hexdigest().encode()
 
 

@@ -78,7 +78,6 @@ class Exchange(msgspec.Struct, eq=False):
             raise self.error
 
     def ignore_changes(self) -> None:
-        """Remove the ``changed`` callback."""
         self.changed = _nothing
 
     def abort(self, reason: str = "the request was cancelled") -> None:

@@ -122,7 +122,6 @@ class ConnectionPool:
         return Response(exchange.status, exchange.take()[:max_body], content_type, tuple(exchange.headers))
 
     def close_expired(self) -> None:
-        """Close the connections that have been idle for ``max_idle_s``."""
         now = trio.current_time()
         for connection in [connection for connection, expires in self._idle.items() if expires <= now]:
             connection.close()

@@ -46,7 +46,6 @@ class Hooks:
 
 
 def secret_paths(config: WebhooksConfig) -> list[str]:
-    """Return the paths of all files that ``read_hooks`` reads."""
     inbound = [path for hook in config.in_ for path in hook.secret_files]
     return inbound + [path for hook in config.out for path in (*hook.secret_files, hook.authorization_file) if path]
 

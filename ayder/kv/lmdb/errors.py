@@ -65,12 +65,10 @@ def is_ambiguous(error: Exception) -> bool:
 
 
 def storage_full_error(directory: str, number: int | None) -> StorageFull:
-    """Return the ``StorageFull`` error for the errno ``number``."""
     return StorageFull(f"{directory} cannot be written: {os.strerror(number or 0)}")
 
 
 def translate_open_error(directory: str, error: Exception) -> KvDamaged | StorageFull | KvNotOpened:
-    """Translate an ``lmdb.Error`` or ``OSError`` from opening the store into the exception to raise."""
     if type(error).__name__ in _DAMAGE:
         return KvDamaged(f"{directory}: {error}")
     number = (error.errno or 0) if isinstance(error, OSError) else _system_error(error)

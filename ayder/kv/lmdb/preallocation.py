@@ -145,7 +145,6 @@ def _free_bytes(directory: str) -> int:
 
 
 def is_out_of_space(path: str) -> bool:
-    """Return whether the file cannot be extended for lack of space."""
     try:
         file = DataFile(path)
         try:

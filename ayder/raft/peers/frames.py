@@ -93,7 +93,6 @@ class Frames:
 
     @property
     def buffered_bytes(self) -> int:
-        """The number of buffered bytes of the incomplete frame."""
         return len(self._partial)
 
     def receive(self, data: bytes, decode: Callable[[int, memoryview], _Decoded | None]) -> list[_Decoded]:
@@ -194,7 +193,6 @@ class Body:
 
     @property
     def left(self) -> int:
-        """The number of unread bytes."""
         return len(self._view) - self._at
 
     def end(self) -> None:

@@ -131,7 +131,6 @@ class InboundPeers:
         poller: Poller | None = None,
     ) -> None:
         self.refused = 0
-        """The number of rejected connections."""
         self._oldest_version = OLDEST_VERSION
         self._node_id = node_id
         self.cluster_id = cluster_id
@@ -175,7 +174,6 @@ class InboundPeers:
                 )
 
     def forget(self, peer: NodeId) -> None:
-        """Close the connection of a peer that was removed from the cluster."""
         if peer in self._current:
             self._current[peer].end("the peer is no longer a cluster member")
 
@@ -317,7 +315,6 @@ class InboundPeers:
                 logger.info("the connection from %s ended: %s", sender, connection.end_reason or "this node is stopping")
 
     async def _read(self, connection: _Connection) -> None:
-        """Read the connection and deliver its messages until it ends."""
         connection.heard_at = trio.current_time()
         io = non_blocking_io(connection.stream)
         self._handle(connection)

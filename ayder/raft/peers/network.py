@@ -217,11 +217,9 @@ class PeerNetwork:
         return list(self._outbound)
 
     def host_of(self, peer: NodeId) -> str:
-        """Return the host at which a peer listens, or ``""`` if it is not a member."""
         return self._addresses[peer][0] if peer in self._addresses else ""
 
     def source_addresses(self) -> list[str]:
-        """Return the IP address of each peer that has a connection to this node."""
         return [origin.rpartition(":")[0] for origin in self._inbound.origins()]
 
     def is_connected_to_us(self, peer: NodeId) -> bool:

@@ -94,7 +94,6 @@ class OutboundPeer:
         self._queue: deque[tuple[int, list[bytes]]] = deque()
         """Encoded messages, each as its total size and its buffers."""
         self._may_append = False
-        """Whether ``next_append`` may return an append."""
         self._work = trio.Event()
         """Set to wake the sending task."""
         self._read_append: Callable[[], Awaitable[Message | None]] | None = None
@@ -211,7 +210,6 @@ class OutboundPeer:
             await self._reachable.wait()
 
     async def _connect_once(self) -> None:
-        """Try to connect, and serve the connection until it ends."""
         with trio.CancelScope() as self._attempt:
             self._reachable = trio.Event()
             try:

@@ -148,7 +148,6 @@ class Chunk:
 
     @cached_property
     def log_times(self) -> array[int]:
-        """The log time of each record."""
         return self._sums(_LOG_TIMES)
 
     def positions(self, bytes_before: int) -> list[int]:

@@ -67,7 +67,6 @@ assert (_BLOCK_HEADER.size, _COMMAND_HEADER.size) == (BLOCK_HEADER_BYTES, COMMAN
 
 
 def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
-    """Return the size in bytes of the segment's record runs (batches) that are still retained."""
     return count_retained(segment, log_starts).run_bytes
 
 
@@ -287,7 +286,6 @@ def rewrite_into(
 
 
 def packs(segments: Sequence[SealedSegment], packing: Packing) -> bool:
-    """Return whether a rewrite of these segments is packed."""
     return packing.is_on or any(segment.trailer.packed for segment in segments)
 
 

@@ -61,7 +61,6 @@ class Part(NamedTuple):
 
     position: int
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
-    """The number of elements."""
     crc: int
     """The checksum of the whole footer index, including its page checksums."""
     length: int
@@ -109,7 +108,6 @@ class Trailer:
         return self.last_index or self.first_index - 1
 
     def encode(self) -> bytes:
-        """Return the encoded trailer, including its checksum."""
         version = PACKED_VERSION if self.packed else FORMAT_VERSION
         body = _TRAILER.pack(
             _MAGIC, version, self.flags, self.segment_id, self.first_index, self.last_index,
@@ -172,7 +170,6 @@ def corrected_trailer(files: Files, path: str) -> Trailer | None:
 
 
 def _salt(own_chain: int, part: int, page: int) -> int:
-    """Return the seed of a footer page's checksum, from the segment's data checksum and the numbers of the index and page."""
     # The part number goes in the top 4 of the 32 bits, where page numbers do not reach.
     return (own_chain + (part << 28) + page) & 0xFFFFFFFF
 
@@ -236,7 +233,6 @@ def page_of(part: int, element: int) -> int:
 
 
 def part_bytes(part: int, count: int) -> int:
-    """Return the stored size of a footer index with ``count`` elements."""
     if not count:
         return 0
     position, length, _ = page_span(Part(0, count, 0, 0), part, page_of(part, count - 1))
@@ -244,7 +240,6 @@ def part_bytes(part: int, count: int) -> int:
 
 
 def part_count(part: int, length: int) -> int:
-    """Return the number of elements in a footer index whose stored size is ``length``."""
     pages, rest = divmod(length, _PAGE_BYTES)
     return pages * (_PAGE_CAPACITY // ELEMENT_BYTES[part]) + rest // ELEMENT_BYTES[part]
 

@@ -70,7 +70,6 @@ def encode_hard_state(seed: int, last_index: int, state: HardState) -> tuple[byt
 
 
 def decode_hard_state(term: int, payload: bytes) -> HardState:
-    """Return the Raft hard state (term and vote) stored in a frame with this term and payload."""
     return HardState(term, payload.decode() or None)
 
 

@@ -50,7 +50,6 @@ def _count(segment: SealedSegment, directory: Iterable[PartitionEnd], log_starts
 
 
 def _subtract(retained: Retained, segment: SealedSegment, end: PartitionEnd, old_start: int, new_start: int) -> None:
-    """Subtract the runs that a partition loses when its log start moves from ``old_start`` to ``new_start``."""
     first, stop = _deleted_runs(segment, end, old_start), _deleted_runs(segment, end, new_start)
     retained.runs -= stop - first
     for words in segment.slices(RUNS, end.first_run + first, stop - first):

@@ -72,7 +72,6 @@ def first_retained(table: RunTable, log_start: int) -> int:
 
 
 def first_at_time(table: RunTable, time_ms: int) -> int:
-    """Return the number of the first record run with a log time of at least ``time_ms``, or else ``table.count``."""
     return bisect_left(range(table.count), time_ms, key=lambda i: table.word(i, LOG_TIME_MS))
 
 

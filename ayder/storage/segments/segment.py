@@ -63,13 +63,11 @@ def segment_name(segment_id: int) -> str:
 
 
 def segment_id_of(name: str) -> int | None:
-    """Return the segment ID in a file name, or ``None`` if it is not a segment's name."""
     match = _NAME.fullmatch(name)
     return int(match[1], 16) if match else None
 
 
 def segment_id_in(text: str) -> int | None:
-    """Return the ID of the segment that a description of damage names, or ``None`` if it names none."""
     match = _NAME.search(text)
     return int(match[1], 16) if match else None
 
@@ -206,7 +204,6 @@ class UnsealedSegment:
                 self.runs[uid] = packed[RUN_ENTRY_BYTES * first :]  # readers continue with the old buffer
 
     def forget_partition(self, uid: int) -> None:
-        """Drop a deleted partition's record runs from the offset index."""
         if packed := self.runs.pop(uid, None):
             self.forgotten_bytes += _total_length(packed)
 

@@ -90,7 +90,6 @@ class _Version(msgspec.Struct):
 
 
 def make_backup_manifest(manifest: Manifest, *, release: str, created_ms: int, node_id: str, clustered: bool) -> BackupManifest:
-    """Build a backup's manifest from the manifest of the snapshot that the backup contains."""
     return BackupManifest(
         format=FORMAT_VERSION,
         release=release,
@@ -284,7 +283,6 @@ class Archive:
             yield self._files.pread(self._fd, min(_READ_BYTES, place.part.size - at), place.position + at)
 
     def size_of(self, name: str) -> int:
-        """Return the size in bytes of the backed-up file ``name``."""
         return self.places[name].part.size
 
     def read(self, name: str, length: int, position: int) -> bytes:

@@ -37,7 +37,6 @@ from ayder.storage.interface import Scrub, StorageFull
 
 FORMAT_VERSION = 1
 KEPT = 2
-"""Number of checkpoints to keep."""
 
 _MAGIC = b"AYCK"
 _HEADER = struct.Struct("<HHIQQ")
@@ -49,7 +48,6 @@ _NAME = re.compile(r"checkpoint-([0-9a-fA-F]{16})\.ckp")
 
 
 def checkpoint_name(index: LogIndex) -> str:
-    """Return the file name of the checkpoint at ``index``."""
     return f"checkpoint-{index:016x}.ckp"
 
 
@@ -213,7 +211,6 @@ def write_checkpoint(index: LogIndex, state: bytes, keys_mark: int = 0) -> bytes
 
 
 def read_keys_mark(data: bytes) -> int:
-    """Return the KV fingerprint (``CheckpointStore.keys_mark``) from a checkpoint file's contents or header."""
     return int(_HEADER.unpack_from(data, PREFIX_BYTES)[2])
 
 

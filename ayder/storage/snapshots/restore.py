@@ -60,7 +60,6 @@ class NotEmpty(Exception):
 
 
 def refuse_unfinished(data_directory: str, files: Files = REAL_FILES) -> None:
-    """Raise ``CorruptLog`` if a restore into the directory was interrupted."""
     if RESTORING in files.listdir(data_directory):
         raise CorruptLog(f"a restore into {data_directory} was not finished; empty the directory and restore again")
 

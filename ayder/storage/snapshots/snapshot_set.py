@@ -53,7 +53,6 @@ _READ_BYTES = 1 << 20
 
 
 def is_segment(name: str) -> bool:
-    """Return whether a path within a data directory is that of a log segment."""
     return name.startswith(f"{LOG}/seg-")
 
 
@@ -266,7 +265,6 @@ class SnapshotSets:
 
 
 def _require_intact(names: Iterable[tuple[str, int]], known_damage: KnownDamage) -> None:
-    """Raise ``CorruptLog`` if one of a snapshot's segments is known to be damaged."""
     for name, _ in names:
         if is_segment(name) and (damage := known_damage.files.get(name.removeprefix(f"{LOG}/"))):
             raise CorruptLog(f"{name} is damaged: {damage}")

@@ -68,7 +68,6 @@ _decode_cursor = msgspec.msgpack.Decoder(tuple[int, JobId]).decode
 
 
 def positions_of(jobs: Sequence[JobId]) -> list[Position]:
-    """Return the positions of ``jobs`` in order, without duplicates."""
     return sorted({Position(job.partition, job.offset) for job in jobs})
 
 

@@ -188,7 +188,6 @@ class SettleResponse(Deferred):
 
 
 def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:
-    """Return the receipts that were rejected, each with the reason."""
     if not any(outcomes):
         return []
     return [
@@ -215,7 +214,6 @@ def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
 
 
 def refusal(partition: int, lease: int, offset: int, reason: str) -> dict[str, str]:
-    """Return the element of a response's ``refused`` field for one rejected receipt."""
     return {"receipt": write_receipts(partition, offset, 1, lease)[0].decode(), "reason": reason}
 
 
