@@ -136,7 +136,7 @@ def test_the_dashboard_is_laid_out() -> None:
     } <= titles
 
 
-METRIC = re.compile(r"\b(?:ayder|process|ramforge|python)_[a-z0-9_]+|\bup(?=\{job="\$)")
+METRIC = re.compile(r"\b(?:ayder|process|ramforge|python)_[a-z0-9_]+|\bup(?=\{job=.\$)")
 TARGET_LABELS = {"job", "cluster", "namespace", "instance"}
 
 
