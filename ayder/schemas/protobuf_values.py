@@ -192,11 +192,11 @@ def _scalar(field: descriptor.FieldDescriptor) -> Converter | None:
     if field.type == _Field.TYPE_BYTES:
         return lambda value: base64.b64encode(value).decode()
     if field.cpp_type == _Field.CPPTYPE_FLOAT:
-        return lambda value: _floating(shortest_decimal(value))
-    return _floating if field.cpp_type == _Field.CPPTYPE_DOUBLE else None
+        return lambda value: json_number(shortest_decimal(value))
+    return json_number if field.cpp_type == _Field.CPPTYPE_DOUBLE else None
 
 
-def _floating(value: float) -> float | str:
+def json_number(value: float) -> float | str:
     """Return the number, or a string for infinities and NaN, which JSON cannot represent."""
     if math.isfinite(value):
         return value

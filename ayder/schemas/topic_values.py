@@ -19,12 +19,13 @@ import msgspec
 from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.avro.encoder import encode_avro
+from ayder.schemas.avro.encoder import AvroEncoder
 from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size, in_worker
 from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
 from ayder.schemas.protobuf import ProtobufCodec
+from ayder.schemas.protobuf_values import json_number
 from ayder.schemas.registry_codecs import Schemas, codec_of
 from ayder.schemas.subjects import Registered
 
@@ -36,7 +37,7 @@ _LONG_NAME_CHARACTERS: Final = 250
 _NAME_DELIMITERS: Final = re.compile('[";]')
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
 _validate = msgspec.json.Decoder(msgspec.Raw).decode
-_encode = msgspec.json.Encoder(decimal_format="number").encode
+_to_json = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def registered_for(registry: Schemas, schema: TopicSchema) -> Registered:
@@ -73,26 +74,46 @@ def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> lis
     ]
 
 
-async def from_json(schema: TopicSchema, writer: Registered, payload: bytes) -> bytes:
-    """Return the value to store for a JSON payload, in the topic's encoding and framing. Raises ``Undecodable``."""
-    if len(payload) > MAX_VALUE_BYTES:
-        raise Undecodable(f"the value has {len(payload)} bytes, but at most {MAX_VALUE_BYTES} can be encoded")
-    return await in_worker(partial(_stored_value, schema, writer, payload))
+async def from_json(schema: TopicSchema, writer: Registered, payload: bytes, *, is_decoded: bool = False) -> bytes:
+    """Return the value to store for one JSON payload. See ``plain_encoder``."""
+    return await in_worker(lambda: plain_encoder(schema, writer, is_decoded=is_decoded)(payload))
 
 
-def _stored_value(schema: TopicSchema, writer: Registered, payload: bytes) -> bytes:
-    content, is_binary = writer.content, schema.encoding == "binary"
-    header, value = header_for(writer.id), payload
-    if not is_binary:
-        codec_of(content, Decode(type=content.type, encoding="json", apply_defaults=True)).decode(payload)  # only validates
+def plain_encoder(schema: TopicSchema, writer: Registered, *, is_decoded: bool = True) -> Callable[[bytes], bytes]:
+    """Return a function that converts JSON, as an export has it, to the topic's encoding and framing, or raises ``Undecodable``.
+
+    Unless ``is_decoded`` is set, a payload that is already valid in a topic's JSON encoding is kept. That matters for Avro's
+    bytes, which are Latin-1 in that encoding and Base64 in an export.
+    """
+    content, header = writer.content, header_for(writer.id)
+    convert: Callable[[bytes], bytes]
     if content.type == "proto":
         codec = ProtobufCodec(content.compiled, message_name=content.message, encoding="json")
         header += encode_message_indexes(codec.message_indexes())
-        if is_binary:
-            value = codec.to_binary(payload)
-    elif is_binary:
-        value = encode_avro(content.text, payload)
-    return header + value if schema.framing == "confluent" else value
+        convert = codec.to_binary if schema.encoding == "binary" else partial(_validated, codec)
+    else:
+        avro = AvroEncoder(content.text, is_decoded=is_decoded)
+        convert = avro.to_binary if schema.encoding == "binary" else avro.to_json
+        if schema.encoding != "binary" and not is_decoded:
+            convert = partial(_validated, codec_of(content, Decode(encoding="json", apply_defaults=True)), otherwise=convert)
+
+    def encode(payload: bytes) -> bytes:
+        if len(payload) > MAX_VALUE_BYTES:
+            raise Undecodable(f"the value has {len(payload)} bytes, but at most {MAX_VALUE_BYTES} can be encoded")
+        return header + convert(payload) if schema.framing == "confluent" else convert(payload)
+
+    return encode
+
+
+def _validated(codec: Codec, payload: bytes, otherwise: Callable[[bytes], bytes] | None = None) -> bytes:
+    """Return the payload if ``codec`` accepts it, or else as ``otherwise`` converts it."""
+    try:
+        codec.decode(payload)
+    except Undecodable:
+        if otherwise is None:
+            raise
+        return _validated(codec, otherwise(payload))
+    return payload
 
 
 def is_single_line_json(values: list[bytes]) -> bool:
@@ -180,6 +201,21 @@ class TopicValues:
         with suppress(SpecRefused):
             return await build_codec(decode, "schema", self._registry, options)
         return None
+
+
+def _encode(value: object) -> bytes:
+    """Encode a decoded value. NaN and the infinities become strings, where msgspec would write ``null``."""
+    text = _to_json(value)
+    may_have_some = b"null" in text and ("nan" in (shown := repr(value)) or "inf" in shown)
+    return _to_json(_with_json_numbers(value)) if may_have_some else text
+
+
+def _with_json_numbers(value: object) -> object:
+    if isinstance(value, dict):
+        return {name: _with_json_numbers(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return list(map(_with_json_numbers, value))
+    return json_number(value) if isinstance(value, float) else value
 
 
 def _encode_within_limit(value: object) -> bytes:

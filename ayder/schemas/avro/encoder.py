@@ -1,9 +1,9 @@
-"""Encodes JSON values as binary Avro.
+"""Encodes JSON values as Avro, in its binary or its JSON encoding.
 
 It accepts the *plain* values that ``codec.py`` returns, so that a decoded value can be edited and produced again: Base64 for
 bytes, numbers for decimals and ISO 8601 for dates and times. Dates and times may also be their underlying integers. A union
-value is written as ``{"branch": value}`` or as the bare value, which takes the first branch that fits. Nothing is rounded
-except to ``float`` and ``double``.
+value is written as ``{"branch": value}`` or as the bare value, which takes the first branch that fits, if possible without
+rounding. Nothing is rounded except to ``float`` and ``double``.
 
 fastavro's writer is not used, because it ignores unknown fields, rounds times and does not say where a value is wrong. See the
 Avro specification 1.12, "Binary Encoding".
@@ -18,11 +18,18 @@ import re
 import struct
 import uuid
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ayder.schemas.avro.logical_types import DURATION_FIELDS, FRACTION_DIGITS, LOCAL_EPOCH, LogicalType, logical_type
+from ayder.schemas.avro.logical_types import (
+    DURATION_FIELDS,
+    FRACTION_DIGITS,
+    LOCAL_EPOCH,
+    LogicalType,
+    converter_for,
+    logical_type,
+)
 from ayder.schemas.avro.names import branch_name, definitions, kind_of, resolved, unqualified
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.confluent import zigzag
@@ -34,32 +41,62 @@ _MAX_DECIMAL_DIGITS: Final = 1200
 _MAX_SHOWN_CHARACTERS: Final = 100
 _INTEGER_BITS: Final = {"int": 32, "long": 64}
 _FRACTION: Final = re.compile(r"[.,](\d+)")
+_NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
+_KINDS_BY_JSON_TYPE: Final[dict[type, tuple[str, ...]]] = {
+    int: ("int", "long", "float", "double"),
+    Decimal: ("float", "double"),
+    str: ("string", "bytes", "fixed", "enum"),
+    dict: ("record", "map"),
+}
 _decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
+_encode_json = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def encode_avro(schema_text: str, payload: bytes) -> bytes:
-    """Encode a JSON payload with a registered schema, or raise ``Undecodable`` with the path of the mismatch."""
-    json_of(payload)  # checks the syntax and the limits
-    schema = checked_schema(schema_text)
-    try:
-        value = _decode_exactly(payload)
-    except (msgspec.DecodeError, ArithmeticError) as error:
-        raise Undecodable("a number is out of range") from error
-    return _Encoder(schema).encode(schema, value, "$", is_default=False)
+    """Encode a single JSON payload as binary Avro."""
+    return AvroEncoder(schema_text).to_binary(payload)
 
 
-class _Encoder:
-    """Encodes one value.
+class _Encoded(NamedTuple):
+    """A value in both of Avro's encodings."""
+
+    binary: bytes
+    json: Any
+
+
+class AvroEncoder:
+    """Encodes JSON payloads with one schema. A mismatch raises ``Undecodable`` with its path.
 
     ``is_default`` is true within a field's default. Defaults come from the schema, so they use Avro's own JSON encoding: bytes
     are Latin-1 instead of Base64, and logical types are written as their underlying type.
     """
 
-    def __init__(self, schema: Any) -> None:
-        self._definitions = definitions(schema)
+    def __init__(self, schema_text: str, *, is_decoded: bool = False) -> None:
+        """With ``is_decoded``, payloads come from a decoder, so a union prefers the branch that decodes to the same JSON."""
+        self._schema = checked_schema(schema_text)
+        self._definitions = definitions(self._schema)
+        self._is_decoded = is_decoded
         self._steps = 0
+        self._changes = 0
+        """Number of values so far that would decode to something else. Unions use it to choose a branch."""
 
-    def encode(self, schema: Any, value: Any, path: str, *, is_default: bool) -> bytes:
+    def to_binary(self, payload: bytes) -> bytes:
+        return self._payload(payload).binary
+
+    def to_json(self, payload: bytes) -> bytes:
+        """Return Avro's JSON encoding, in which a union names its branch only if the bare value would select another."""
+        return _encode_json(self._payload(payload).json)
+
+    def _payload(self, payload: bytes) -> _Encoded:
+        json_of(payload)  # checks the syntax and the limits
+        try:
+            value = _decode_exactly(payload)
+        except (msgspec.DecodeError, ArithmeticError) as error:
+            raise Undecodable("a number is out of range") from error
+        self._steps = 0
+        return self._encode(self._schema, value, "$", is_default=False)
+
+    def _encode(self, schema: Any, value: Any, path: str, *, is_default: bool) -> _Encoded:
         self._steps += 1
         if self._steps > _MAX_STEPS:
             raise Undecodable(f"the value has more than {_MAX_STEPS} items or union branches to try", "$")
@@ -70,52 +107,90 @@ class _Encoder:
             case "record", dict():
                 return self._record(schema, value, path, is_default=is_default)
             case "array", list():
-                items = enumerate(value)
-                return _block([self.encode(schema["items"], item, f"{path}[{at}]", is_default=is_default) for at, item in items])
+                numbered = enumerate(value)
+                items = [self._encode(schema["items"], item, f"{path}[{at}]", is_default=is_default) for at, item in numbered]
+                return _Encoded(_block([item.binary for item in items]), [item.json for item in items])
             case "map", dict():
-                entries = []
+                entries, as_json = [], {}
                 for key, item in value.items():
                     item_path = f"{path}.{key[:_MAX_SHOWN_CHARACTERS]}"
-                    entries.append(_sized(key.encode()) + self.encode(schema["values"], item, item_path, is_default=is_default))
-                return _block(entries)
+                    binary, as_json[key] = self._encode(schema["values"], item, item_path, is_default=is_default)
+                    entries.append(_sized(key.encode()) + binary)
+                return _Encoded(_block(entries), as_json)
         try:
-            return _scalar(schema, _from_default(schema, value) if is_default else _underlying(schema, value))
+            stored = _from_default(schema, value) if is_default else _underlying(schema, value)
+            binary = _scalar(schema, stored)
         except (ValueError, ArithmeticError, struct.error) as error:
             raise Undecodable(str(error), path) from error
+        if not is_default and (self._is_decoded or kind_of(schema) in ("float", "double")):
+            self._changes += not _decodes_to(schema, stored, value)
+        return _Encoded(binary, stored.decode("latin-1") if isinstance(stored, bytes) else stored)
 
-    def _record(self, schema: Any, value: dict[str, Any], path: str, *, is_default: bool) -> bytes:
+    def _record(self, schema: Any, value: dict[str, Any], path: str, *, is_default: bool) -> _Encoded:
         unknown = value.keys() - {field["name"] for field in schema["fields"]}
         if unknown and not is_default:
             raise Undecodable(f"unknown field {min(unknown)[:_MAX_SHOWN_CHARACTERS]!r}", path)
-        parts = []
+        parts, as_json = [], dict(value)
         for field in schema["fields"]:
             name = field["name"]
             if name in value:
-                parts.append(self.encode(field["type"], value[name], f"{path}.{name}", is_default=is_default))
+                binary, as_json[name] = self._encode(field["type"], value[name], f"{path}.{name}", is_default=is_default)
             elif "default" in field:
-                parts.append(self.encode(field["type"], field["default"], f"{path}.{name}", is_default=True))
+                binary = self._encode(field["type"], field["default"], f"{path}.{name}", is_default=True).binary
+                self._changes += self._is_decoded
             else:
                 raise Undecodable("the field is missing", f"{path}.{name}")
-        return b"".join(parts)
+            parts.append(binary)
+        return _Encoded(b"".join(parts), as_json)
 
-    def _union(self, branches: list[Any], value: Any, path: str, *, is_default: bool) -> bytes:
-        candidates = [(index, value) for index in range(len(branches))]
-        if isinstance(value, dict) and len(value) == 1:
-            ((name, inner),) = value.items()
-            names = enumerate(map(branch_name, branches))
-            candidates[:0] = [(index, inner) for index, full_name in names if name in (full_name, unqualified(full_name))]
-        errors = []
-        for index, candidate in candidates:
+    def _union(self, branches: list[Any], value: Any, path: str, *, is_default: bool) -> _Encoded:
+        bare, named = [(index, value) for index in range(len(branches))], _named_branches(branches, value)
+        errors, inexact, changes_before = [], None, self._changes
+        for index, candidate in bare + named if self._is_decoded else named + bare:
+            self._changes = changes_before
             try:
-                return zigzag(index) + self.encode(branches[index], candidate, path, is_default=is_default)
+                inner = self._encode(branches[index], candidate, path, is_default=is_default)
             except Undecodable as error:
                 if self._steps > _MAX_STEPS:
                     raise
                 if branch_name(branches[index]) != "null":
                     errors.append(error)
+                continue
+            if self._changes == changes_before or candidate is not value:
+                return self._in_branch(branches, index, inner)
+            inexact = inexact or self._in_branch(branches, index, inner)
+        if inexact is not None:
+            self._changes = changes_before + 1
+            return inexact
         if len(errors) == 1:
             raise errors[0]
         raise Undecodable("the value matches no branch of the union", path)
+
+    def _in_branch(self, branches: list[Any], index: int, inner: _Encoded) -> _Encoded:
+        rivals = _KINDS_BY_JSON_TYPE.get(type(inner.json), ()) + (("float", "double") if inner.json in _NOT_FINITE else ())
+        has_rival = any(kind_of(resolved(branch, self._definitions)) in rivals for branch in branches[:index])
+        needs_name = has_rival or _named_branches(branches, inner.json)
+        return _Encoded(zigzag(index) + inner.binary, {branch_name(branches[index]): inner.json} if needs_name else inner.json)
+
+
+def _named_branches(branches: list[Any], value: Any) -> list[tuple[int, Any]]:
+    """Return ``(index, inner value)`` for each branch that a value of the form ``{"branch": inner value}`` names."""
+    if not isinstance(value, dict) or len(value) != 1:
+        return []
+    ((name, inner),) = value.items()
+    names = enumerate(map(branch_name, branches))
+    return [(index, inner) for index, full_name in names if name in (full_name, unqualified(full_name))]
+
+
+def _decodes_to(schema: Any, stored: Any, value: Any) -> bool:
+    """Return whether a scalar that is stored as ``stored`` decodes to ``value``."""
+    convert = converter_for(schema)
+    if kind_of(schema) in ("float", "double"):
+        return isinstance(value, str) or Decimal(repr((convert or float)(float(value)))) == value
+    try:
+        return convert is None or bool(convert(stored) == value)
+    except (ValueError, ArithmeticError):
+        return False
 
 
 def _block(items: list[bytes]) -> bytes:
