@@ -48,9 +48,6 @@ class ColumnPage:
     """Record keys, or ``None`` if they were not requested."""
 
 
-Chunk = ColumnPage
-
-
 class RecordSource(Protocol):
     """One partition to read from."""
 

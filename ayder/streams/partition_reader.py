@@ -1,4 +1,4 @@
-"""Reads a partition for queries and joins, in *chunks*: consecutive records as parallel lists of values, times and keys.
+"""Reads a partition for queries and joins, in pages: consecutive records as parallel lists of values, times and keys.
 
 The log stores records in *runs*, which are batches that were appended together. *Log time* is when a record was appended.
 """
@@ -14,7 +14,7 @@ from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
 from ayder.streams.machine import ERASED
-from ayder.streams.merge import Chunk, Cursor, Merge
+from ayder.streams.merge import ColumnPage, Cursor, Merge
 
 _FEW_PARTITIONS: Final = 16
 """With at most this many partitions, a merge reads from all at the start. That is cheaper than finding out which come first."""
@@ -29,7 +29,7 @@ class PartitionReader:
         self._end_offset = end_offset
         self._with_keys = with_keys
 
-    async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
+    async def read(self, offset: int, max_records: int, max_bytes: int) -> ColumnPage:
         """Read records starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
         limit = max(1, min(max_records, self._end_offset - offset))
         fetcher, partition = self.fetcher, self.partition
@@ -55,7 +55,7 @@ async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
     return Merge(cursors, scale=scale, not_before=await readers[0].fetcher.earliest_log_times(places))
 
 
-def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
+def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> ColumnPage:
     """Convert the records of a page below ``end_offset`` to parallel lists of values, times and keys.
 
     An erased record gets the value ``ERASED``, which queries skip. So does a record that was moved back from a dead-letter
@@ -81,4 +81,4 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
         times += cached.timestamps_of(first, last)
         # Partitions are merged by log time, because producers can choose timestamps and clocks can be set back.
         arrivals += cached.log_times_of(first, last)
-    return Chunk(page.start_offset, values, times, arrivals, page.next_offset, keys)
+    return ColumnPage(page.start_offset, values, times, arrivals, page.next_offset, keys)

@@ -132,7 +132,8 @@ async def read_round(
         cursors.append(Cursor(input_.source, input_.number, reader, input_.next_offset, end, budget, stops_at_gap=True))
     machine.stopped_by = None
     machine.watermark.track((input_.source, input_.number) for input_ in inputs)
-    await execute(machine, Merge(cursors), node_scheduler(), trio.current_time() + seconds, machine.codecs)
+    merge = Merge(cursors, by_timestamp=machine.merges_by_timestamp)
+    await execute(machine, merge, node_scheduler(), trio.current_time() + seconds, machine.codecs)
     reads = []
     for input_, cursor in zip(inputs, cursors, strict=True):
         reads.append(PartitionRead(input_.source, input_.number, cursor.next_offset > input_.next_offset, not cursor.has_more))
@@ -207,7 +208,7 @@ class StreamRunner:
                 except EntryTooLarge as error:
                     parts = await self._begin_with_smaller_steps(parts.machine.max_changes, error)
                 except GroupTooLarge as error:
-                    parts = await self._begin_with_chunks(error)
+                    parts = await self._begin_with_split_groups(error)
         except (SpecRefused, StepTooLarge) as error:
             raise StreamFailed(str(error)) from error
         except KvDamaged as damage:
@@ -260,7 +261,7 @@ class StreamRunner:
         parts.machine.max_changes = max(1, max_changes // 4)
         return parts
 
-    async def _begin_with_chunks(self, error: GroupTooLarge) -> _Parts:
+    async def _begin_with_split_groups(self, error: GroupTooLarge) -> _Parts:
         """Rebuild the query so that it can split a large group over several KV entries.
 
         Older releases cannot read split groups, so this first raises the feature level, which fails if a member runs one.

@@ -102,6 +102,8 @@ class StreamSupervisor:
     supervisor: Supervisor
     row_check: RowCheck = attrs.field(init=False)
     health: StreamHealth = attrs.field(init=False)
+    creating: trio.Lock = attrs.field(factory=trio.Lock)
+    """Held while a query is checked against the others and created, so that two requests cannot close a loop together."""
     steps: int = 0
     """Number of query steps (atomic updates) applied since the process started, for metrics."""
     records: int = 0
