@@ -1,4 +1,4 @@
-"""Tracks the last archived entry of the current history (a gapless archived log), and decides when a snapshot is due.
+"""Tracks the last archived entry of the current history, and decides when a snapshot is due.
 
 A committed index has the same entry on every node, so any leader may continue another's work. Histories must never be mixed,
 though: a node restored to an earlier time has different entries at the same indices. A node therefore continues a history
@@ -24,7 +24,7 @@ EntryLookup = Callable[[LogIndex], EntryId | None]
 
 @attrs.frozen
 class HistorySummary:
-    """The last entry, snapshots and size of one history (a gapless archived log)."""
+    """The last entry, snapshots and size of one history."""
 
     name: HistoryId
     end: EntryId
@@ -46,7 +46,7 @@ class SnapshotSchedule:
 
 @attrs.define
 class ArchiveCursor:
-    """The archive writer's position in one history (a gapless archived log)."""
+    """The archive writer's position in one history."""
 
     history_id: HistoryId
     end: EntryId

@@ -32,7 +32,7 @@ from ayder.storage.segments.frame import HARD_STATE
 
 
 class History:
-    """One history (a gapless archived log with its snapshots), as listed when this object was created."""
+    """One history, as listed when this object was created."""
 
     def __init__(self, catalog: ArchiveCatalog, name: HistoryId) -> None:
         self.catalog = catalog

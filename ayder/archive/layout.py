@@ -73,7 +73,7 @@ class Position:
 
 @attrs.frozen(slots=True, order=True)
 class HistoryId:
-    """The id of a history (a gapless archived log), which is also the name of its folder."""
+    """The id of a history, which is also the name of its folder."""
 
     began_ms: int
     nonce: str

@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import attrs
+
 from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.cursor import ArchiveCursor, HistorySummary, SnapshotSchedule
 from ayder.archive.erasure.pending import ErasureList, archived_erasure, erasures_in
@@ -30,27 +32,20 @@ MAX_OBJECT_BYTES: Final = 8 << 20
 """Maximum payload of a log object, unless it holds a single entry."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class LogWriter:
     """Uploads one node's log. ``clock_ms`` is the wall clock, and ``new_nonce`` returns 8 random hex digits."""
 
-    def __init__(
-        self,
-        catalog: ArchiveCatalog,
-        store: LogStore,
-        limits: SnapshotSchedule,
-        *,
-        clock_ms: Callable[[], int],
-        new_nonce: Callable[[], str],
-        known: Callable[[], Sequence[Erasure]] = tuple,
-    ) -> None:
-        """Create the writer. ``known`` returns the erasures in the node's state, and must be safe to call from any thread."""
-        self._catalog = catalog
-        self._store = store
-        self._limits = limits
-        self._clock_ms = clock_ms
-        self._new_nonce = new_nonce
-        self._known = known
-        self.erasures = ErasureList(catalog.allowing_unencrypted())  # some may date from before encryption was enabled
+    _catalog: ArchiveCatalog
+    _store: LogStore
+    _limits: SnapshotSchedule
+    _clock_ms: Callable[[], int] = attrs.field(kw_only=True)
+    _new_nonce: Callable[[], str] = attrs.field(kw_only=True)
+    _known: Callable[[], Sequence[Erasure]] = attrs.field(default=tuple, kw_only=True)
+    """Returns the erasures in the node's state. It must be safe to call from any thread."""
+
+    def __attrs_post_init__(self) -> None:
+        self.erasures = ErasureList(self._catalog.allowing_unencrypted())  # some may date from before encryption was enabled
         self.cursor: ArchiveCursor | None = None
         """The writer's position, or ``None`` before it has read the archive and after leadership is lost."""
 

@@ -65,10 +65,7 @@ def obsolete_log(log: Sequence[ObjectInfo], kept: Sequence[SnapshotId]) -> list[
 
 
 def old_heads(heads: Sequence[ObjectInfo], now_ms: int) -> list[str]:
-    """Return the names in ``heads`` that can be deleted: all but the newest, plus the old files of interrupted writes.
-
-    A head is a small object which records that the archived log was still complete at a certain time.
-    """
+    """Return the names in ``heads`` that can be deleted: all but the newest, plus the old files of interrupted writes."""
     return [info.name for info in heads if not info.name.endswith(INCOMPLETE_SUFFIX)][:-1] + temporary_files(heads, now_ms)
 
 

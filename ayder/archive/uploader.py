@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+import attrs
 import trio
 
 from ayder.archive.archived_node import ArchivedNode
@@ -37,27 +38,21 @@ _PAUSE_DIVISOR: Final = 4
 """After each piece, the upload pauses for a quarter of the time that the piece took, to leave CPU time for clients."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class SnapshotUploader:
     """Uploads one node's snapshots, one at a time.
 
     ``clock_ms`` is the wall clock, and ``new_nonce`` returns 8 random hex digits.
     """
 
-    def __init__(
-        self,
-        node: ArchivedNode,
-        catalog: ArchiveCatalog,
-        keep_ms: int,
-        *,
-        clock_ms: Callable[[], int],
-        new_nonce: Callable[[], str],
-    ) -> None:
-        self._node = node
-        self._catalog = catalog
-        self._keep_ms = keep_ms
-        self._clock_ms = clock_ms
-        self._new_nonce = new_nonce
-        self._pruner = Pruner(catalog, keep_ms, clock_ms)
+    _node: ArchivedNode
+    _catalog: ArchiveCatalog
+    _keep_ms: int
+    _clock_ms: Callable[[], int] = attrs.field(kw_only=True)
+    _new_nonce: Callable[[], str] = attrs.field(kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        self._pruner = Pruner(self._catalog, self._keep_ms, self._clock_ms)
         self._threads = trio.CapacityLimiter(1)
         self._completed: tuple[ArchiveCursor, SnapshotId, int] | None = None
         """The upload that awaits ``report_snapshot``: its cursor, the snapshot's id, and ``cursor.log_bytes`` at its start."""

@@ -164,16 +164,15 @@ class Proposer:
         return bool(result == StreamStepped(True))
 
     async def execute_guarded(
-        self, guard: Guard, guarded: Sequence[tuple[int, bytes]], *, timeout_ms: int | None = None,
-        copies: Mapping[int, Sequence[Copy]] | None = None,
-    ) -> Guarded:  # fmt: skip
+        self, guard: Guard, guarded: Sequence[tuple[int, bytes]], *, copies: Mapping[int, Sequence[Copy]] | None = None
+    ) -> Guarded:
         """Append commands that take effect only if the guard's conditions hold, and return the result of that check.
 
         ``guarded`` holds each command as ``(type tag, encoded body)``. If a command writes copies of stored records, ``copies``
         maps its index in ``guarded`` to them. A copy is emptied if its original is erased before the copy is written.
         Raises the same errors as ``execute``.
         """
-        waiter = CommandWaiter(self.deadline_ns(timeout_ms))
+        waiter = CommandWaiter(self.deadline_ns(None))
         block = self._proposals.admit(encoded_size([encode_command(guard), *guarded]))
         block.add_guarded(guard, guarded, waiter, copies)
         self._proposals.added(block)
@@ -230,10 +229,10 @@ class Proposer:
             idempotency_window_ms=topics.idempotency_window_ms,
         )
 
-    async def ensure_topic(self, creation: CreateTopic, *, timeout_ms: int | None = None) -> None:
+    async def ensure_topic(self, creation: CreateTopic) -> None:
         """Create a topic, unless another request creates it first, even with other settings. Raises ``AyderError``."""
         try:
-            await self.execute(creation, timeout_ms=timeout_ms)
+            await self.execute(creation)
         except AyderError as error:
             if error.code is not ErrorCode.TOPIC_EXISTS:
                 raise

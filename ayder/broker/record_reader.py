@@ -61,7 +61,7 @@ _TIME_BYTES = 8
 
 
 class Slice:
-    """Records ``first`` to ``last - 1`` of a run (a stored batch of one partition's records)."""
+    """Records ``first`` to ``last - 1`` of a run."""
 
     __slots__ = ("cached", "first", "last")
 
@@ -127,7 +127,7 @@ class Read(NamedTuple):
 
 
 class HeldRuns:
-    """The runs (batches of records) that one read request has found so far, kept in case the caches evict them."""
+    """The runs that one read request has found so far, kept in case the caches evict them."""
 
     __slots__ = ("_runs", "loads")
 
@@ -162,6 +162,7 @@ def average_size(partition: Partition) -> int:
     return partition.retained_bytes // max(1, partition.next_offset - partition.log_start_offset) or 1
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Fetcher:
     """Reads pages for all of a node's consumers. At most two disk reads run at a time.
 
@@ -169,27 +170,18 @@ class Fetcher:
     ``Broker.new_fetcher``.
     """
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        store: LogStore,
-        tail: RunCache,
-        erased: ErasedRecords,
-        wakeups: Wakeups,
-        skipped_copies: SkippedCopies,
-        *,
-        may_lack_records: Callable[[], bool],
-    ) -> None:
-        self._may_lack_records = may_lack_records
-        self._state = state
-        self._store = store
-        self._tail = tail
-        self._erased = erased
-        self.wakeups = wakeups
-        self.skipped_copies = skipped_copies
-        self.read_cache = RunCache(config.storage.read_cache_bytes)
-        self._reader_bytes = config.storage.read_cache_bytes // _READERS_PER_CACHE
+    _config: Config
+    _state: StateMachine
+    _store: LogStore
+    _tail: RunCache
+    _erased: ErasedRecords
+    wakeups: Wakeups
+    skipped_copies: SkippedCopies
+    _may_lack_records: Callable[[], bool] = attrs.field(kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        self.read_cache = RunCache(self._config.storage.read_cache_bytes)
+        self._reader_bytes = self._config.storage.read_cache_bytes // _READERS_PER_CACHE
         self._limiter = trio.CapacityLimiter(_COLD_READERS)
         self.cold_reads = 0
         """Number of disk reads since startup, for metrics."""
@@ -451,9 +443,9 @@ def _lost(offset: int) -> AyderError:
 
 
 def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> list[CachedRun]:
-    """Merge adjacent small record runs read from disk, so that reading is fast however the records were batched.
+    """Merge adjacent small runs read from disk, so that reading is fast however the records were batched.
 
-    A run is a stored batch of records. ``corrections`` are the clock offsets that convert their log times to timestamps.
+    ``corrections`` are the clock offsets that convert their log times to timestamps.
     """
     cached: list[CachedRun] = []
     small: list[tuple[RunRead, Run]] = []

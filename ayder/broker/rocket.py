@@ -7,7 +7,6 @@ ADR 0021). The period until then is an *epoch*, and offsets are valid only withi
 * A *buffer* is a run in memory, with its offsets and times. A partition is a list of buffers.
 * The *open buffer* collects records that were appended singly and have only a value. It is encoded as a run when it is full.
 * An object's *charge* is the number of bytes that it counts against the memory limit.
-* *Log time* is the cluster's clock, which never goes back. Adding the *correction* to it gives a record's wall-clock timestamp.
 * A partition's *window* holds its recent idempotency keys.
 
 Invariants: within an epoch, offsets increase by one and are never reused. There are no gaps between buffers.
@@ -62,10 +61,7 @@ class _Buffer(CachedRun, kw_only=True):
         return 0 if times is None else bisect_left(times, time_ms + self.correction_ms)
 
     def first_beyond(self, bytes_before: int) -> tuple[int, int]:
-        """Return the index and byte position of the first record that starts at or after the position ``bytes_before``.
-
-        A byte position is the total size of all earlier records of the partition.
-        """
+        """Return the index and byte position of the first record that starts at or after the position ``bytes_before``."""
         until = self.run.bytes_until
         first = bisect_left(range(self.count), bytes_before - self.bytes_before, key=until)
         return first, self.bytes_before + until(first)

@@ -58,10 +58,6 @@ class Scrubber:
         """A description of the known damage, by file name."""
         return {name: str(damage) for name, damage in self.known_damage.files.items()}
 
-    @property
-    def damages_found(self) -> int:
-        return self.known_damage.found
-
     async def run(self) -> None:
         """Scrub periodically until cancelled, rechecking damaged files every hour. An interval of 0 disables scrubbing."""
         if not self._interval_s:

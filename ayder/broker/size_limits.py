@@ -10,7 +10,7 @@ class SizeLimits:
 
     def __init__(self) -> None:
         self.max_bytes: dict[int, int] = {}
-        """The limits by uid (a partition's unique id). The retention task replaces them when a policy changes."""
+        """The limits by uid. The retention task replaces them when a policy changes."""
         self._exceeded: set[int] = set()
         self._woken = trio.Event()
 

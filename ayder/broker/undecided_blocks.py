@@ -1,4 +1,4 @@
-"""Resolves blocks (batches of commands) that this node proposed as leader but had not committed when it stepped down.
+"""Resolves blocks that this node proposed as leader but had not committed when it stepped down.
 
 A later leader either has such a block's entry in its log and commits it, or puts a different entry at that index. This node
 learns the outcome when it applies that index, so waiting clients get a definite result instead of "unknown". A block also fails
@@ -45,7 +45,7 @@ class UndecidedBlocks:
     def applied(self, entry: LogEntry, results: Sequence[Result], replaced: AyderError) -> None:
         """Notify the waiters of the blocks whose outcome is decided now that ``entry`` has been applied.
 
-        A block is a batch of commands. The one in ``entry`` completes with ``results``, and those that can no longer be committed
+        The block in ``entry`` completes with ``results``, and those that can no longer be committed
         fail with the error ``replaced``. Blocks at earlier indexes, which a snapshot skipped, fail with an unknown outcome.
         """
         settled = [undecided for undecided in self._blocks if undecided.index <= entry.index or undecided.term < entry.term]

@@ -1,4 +1,4 @@
-"""Wakes the readers that are waiting for new records. A ``uid`` identifies a partition among all topics."""
+"""Wakes the readers that are waiting for new records."""
 
 import trio
 

@@ -150,10 +150,7 @@ def mismatch(expected: int, current: int, **details: bool) -> AyderError:
 
 # -- the command --------------------------------------------------------------------------------------------------
 def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, body: bytes) -> bytes:
-    """Encode a KV_ONCE command, which adds an idempotency key to the put or delete given by ``tag`` and ``body``.
-
-    ``identity`` is the namespace and idempotency key as one stored key. ``window`` has the fields of ``Window``.
-    """
+    """Encode a KV_ONCE command, which adds an idempotency key to the put or delete given by ``tag`` and ``body``."""
     digest = hashlib.blake2b(bytes((tag,)), digest_size=DIGEST_BYTES)
     digest.update(body)
     entries, window_ms, minimum_s = window if isinstance(window, Window) else Window(*window)

@@ -1,4 +1,4 @@
-"""Online repair of the KV store: replaces a corrupt LMDB backend with one rebuilt from an export (a full copy) and the log.
+"""Online repair of the KV store: replaces a corrupt LMDB backend with one rebuilt from an export and the log.
 
 The new backend is built at the same log index as the damaged one, so unflushed changes apply on top of it as before, and an
 equal state hash proves that the contents match. It is normally built in a worker thread while intact keys continue to be

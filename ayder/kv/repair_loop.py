@@ -1,6 +1,6 @@
 """The task that repairs a damaged KV store while the node keeps serving the intact keys.
 
-The store is rebuilt from its last export (a full copy in a file) and the log entries after it.
+The store is rebuilt from its last export and the log entries after it.
 
 Nothing is written to the store's files until the repair is done. Changes accumulate in memory, and writes are rejected if there
 are too many. If the repair takes long, a cluster's leader transfers leadership, since the other nodes have intact copies.

@@ -59,6 +59,7 @@ _MAX_SKIPPED_NOOPS: Final = 16
 logger = logging.getLogger("ayder.node")
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class MemberDirectory:
     """A node's peer network and the addresses that it uses.
 
@@ -66,29 +67,21 @@ class MemberDirectory:
     the node has lost its log. Raises ``OSError`` if a certificate cannot be used.
     """
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        erased: ErasedRecords,
-        endpoint: PeerEndpoint | None,
-        saved_addresses: tuple[MemberAddress, ...] = (),
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._erased = erased
-        self.endpoint = endpoint
-        """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _erased: ErasedRecords
+    endpoint: PeerEndpoint | None
+    """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
+    _saved_addresses: tuple[MemberAddress, ...] = ()
+
+    def __attrs_post_init__(self) -> None:
         self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
         """Called when a peer addresses this node by its id but has a different cluster id."""
         self.repair_message: Callable[[RecordsRequest | RecordsReply | EntryRequest], None] = lambda _message: None
         """Called with the messages by which members repair damaged records."""
-        self._saved_addresses = saved_addresses
-        self._takes_snapshots = has_segment_files(store)
+        self._takes_snapshots = has_segment_files(self._store)
         self._rejected_snapshot_at: LogIndex | None = None
         """This log's last index when a leader last offered a snapshot that the log store cannot install, or ``None``."""
         self._newest_reply: MembersReply | None = None
@@ -96,9 +89,9 @@ class MemberDirectory:
         self._logged: set[str] = set()
         self._knows_leaving = False
         """Whether the current addresses include nodes whose removal is not committed yet."""
-        self.network = None if endpoint is None else self.new_network(endpoint)
-        if endpoint is not None:
-            _mark_stored_entries(driver.consensus.log, store)
+        self.network = None if self.endpoint is None else self.new_network(self.endpoint)
+        if self.endpoint is not None:
+            _mark_stored_entries(self._driver.consensus.log, self._store)
         self.client_urls: dict[str, str] = {}
         """The URL at which each member serves clients, by node id."""
         self.renew()

@@ -1,6 +1,6 @@
 """Starts a new cluster from the data directory of a stopped node, for when a majority of the old cluster is lost for good.
 
-The new directory gets the newest intact checkpoint, the log's segment files up to it, the exports (full copies) of the KV store,
+The new directory gets the newest intact checkpoint, the log's segment files up to it, the exports of the KV store,
 and every later log entry. The stopped node cannot know which of its last entries were committed, because the leader may have
 acknowledged them to clients without telling it. So all are kept, and the new cluster commits them. Membership entries become
 no-ops, because the configuration names the new members. The KV store's database is not copied; the first start rebuilds it.

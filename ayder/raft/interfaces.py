@@ -17,7 +17,7 @@ class BlockSource(Protocol):
     """Supplies the driver with blocks of commands to propose, and receives their outcome (see ``broker/proposals.py``)."""
 
     def take_block(self) -> bytes | None:
-        """Return the next block (the commands for one log entry), or ``None`` if there is none.
+        """Return the next block, or ``None`` if there is none.
 
         If a block is returned, ``proposed`` is called immediately afterwards.
         """

@@ -270,24 +270,18 @@ class _TransferFailed(Exception):
     """Abandons the current transfer, for the reason in the message. The leader will offer the snapshot again."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class SnapshotReceiver:
     """The follower's side of snapshot transfers, one at a time. ``step`` passes a snapshot offer to consensus."""
 
-    def __init__(
-        self,
-        consensus: Consensus,
-        holder: SnapshotHolder,
-        incoming: IncomingSet,
-        network: Network,
-        counts: TransferCounts,
-        step: Callable[[InstallSnapshot], None],
-    ) -> None:
-        self._consensus = consensus
-        self._holder = holder
-        self._incoming = incoming
-        self._network = network
-        self._counts = counts
-        self._step = step
+    _consensus: Consensus
+    _holder: SnapshotHolder
+    _incoming: IncomingSet
+    _network: Network
+    _counts: TransferCounts
+    _step: Callable[[InstallSnapshot], None]
+
+    def __attrs_post_init__(self) -> None:
         self._offer: InstallSnapshot | None = None
         """The newest snapshot offer from a leader, if any."""
         self._offered = trio.Event()

@@ -376,7 +376,7 @@ class MemoryLogStore:
         return len(segment.data)
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Drop the record runs that are no longer retained from a segment's index, and return their size in bytes."""
+        """Drop the runs that are no longer retained from a segment's index, and return their size in bytes."""
         segment = self._sealed(segment_id)
         before = sum(entry.length for entries in segment.runs.values() for entry in entries)
         segment.runs = _live(segment, log_starts)

@@ -105,16 +105,16 @@ async def test_damage_is_reported_once_does_not_end_the_pass_and_is_cleared_when
     one = a_scrubber(disk)
     await one.scrub()
     assert set(one.damages) == {"a", "b"} and one.damages["a"] == "a rots" and "no such sector" in one.damages["b"]
-    assert one.damages_found == 2 and one.last_pass_ms
+    assert one.known_damage.found == 2 and one.last_pass_ms
     await one.recheck_damaged()
-    assert one.damages_found == 2, "the same damage is not another one"
+    assert one.known_damage.found == 2, "the same damage is not another one"
     disk.broken = {}
     before = len(disk.reads)
     await one.recheck_damaged()
     assert one.damages == {} and len(disk.reads) == before + 6, "only what was damaged is read"
     disk.broken = {"a": CorruptLog("again")}
     await one.scrub()
-    assert one.damages_found == 3
+    assert one.known_damage.found == 3
     del disk.sizes["a"]
     await one.recheck_damaged()
     assert one.damages == {}, "a file that is gone is no damage"

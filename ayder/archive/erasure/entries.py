@@ -32,7 +32,7 @@ from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.footer import Trailer
 
 _RUN_HEAD: Final = struct.Struct("<4xxB2xI")
-"""Unpacks the flags and topic id from the header of a run (a batch of one partition's records)."""
+"""Unpacks the flags and topic id from the header of a run."""
 _NEVER: Final = 1 << 62
 _Digests = dict[bytes, dict[bytes, list["_Limit"]]]
 """The erasures that cover each key, by salt and digest."""

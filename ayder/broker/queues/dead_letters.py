@@ -16,7 +16,7 @@ import attrs
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.erased_copies import Copy
 from ayder.broker.proposer import Proposer
-from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
+from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT
 from ayder.broker.record_reader import Page, Slice
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.machine import StateMachine
@@ -28,7 +28,7 @@ from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Gua
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of, partition_uid
-from ayder.model.redriven import FROM_PRODUCER
+from ayder.model.redriven import FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 from ayder.storage.interface import LogStore
 

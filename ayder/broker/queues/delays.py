@@ -15,17 +15,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.redriven import DEAD_PREFIX, FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers
 
-__all__ = [
-    "DELIVER_AFTER_MS",
-    "DELIVER_AT",
-    "MAX_DELAY_MS",
-    "ONLY_FOR",
-    "Delivery",
-    "accepted_headers",
-    "delivery_of",
-    "requested_delivery",
-]
-
 DELIVER_AFTER_MS: Final = "ayder-deliver-after-ms"
 """Header that delays delivery by a number of milliseconds, counted from when the record was appended."""
 DELIVER_AT: Final = "ayder-deliver-at"

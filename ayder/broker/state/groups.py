@@ -48,7 +48,7 @@ class ConsumerGroups:
     def commit(self, group: str, uid: int, offset: int, log_time_ms: int, *, reset: bool, remembers_start: bool = True) -> bool:
         """Commit an offset. Return False if it is lower than the committed offset and was ignored.
 
-        ``uid`` identifies the partition. With ``reset``, any offset is accepted, including ``AT_START``. A reset to ``AT_START``
+        With ``reset``, any offset is accepted, including ``AT_START``. A reset to ``AT_START``
         deletes the group's entry for the partition in two cases: if the entry is already ``AT_START``, or if ``remembers_start``
         is false, which reproduces the behaviour of older releases.
         """

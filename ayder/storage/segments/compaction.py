@@ -71,7 +71,7 @@ def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
 
 
 def dead_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained) -> int:
-    """Return the size in bytes of the segment's record runs (batches) that are no longer retained."""
+    """Return the size in bytes of the segment's runs that are no longer retained."""
     unindexed_bytes = segment.forgotten_bytes if isinstance(segment, SealedSegment) else 0
     return unindexed_bytes + segment.run_bytes - retained.run_bytes
 
@@ -183,7 +183,7 @@ class NewFrames:
 
 @attrs.define
 class _LiveRuns:
-    """The retained record runs (batches) of one segment being compacted, and their positions in the new file."""
+    """The retained runs of one segment being compacted, and their positions in the new file."""
 
     segment: SealedSegment
     runs: memoryview

@@ -1,4 +1,4 @@
-"""Counts the record runs of sealed segments that are still retained, and caches the counts between garbage collections.
+"""Counts the runs of sealed segments that are still retained, and caches the counts between garbage collections.
 
 The log cleaner asks about every segment whenever a log start offset moves. ``RetainedCounts`` reads a segment's index once,
 and afterwards only the entries of partitions whose log start has moved inside that segment.
@@ -31,7 +31,7 @@ from ayder.storage.segments.segment import PAUSE_PARTITIONS, PAUSE_S
 
 @attrs.define
 class Retained:
-    """The number and total size in bytes of a segment's retained record runs (batches)."""
+    """The number and total size in bytes of a segment's retained runs."""
 
     runs: int
     run_bytes: int

@@ -147,7 +147,7 @@ class UnsealedSegment:
         self.runs: dict[int, bytearray] = {}
         """Each partition's encoded offset index entries (``run_index.py``), one per record run."""
         self.run_bytes = 0
-        """Total size in bytes of all record runs added with ``note_run``, including those of deleted topics."""
+        """Total size in bytes of all runs added with ``note_run``, including those of deleted topics."""
         self.forgotten_bytes = 0
         """How many of ``run_bytes`` belong to deleted records that have been dropped from the index."""
         self.tail = SEGMENT_HEADER_BYTES
@@ -208,7 +208,7 @@ class UnsealedSegment:
             self.forgotten_bytes += _total_length(packed)
 
     def live_runs(self, log_starts: Mapping[int, int]) -> tuple[int, int]:
-        """Return the number and total size of the record runs that are still retained. Called from worker threads."""
+        """Return the number and total size of the runs that are still retained. Called from worker threads."""
         count = size = 0
         for number, (uid, packed) in enumerate(self.runs.copy().items(), 1):
             if number % PAUSE_PARTITIONS == 0:

@@ -227,10 +227,7 @@ class SnapshotSets:
             return PinnedSet(manifest, self._files, paths)
 
     def _link_all(self, store: Pinnable, index: LogIndex, extra: Iterable[str], paths: list[str]) -> list[tuple[str, int]]:
-        """Hard-link the snapshot's files, appending each link to ``paths``. Return each file's name and generation.
-
-        The generation changes whenever the file is replaced, and is 0 if unknown.
-        """
+        """Hard-link the snapshot's files, appending each link to ``paths``. Return each file's name and generation."""
         names: list[tuple[str, int]] = []
 
         def link(name: str, generation: int) -> None:
