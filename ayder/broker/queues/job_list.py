@@ -143,12 +143,12 @@ class UnfinishedJobs:
             counts[WAITING] += unread - unread_delayed
             counts[DELAYED] += unread_delayed
             counts["unchecked"] += min(unread, max(0, partition.next_offset - offset))
-            for chunk in list(records.chunks):
-                if chunk.has_expired(self._now_ms) or _has_nonzero(chunk.attempts):
-                    states = map(RecordState, chunk.until, chunk.leases, chunk.attempts)
+            for rows in list(records.row_groups):
+                if rows.has_expired(self._now_ms) or _has_nonzero(rows.attempts):
+                    states = map(RecordState, rows.until, rows.leases, rows.attempts)
                     counts.update(state_name(state, self._now_ms) for state in states)
                 else:
-                    counts[DELAYED] += len(chunk.offsets)
+                    counts[DELAYED] += len(rows.offsets)
                 if self._time_slice.is_over:
                     await self._time_slice.next()
         return dict(counts)
