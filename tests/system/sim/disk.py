@@ -50,6 +50,7 @@ class _NoIndex:
     """A stub of the log store that the broker needs, for runs that never read records back from disk."""
 
     survives_restart = True
+    last_index = 0
 
     def segments(self) -> list[Any]:
         """Return the only segment, which is never sealed."""
