@@ -521,6 +521,10 @@ class KvStateMachine:
         )
 
     # -- usage ----------------------------------------------------------------------------------------------------
+    def _restart_internal_count(self) -> None:
+        self._internal_keys = self._internal_bytes = 0
+        self._counted_until: bytes = _INTERNAL_START
+
     def user_usage(self, max_items: int) -> tuple[int, int] | None:
         """Return the number of clients' keys, and the bytes of their namespaces, keys and values. Raises ``KvDamaged``.
 
@@ -537,10 +541,6 @@ class KvStateMachine:
             self._counted_until = _INTERNAL_END
         keys = self.keys - self._internal_keys
         return keys, self.live_bytes - self._internal_bytes - keys * ITEM_HEADER_BYTES
-
-    def _restart_internal_count(self) -> None:
-        self._internal_keys = self._internal_bytes = 0
-        self._counted_until = _INTERNAL_START
 
     def _count_internal(self, key: bytes, item: bytes | None, sign: int) -> None:
         if item is not None:
