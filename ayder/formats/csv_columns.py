@@ -36,6 +36,7 @@ _SERIAL: Final = re.compile(r"([1-6][0-9]{4})(?:[.,][0-9]+)?")
 """A spreadsheet's number for a day from 1927 to 2091, with the time of day as a fraction."""
 _SERIAL_ZERO: Final = date(1899, 12, 30)
 _WITH_UNIT: Final = re.compile(r"-?[$€£¥] ?-?[0-9.,]{1,30}|-?[0-9.,]{1,30}\s?[$€£¥%]")
+_INTEGER_LIST: Final = re.compile(r"-?[0-9]+(?:,[0-9]+)+")
 _MAX_QUOTED_CHARACTERS: Final = 40
 
 NumberReader = Callable[[str], str | None]
@@ -54,6 +55,8 @@ class Column:
         """One cell of each kind, keyed by (is a number with a decimal point, with a decimal comma). No booleans or markers."""
         self._boolean = self._marker = self._serial = ""
         """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
+        self._lists: dict[tuple[bool, bool], str] = {}
+        """Like ``_examples``, for the numbers that could also be lists of integers."""
         self._has_codes = False
         self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
 
@@ -68,6 +71,8 @@ class Column:
             else:
                 formats = number_formats(cell)
                 self._examples.setdefault(formats, cell)
+                if "," in cell and any(formats) and formats not in self._lists and _INTEGER_LIST.fullmatch(cell):
+                    self._lists[formats] = cell
                 if not any(formats):
                     self._has_codes = self._has_codes or bool(_CODE.fullmatch(cell))
                 elif self._may_be_dates:
@@ -100,6 +105,14 @@ class Column:
         if self._has_codes:
             return lambda cell: cell if cell.isdecimal() else plain(cell)
         return plain
+
+    def list_warning(self, number: NumberReader) -> str:
+        """Return a warning if a cell such as ``2,2`` becomes a number although it could be a list, or else an empty string."""
+        cell = next(filter(number, self._lists.values()), "")
+        return cell and (
+            f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}: {cell!r} is read as the number {number(cell)}, but could be a list; "
+            "pass decimal=json to keep such cells as text, or decimal=comma or decimal=point to confirm the format"
+        )
 
     def warnings(self, number: NumberReader) -> Iterator[str]:
         """Yield a warning for each way in which the column's values may be stored differently than a user expects."""

@@ -31,6 +31,7 @@ _BLANKS: Final = " \t\u00a0"
 _CELL: Final = "x"
 """Placeholder for a quoted cell while delimiters are counted."""
 _QUOTED: Final = re.compile(r'"(?:[^"]++|"")*+"?')
+_QUOTED_LIST: Final = re.compile(r'"-?[0-9]++,[0-9,]++"')
 _SEPARATOR_LINE: Final = re.compile(r"sep=(.)\r?\n", re.IGNORECASE)
 _SAMPLE_CHARACTERS: Final = 1 << 16
 _SAMPLE_LINES: Final = 10
@@ -82,14 +83,18 @@ def csv_objects(
         text, delimiter, lines_before = text[separator_line.end() :], separator_line[1], 1
     else:
         delimiter, lines_before = _delimiter(text), 0
-    names, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    source = _Rows(text, delimiter, lines_before, meter)
+    names, rows = _table(source, max_rows)
     columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers) for name in names]
     observed = _observed(rows, columns)
     number = number_reader(observed, names, delimiter, decimals)
     for _ in observed:  # the columns must see every row, even those that ``number_reader`` did not need
         pass
     readers = [(column.name, column.reader(number)) for column in columns]
-    warnings = [warning for column in columns for warning in column.warnings(number)]
+    # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
+    may_have_lists = decimals is None and (delimiter != ";" or source.has_quoted_list)
+    warnings = [warning for column in columns if may_have_lists and (warning := column.list_warning(number))]
+    warnings += [warning for column in columns for warning in column.warnings(number)]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
     if len(warnings) > _MAX_WARNINGS:
@@ -117,6 +122,8 @@ class _Rows:
     """
 
     def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:
+        self.has_quoted_list = False
+        """Whether the text so far has a cell such as ``"2,2"``. ``csv.reader`` does not say which cells were quoted."""
         self._meter = meter
         self._line_shift = lines_before
         self._is_partial = False
@@ -137,6 +144,7 @@ class _Rows:
             match = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
             end = min(len(text), after + _MAX_CELL_CHARACTERS) if match is None else match.end()
             lines = io.StringIO(text[start:end], newline="").readlines()
+            self.has_quoted_list = self.has_quoted_list or bool(_QUOTED_LIST.search(text, start, end))
             self._meter.spend(len(lines) // 4)  # estimated microseconds
             ends_at_line_break = match is not None and match[1] is None
             if end == len(text) or ends_at_line_break:
@@ -198,6 +206,14 @@ def _header(row: list[str]) -> list[str]:
     names = [name.strip() for name in row]
     while not names[-1]:
         names.pop()
+    # pandas and R do not name the columns of row labels. Several empty cells before a single name are more likely a title.
+    unnamed = next(position for position, name in enumerate(names) if name)
+    if unnamed == 1 or len(names) - unnamed > 1:
+        taken = set(names)
+        for position in range(unnamed):
+            names[position] = f"column{position}"
+            while names[position] in taken:
+                names[position] += "_"
     if "" in names:
         raise ValueError(f"column {names.index('') + 1} has no name; the first line must name every column")
     twice = next((name for name, count in Counter(names).items() if count > 1), None)

@@ -18,6 +18,7 @@ from ayder.formats.lenient_json import describe_json_error
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
+_POSITION: Final = re.compile(r"\(byte ([0-9]+)\)")
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
 _FORMATTED_OBJECT: Final = re.compile(rb'\s*+\{[^\S\n]*+\n\s*+"[^"\n]*+"\s*+:')
 _OBJECT_START: Final = re.compile(rb'\s*+\{\s*+"')
@@ -61,6 +62,15 @@ def is_unfinished(text: bytes) -> bool:
     except msgspec.DecodeError as error:
         return "truncated" in str(error)
     return False
+
+
+def error_offset(text: bytes) -> int | None:
+    """Return the offset at which the text stops being a single JSON value, or ``None`` if it is one."""
+    try:
+        return _end_of_value(memoryview(text), 0)
+    except msgspec.DecodeError as error:
+        position = _POSITION.search(str(error))
+        return len(text) if position is None else int(position[1])
 
 
 def _end_of_value(text: memoryview, at: int) -> int | None:

@@ -29,6 +29,7 @@ _POSITION: Final = re.compile(r"\(byte ([0-9]+)\)$")
 _ANY_POSITION: Final = re.compile(r"\(byte ([0-9]+)\)")
 _HINTS: Final = (
     (re.compile(rb"-?(?:NaN|Infinity)\b"), "JSON does not allow NaN or Infinity: write null"),
+    (re.compile(rb"//|/\*|#"), "JSON does not allow comments"),
     (re.compile(rb"'"), "JSON strings need double quotes"),
     (re.compile(rb"[\0-\x1f]"), "a line feed or tab inside a string must be written as \\n or \\t"),
     (re.compile(rb"True\b|False\b|None\b"), "JSON requires true, false and null instead of True, False and None"),

@@ -38,6 +38,11 @@ def say(text: str) -> None:
     print(f"ayder: {printable(text)}", file=sys.stderr, flush=True)
 
 
+def warn(text: str) -> None:
+    """Print a warning to standard error."""
+    say(f"warning: {text}")
+
+
 class Progress:
     """Counts items and bytes. On a terminal, it shows a progress line after the first second."""
 

@@ -12,10 +12,12 @@ import select
 import sys
 import time
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from collections.abc import Callable
 from typing import Final
 
 from ayder.formats.json_documents import is_unfinished
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, unquoted
+from ayder.formats.stray_lines import find_stray_line, may_have_comment, starts_like_json
 
 _READ_BYTES: Final = 1 << 18
 _READ_AHEAD_BYTES: Final = 8 << 20
@@ -28,6 +30,31 @@ _BYTES_PER_EXTRA_S: Final = 1 << 20
 _ARRAY_WAIT_S: Final = 5.0
 """Maximum time, in seconds, that a program such as ``sqlite3`` or ``ssh`` may take to exit after printing a one-line array."""
 _ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
+
+
+class LineCheck:
+    """Reports the first line of JSON input that is not a record: as an error if ``is_declared``, and otherwise to ``warn``."""
+
+    def __init__(self, warn: Callable[[str], object], *, is_declared: bool) -> None:
+        self._warn = warn
+        self._is_declared = is_declared
+        self._has_warned = False
+        self._next_line = 1
+
+    def check(self, lines: list[bytes]) -> None:
+        """Examine the next lines of the input, including the empty ones. May raise ``InvalidFile``."""
+        first_line, text = self._next_line, b"\n".join(lines).rstrip()
+        self._next_line += len(lines)
+        if self._has_warned or not (self._is_declared or starts_like_json(text)):
+            return
+        if lines_start_with_objects(text, text.count(b"\n")) and not may_have_comment(text):
+            return
+        if stray := find_stray_line(lines):
+            problem = f"line {first_line + stray.position} {stray.problem}"
+            if self._is_declared:
+                raise InvalidFile(problem)
+            self._has_warned = True
+            self._warn(f"{problem}; every line is stored as a record, as with --lines")
 
 
 def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:

@@ -23,12 +23,13 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ayder.cli.parsing.json_input import begins_document, has_input, read_ahead, read_document, records_of
+from ayder.cli.parsing.json_input import LineCheck, begins_document, has_input, read_ahead, read_document, records_of
 from ayder.cli.requests import RECORDS
 from ayder.client.records import text_or_base64
 from ayder.formats.json_documents import is_unfinished
 from ayder.formats.record_files import COMPRESSED_MAGIC, InvalidFile, check_utf8, lines_start_with_objects, normalised
 from ayder.formats.record_keys import key_from_field
+from ayder.formats.stray_lines import may_have_comment, starts_like_json
 
 if TYPE_CHECKING:
     from ayder.formats.csv_numbers import Decimals
@@ -88,19 +89,23 @@ class Batch(NamedTuple):
         return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle, self.is_unterminated)
 
 
-def input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool = True) -> Iterator[Batch]:
+def input_batches(
+    descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool = True, line_check: LineCheck | None = None
+) -> Iterator[Batch]:
     """Yield the records of a file or pipe in batches of at most ``limit``. Raise ``InvalidFile`` if the input is malformed.
 
     The text encoding is detected as in the HTTP API. If ``reads_json``, so are JSON arrays and multi-line objects. A partial
     batch waits ``linger_s`` seconds for more input, or until the end if that is ``None``.
     """
     number = 1
-    for batch in _input_batches(descriptor, limit, linger_s, reads_json=reads_json):
+    for batch in _input_batches(descriptor, limit, linger_s, line_check, reads_json=reads_json):
         yield batch._replace(first=number)
         number += len(batch.lines)
 
 
-def _input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool) -> Iterator[Batch]:
+def _input_batches(
+    descriptor: int, limit: int, linger_s: float | None, line_check: LineCheck | None, *, reads_json: bool
+) -> Iterator[Batch]:
     data, has_ended = read_ahead(descriptor)
     if data.startswith(COMPRESSED_MAGIC):
         raise InvalidFile("the input is a compressed file; decompress it, or store it as one record with --file")
@@ -111,10 +116,13 @@ def _input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads
         if reads_json and (records := records_of(text)) is not None:
             yield from _cut(records, limit)
             return
-        stripped = _without_marks(line.removesuffix(b"\r") for line in text.split(b"\n"))
+        lines = text.split(b"\n")
+        if line_check is not None:
+            line_check.check(lines)
+        stripped = _without_marks(line.removesuffix(b"\r") for line in lines)
         yield from _ending_like(text, _cut(stripped, limit))
         return
-    for batch in batches(descriptor, limit, linger_s, data):
+    for batch in batches(descriptor, limit, linger_s, data, line_check):
         lines = batch.lines
         if not all(map(bytes.isascii, lines)):
             lines = list(_without_marks(lines))
@@ -150,7 +158,9 @@ def _without_marks(lines: Iterable[bytes]) -> Iterator[bytes]:
     return filter(None, (line.removeprefix(BOM_UTF8) for line in lines))
 
 
-def batches(descriptor: int, limit: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
+def batches(
+    descriptor: int, limit: int, linger_s: float | None, beginning: bytes = b"", line_check: LineCheck | None = None
+) -> Iterator[Batch]:
     """Yield the non-empty lines (ending in LF or CRLF) of a file or pipe, in batches of at most ``limit``.
 
     ``beginning`` is data that was already read. A partial batch is yielded once its first line has waited ``linger_s`` seconds
@@ -166,6 +176,8 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
         is_unterminated = bool(rest)
         lines = (rest + data).split(b"\n")
         rest = lines.pop() if data else b""
+        if line_check is not None:
+            line_check.check(lines)
         for line in lines:
             value = line.removesuffix(b"\r")
             if not value:
@@ -198,17 +210,15 @@ def csv_batches(
     from ayder.formats.csv_rows import csv_objects  # noqa: PLC0415  (no other input needs it)
 
     try:
-        rows = csv_objects(
-            data,
-            sys.maxsize,
-            decimals,
-            warn=lambda text: warn(text.replace("pass missing=", "pass --missing ")),
-            drops_markers=drops_markers,
-        )
+        rows = csv_objects(data, sys.maxsize, decimals, warn=lambda text: warn(_with_flags(text)), drops_markers=drops_markers)
     except ValueError as error:
-        said = str(error).replace("decimal=", "--decimal ")
-        raise InvalidCsv(f"cannot read the input as CSV: {said}") from None
+        raise InvalidCsv(f"cannot read the input as CSV: {_with_flags(str(error))}") from None
     return _ending_like(data, _cut(rows, limit))
+
+
+def _with_flags(message: str) -> str:
+    """Replace the query parameters that a message recommends with the corresponding flags."""
+    return re.sub(r"\b(decimal|missing)=", r"--\1 ", message)
 
 
 def _ending_like(text: bytes, source: Iterator[Batch]) -> Iterator[Batch]:
@@ -270,8 +280,8 @@ def _is_plain(body: bytes, count: int) -> bool:
     if not body or body.count(b"\n") != count - 1:
         return False  # A value given as an argument may contain line feeds.
     if lines_start_with_objects(body, count - 1) and b"}{" not in body:  # exactly one JSON object per line
-        return b"\r" not in body and _is_utf8(body)
-    return _NOT_VERBATIM.search(body) is None and b"\r" not in body
+        return b"\r" not in body and _is_utf8(body) and not may_have_comment(body)
+    return _NOT_VERBATIM.search(body) is None and b"\r" not in body and not starts_like_json(body)
 
 
 def _is_utf8(body: bytes) -> bool:

@@ -31,9 +31,10 @@ from typing import Any, Final
 from ayder.cli.commands.data.produce_copy import KeyCheck, without_redriven
 from ayder.cli.commands.data.produce_once import NAMESPACE, Journal, RequestId, changed_input, complete_records
 from ayder.cli.exit_codes import CommandExit, UsageError
-from ayder.cli.output.progress import Progress, amount, records_text, say
+from ayder.cli.output.progress import Progress, amount, records_text, say, warn
 from ayder.cli.output.standard_streams import discard_output
 from ayder.cli.parsing.files import read_bytes
+from ayder.cli.parsing.json_input import LineCheck
 from ayder.cli.parsing.record_input import (
     Batch,
     InvalidCsv,
@@ -306,9 +307,13 @@ class _Sender:
         """Send a request with ``count`` records."""
         if self._options.once:
             call = call._replace(headers={**call.headers, "Idempotency-Key": request.key(self._options.once)})
-        self._count(self._node.json(call), count, len(call.body or b""))
+        response = self._node.json(call)
+        self._count(response, response.get("count", count), len(call.body or b""))  # the node skips blank lines of --json
 
     def _count(self, response: dict[str, Any], count: int, size: int) -> None:
+        if (warning := response.get("warning")) and warning != self._last.get("warning"):
+            self._progress.clear()
+            warn(warning)
         self._last = response
         self._duplicates += count if response.get("duplicate") else 0
         self._progress.add(count, size)
@@ -406,13 +411,7 @@ def _batches(options: Options, form: RecordForm, linger_s: float | None) -> Iter
     if options.csv:
         if options.linger is not None:
             say("--linger is ignored, because --csv reads the whole input to infer the columns' types")
-        return csv_batches(
-            read_bytes("-"),
-            options.batch,
-            options.decimal,
-            lambda text: say(f"warning: {text}"),
-            drops_markers=options.missing == "null",
-        )
+        return csv_batches(read_bytes("-"), options.batch, options.decimal, warn, drops_markers=options.missing == "null")
     if options.values:
         lines = [value.encode(errors="surrogateescape") for value in options.values]
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
@@ -420,7 +419,8 @@ def _batches(options: Options, form: RecordForm, linger_s: float | None) -> Iter
         say("type one record per line, then press Ctrl-D")
     if options.lines:
         return batches(sys.stdin.fileno(), options.batch, linger_s)
-    return input_batches(sys.stdin.fileno(), options.batch, linger_s, reads_json=not form.separator)
+    line_check = None if form.separator else LineCheck(warn, is_declared=form.is_typed or bool(form.key_field))
+    return input_batches(sys.stdin.fileno(), options.batch, linger_s, reads_json=not form.separator, line_check=line_check)
 
 
 def _files(options: Options, form: RecordForm) -> Iterator[Call]:

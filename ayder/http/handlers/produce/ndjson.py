@@ -29,6 +29,7 @@ from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
 from ayder.formats.record_keys import key_from_field
+from ayder.formats.stray_lines import find_stray_line, may_have_comment, starts_like_json
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
 from ayder.model.errors import AyderError, ErrorCode
@@ -57,6 +58,7 @@ class Lines(NamedTuple):
     values: bytes
     gap: int
     """The number of bytes between two values: 1 if they are still separated by LF, otherwise 0."""
+    warning: str = ""
 
     def each(self) -> list[bytes]:
         """Return the values as a list."""
@@ -83,18 +85,51 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     require_utf8(text, is_json=values is not None)
     if values is not None:
         _check_count(len(values), max_records)
-        return _joined(map(unquoted, values))
+        return _line_values(values)
+    if (not are_objects or may_have_comment(text)) and (content_type.endswith((b"/json", b"+json")) or starts_like_json(text)):
+        return _json_lines(text, max_records, meter, is_declared=b"json" in content_type)
     if b"\r" not in text and (are_objects or _is_plain(text)):
         _check_count(breaks + 1, max_records)
         lines = lines or text.split(b"\n")
         # Each value ends after the lengths of all lines so far, plus one LF for each earlier line.
         ends = array("I", map(operator.add, accumulate(map(len, lines)), range(len(lines))))
         return Lines(len(lines), ends.tobytes(), text, 1)
-    stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(text, meter))
-    nonempty = list(islice(filter(None, stripped), max_records + 1))  # the rest of an oversized batch need not be split
-    _check_count(len(nonempty), max_records)
-    meter.spend(len(nonempty))
-    return _joined(unquoted(line.removeprefix(BOM_UTF8)) for line in nonempty)
+    return _line_values(_record_lines(text, max_records, meter, skips_blank=False))
+
+
+def _json_lines(text: bytes, max_records: int, meter: WorkMeter, *, is_declared: bool) -> Lines:
+    """Split JSON into lines. A line that is not a record is an error if the body is declared as JSON, and otherwise a warning."""
+    lines = _record_lines(text, max_records, meter, skips_blank=is_declared)
+    stray = find_stray_line(lines, meter)
+    if stray is None:
+        return _line_values(lines)
+    number = _line_number(text, lines, stray.position)
+    problem = f"line {number} {stray.problem}"
+    if is_declared:
+        raise _invalid_body(InvalidFile(f"{problem}; to store every line as it is, send Content-Type: text/plain", number))
+    return _line_values(lines)._replace(warning=f"{problem}; every line was stored as a record")
+
+
+def _record_lines(text: bytes, max_records: int, meter: WorkMeter, *, skips_blank: bool) -> list[bytes]:
+    """Return the lines that are not empty. With ``skips_blank``, a line of only whitespace counts as empty."""
+    stripped = (line.removesuffix(b"\r").removeprefix(BOM_UTF8) for line in _non_empty_lines(text, meter))
+    kept = filter(bytes.strip if skips_blank else None, stripped)
+    lines = list(islice(kept, max_records + 1))  # the rest of an oversized batch need not be split
+    _check_count(len(lines), max_records)
+    meter.spend(len(lines))
+    return lines
+
+
+def _line_values(lines: list[bytes]) -> Lines:
+    return _joined(map(unquoted, lines))
+
+
+def _line_number(text: bytes, records: list[bytes], position: int) -> int:
+    """Return the number of the line on which ``records[position]`` starts. The records are consecutive parts of ``text``."""
+    end = 0
+    for record in records[:position]:
+        end = text.index(record, end) + len(record)
+    return text.count(b"\n", 0, text.index(records[position], end)) + 1
 
 
 def to_utf8(body: bytes, meter: WorkMeter) -> bytes:
@@ -296,8 +331,7 @@ def parse_records(
     lines = json_records(body, max_records, JSON, meter, are_objects=lines_start_with_objects(body, body.count(b"\n")))
     if lines is None:
         meter.allocate(len(body))
-        stripped = (line.lstrip(b" \t\r") for line in _non_empty_lines(body, meter))
-        lines = list(islice(filter(None, stripped), max_records + 1))
+        lines = _record_lines(body, max_records, meter, skips_blank=True)
     _check_count(len(lines), max_records)
     records = []
     for number, line in enumerate(lines, 1):
@@ -312,8 +346,9 @@ def parse_records(
             reason = refused_field(str(error), JsonRecord).message
             raise AyderError(ErrorCode.INVALID_REQUEST, f"line {number}: {reason}", line=number) from None
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-            message = f"line {number}: {describe_json_error(line, error)}"
-            raise AyderError(ErrorCode.INVALID_REQUEST, message, line=number) from None
+            # Records are numbered without the blank lines, but a comment is not a record.
+            at = _line_number(body, lines, number - 1) if find_stray_line([line]) else number
+            raise AyderError(ErrorCode.INVALID_REQUEST, f"line {at}: {describe_json_error(line, error)}", line=at) from None
     return records
 
 

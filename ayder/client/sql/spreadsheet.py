@@ -1,0 +1,50 @@
+"""Makes CSV output safe for spreadsheets, which evaluate a cell that starts with ``=``, ``+``, ``-`` or ``@``.
+
+A reader that expects another separator than the comma does not recognise the quotes around a cell. For it, a cell can also start
+inside the text, after its own separator or a line break, and the first cell extends over the whole row.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import duckdb
+
+from ayder.client.sql.conversions import with_columns
+from ayder.client.sql.value_types import quoted
+
+_TEXT_TYPES: Final = ("varchar", "enum", "blob", "union", "variant", "interval", "list", "array", "struct", "tuple", "map")
+_CALL: Final = "[(|!]"
+"""A formula needs one of these characters to call a function or another program."""
+_FORMULAS: Final = (
+    r"(^|;)([\s\x22]*[-=+@])",
+    r"([|\t\r\n])([ \x22]*[-=+@])",
+    rf"( )(\x22*(?:=[^ ]|[-+@][^ ]*{_CALL}))",  # after a space, prose such as "a - b", "-5" and "@ann" is left alone
+)
+"""The patterns are applied in order, and an apostrophe is inserted between the two groups of each match."""
+
+
+def spreadsheet_header(names: list[str]) -> str:
+    """Return the first line, with the byte-order mark by which Excel recognises UTF-8."""
+    for pattern in _FORMULAS:
+        names = [re.sub(pattern, r"\1'\2", name) for name in names]
+    return "\ufeff" + ",".join(map(quoted, names)) + "\n"
+
+
+def spreadsheet_rows(relation: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
+    """Return the rows with an apostrophe before all text that could become a formula."""
+    texts = [f"#{position}::VARCHAR" for position, kind in enumerate(relation.types, 1) if kind.id in _TEXT_TYPES]
+
+    def cell(column: str, kind: Any) -> str:
+        value = f"{column}::VARCHAR"
+        if kind.id in _TEXT_TYPES:
+            for pattern in _FORMULAS:
+                value = rf"regexp_replace({value}, '{pattern}', '\1''\2', 'g')"
+        elif column == "#1" and texts:
+            # Read as one cell, the row -5,1+f() is a formula. An apostrophe would turn the number into text, so add a space.
+            starts_formula = f"{value} LIKE '-%' AND regexp_matches(concat({', '.join(texts)}), '{_CALL}')"
+            value = f"if({starts_formula}, ' ', '') || {value}"
+        return f"CASE WHEN isfinite({column}) THEN {value} END" if kind.id in ("double", "float") else value
+
+    return with_columns(relation, cell)

@@ -1,0 +1,120 @@
+"""Seeded files with lists, row labels and comments: the HTTP API and the command line never change a value silently."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ayder.cli.parsing.json_input import LineCheck
+from ayder.cli.parsing.record_input import batches, csv_batches, input_batches
+from ayder.formats.record_files import InvalidFile
+from ayder.http.handlers.produce.ndjson import csv_lines, parse_records, split_lines
+from ayder.model.errors import AyderError
+from tests.support.in_process import running
+
+RECORDS = [{"value": "http://a/*b*/ # c"}, {"value": '" // d'}, {"value": "e"}]
+LAYOUTS = [
+    "\n".join(map(json.dumps, RECORDS)),
+    json.dumps(RECORDS, indent=2),
+    "[\n" + ",\n".join(map(json.dumps, RECORDS)) + "\n]",
+    "\n".join(json.dumps(record, indent=1) for record in RECORDS),
+]
+DECLARED = [b"application/json", b"application/x-ndjson", b"application/jsonl", b"application/ld+json"]
+
+
+def imported(rows: list[list[Any]], decimals: Any = None, **dialect: Any) -> tuple[list[Any], str]:
+    """Return the records and warnings for a table, which must be the same for the command line and the API."""
+    file, warnings, printed = io.StringIO(), list[str](), list[str]()
+    csv.writer(file, **dialect).writerows(rows)
+    data = file.getvalue().encode()
+    (batch,) = csv_batches(data, 100, decimals, printed.append)
+    assert csv_lines(data, 100, 1 << 20, decimals, warn=warnings.append).each() == batch.lines
+    assert printed == [warning.replace("decimal=", "--decimal ") for warning in warnings]
+    return [json.loads(line) for line in batch.lines], "; ".join(warnings)
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+def test_a_quoted_list_stays_text_or_is_reported(delimiter: str) -> None:
+    rng, outcomes = random.Random(1), set()
+    dialect = {"delimiter": delimiter, "quoting": csv.QUOTE_NONNUMERIC}
+    for _ in range(100):
+        lists = [",".join(rng.choices(["2", "17", "356", "064"], k=rng.randint(2, 3))) for _ in range(2)]
+        rows: list[list[Any]] = [["a", "b", "c"], [356, 2, 1], [*lists, rng.choice([1, 1.5])]]
+        assert list(imported(rows, "json", **dialect)[0][1].values()) == rows[2]
+        try:
+            records, warnings = imported(rows, **dialect)
+        except ValueError as error:
+            outcomes.add("asked" if "--decimal" in str(error) else str(error))
+            continue
+        for name, cell in zip("ab", lists, strict=True):
+            is_kept = records[1][name] == cell
+            assert is_kept != (f"column {name!r}: {cell!r} is read as the number" in warnings)
+            outcomes.add("kept" if is_kept else "warned")
+    assert outcomes == {"asked", "kept", "warned"}
+
+
+def test_an_evident_or_confirmed_decimal_comma_gets_no_warning() -> None:
+    rows = [["a", "b"], ["2,5", "x"]]
+    assert imported(rows, delimiter=";") == imported(rows, "comma") == ([{"a": 2.5, "b": "x"}], "")
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+@pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+def test_row_labels_get_a_name(delimiter: str, quoting: int) -> None:
+    for header, names in ((",a", "column0,a"), (",,a,b", "column0,column1,a,b"), (",column0", "column0_,column0")):
+        record = {name: number for number, name in enumerate(names.split(","))}
+        assert imported([header.split(","), [*record.values()]], delimiter=delimiter, quoting=quoting) == ([record], "")
+    with pytest.raises(ValueError, match="column 1 has no name"):
+        imported([["", "", "Title"], ["a", "b", "c"]], delimiter=delimiter, quoting=quoting)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS, ids=["lines", "indented array", "array of lines", "indented objects"])
+def test_blank_lines_are_skipped_and_a_comment_is_rejected_with_its_line(layout: str, tmp_path: Path) -> None:
+    rng = random.Random(2)
+    for _ in range(100):
+        lines, end, content_type = layout.split("\n"), rng.choice(["\n", "\r\n"]), rng.choice(DECLARED)
+        for _ in range(rng.randrange(3)):
+            lines.insert(rng.randint(0, len(lines)), rng.choice(["", "  ", "\t"]))
+        assert list(map(json.loads, split_lines(end.join(lines).encode(), 100, content_type).each())) == RECORDS
+        at = rng.randrange(len(lines))
+        lines[at] += rng.choice(["// note", " # note", "/* note */", " /* two\nlines */"])
+        body = end.join(lines).encode(rng.choice(["utf-8", "utf-8-sig", "utf-16"]))
+        with pytest.raises(AyderError) as caught:
+            split_lines(body, 100, content_type)
+        assert caught.value.details["line"] == at + 1, body
+        (tmp_path / "input").write_bytes(body)
+        with (tmp_path / "input").open() as file, pytest.raises(InvalidFile, match=rf"line {at + 1}\b"):
+            list(input_batches(file.fileno(), 100, None, line_check=LineCheck(print, is_declared=True)))
+
+
+@pytest.mark.parametrize("body", [b'Monday\n[\n{"a":1}\n]', b'\n[\n{"a":1}\n{"a":2}\n]', b'{"a":1}\n{"a":2 /* b */}', b"1\n-- b"])
+def test_other_lines_that_are_not_records(body: bytes) -> None:
+    with pytest.raises(AyderError, match="line 2"):
+        split_lines(body, 100, b"application/json")
+
+
+def test_a_comment_among_typed_records() -> None:
+    with pytest.raises(AyderError, match=r"line 4: .*comments"):
+        parse_records(b'\n{"value":"a"}\n \n// b', max_records=5, max_key_bytes=9, max_headers=9)
+
+
+def test_a_long_input_gets_one_warning(tmp_path: Path) -> None:
+    (tmp_path / "input").write_bytes((b'{"a":"%b"}\n\n' % (b"x" * 1000) * 300 + b"# note\n") * 2)
+    warnings: list[str] = []
+    with (tmp_path / "input").open() as file:
+        (batch,) = batches(file.fileno(), 1000, None, line_check=LineCheck(warnings.append, is_declared=False))
+    assert (len(batch.lines), [warning[:12] for warning in warnings]) == (602, ["line 601 has"])
+
+
+async def test_text_keeps_its_comments() -> None:
+    assert split_lines(b"# a\n \n[info] b", 100, b"application/x-ndjson").each() == [b"# a", b" ", b"[info] b"]
+    async with running() as client:
+        response = await client.post("/broker/topics/t/produce-ndjson", b'{"a":1}\n# b')
+        assert response["count"] == 2
+        assert "line 2 has a comment" in response["warning"]
