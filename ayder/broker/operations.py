@@ -1,8 +1,7 @@
 """Transaction operations and the conditions under which each can take effect.
 
 Each operation has ``reads`` and ``changes``: hashable *conflict identifiers* for the state that it depends on and the state that
-it modifies. ``transactions.py`` compares them to detect conflicts between transactions in the same *block*, the batch of commands
-that becomes one log entry. A ``uid`` identifies a partition among all topics.
+it modifies. ``transactions.py`` compares them to detect conflicts between transactions in the same block.
 """
 
 from __future__ import annotations
@@ -92,6 +91,24 @@ class Append:
                 expected=self.expected,
                 current=offset,
             )
+
+
+@attrs.frozen(slots=True)
+class NoErasure:
+    """Require that nothing has been erased from a topic since the erasure ``since``."""
+
+    topic: str
+    topic_id: int | None
+    """``None`` if the topic has been deleted. Erasures do not list deleted topics, so any erasure then counts."""
+    since: int
+    reads: tuple[Hashable, ...] = ()
+    changes: tuple[Hashable, ...] = ()
+
+    def evaluate(self, view: TransactionView) -> None:
+        newest = view.state.erasures.newest(self.topic_id if self.topic_id in view.state.catalogue.by_id else None)
+        if newest > self.since:
+            text = f"records of topic {self.topic!r} may have been erased since they were read"
+            raise _failed(text, topic=self.topic, expected=self.since, current=newest)
 
 
 @attrs.frozen(slots=True)

@@ -5,9 +5,8 @@ applied and then makes the transaction the next entry (ADR 0033). The log theref
 applies unconditionally. Rejections go through the log too. Otherwise a leader that has been deposed without knowing it could
 reject a transaction on the basis of stale state.
 
-The transactions in a *block* (the batch of commands in one log entry) are evaluated in order. One that reads state changed by an
-earlier transaction in the same block waits for the next block. The exception is a partition's end offset, which is kept up to
-date within the block.
+The transactions in a block are evaluated in order. One that reads state changed by an earlier transaction in the same block
+waits for the next block. The exception is a partition's end offset, which is kept up to date within the block.
 
 ``operations.py`` defines the conditions, and ``kv/transactions.py`` stores outcomes for retries.
 """

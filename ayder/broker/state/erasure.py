@@ -30,10 +30,21 @@ class ErasureBegun(NamedTuple):
 class Erasures:
     """All recorded erasures, oldest first. The tuple ``known`` is immutable, so snapshots can share it."""
 
-    __slots__ = ("known",)
+    __slots__ = ("_newest_by_topic", "known")
 
     def __init__(self, known: Sequence[Erasure] = ()) -> None:
         self.known: tuple[Erasure, ...] = tuple(known)
+        self._newest_by_topic: dict[int, int] | None = None
+
+    def newest(self, topic_id: int | None = None) -> int:
+        """Return the id of the newest erasure that may have applied to a topic (by default, to any), or 0 if there is none."""
+        if not self.known:
+            return 0
+        if topic_id is None:
+            return self.known[-1].index
+        if self._newest_by_topic is None:
+            self._newest_by_topic = {topic: erasure.index for erasure in self.known for topic in erasure.topic_ids}
+        return self._newest_by_topic.get(topic_id, self.known[0].index)  # the oldest stands for any that have been evicted
 
     def begin(
         self, command: Erase, catalogue: TopicCatalogue, entry: LogEntry, read_by_queries: Collection[int] = ()
@@ -62,5 +73,5 @@ class Erasures:
             partitions -= len(kept[0].ends)
             kept = kept[1:]
         erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted)
-        self.known = (*kept, erasure)
+        self.known, self._newest_by_topic = (*kept, erasure), None
         return ErasureBegun(erasure)

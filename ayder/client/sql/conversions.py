@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -23,20 +22,6 @@ FOR_JSON: Final[Conversions] = {
     "timestamp with time zone": _UTC_TIME,
 }
 """JSON has no NaN or infinity, and DuckDB's own text for a time is not RFC 3339."""
-_FORMULA: Final = r"(^|;)([\s\x22]*[-=+@])"
-"""Matches the start of a formula. It also matches after a semicolon, because some spreadsheets split cells there."""
-
-
-def spreadsheet_header(names: list[str]) -> str:
-    """Return the first line for a spreadsheet, with the byte-order mark by which Excel recognises UTF-8."""
-    return "\ufeff" + ",".join(quoted(re.sub(_FORMULA, r"\1'\2", name)) for name in names) + "\n"
-
-
-def for_spreadsheets(column: str, kind: Any) -> str:
-    """Return the SQL that makes a column safe for a spreadsheet, by prefixing formula-like text with an apostrophe."""
-    if kind.id in ("varchar", "enum", "blob", "union", "variant", "interval", "list", "array", "struct", "tuple", "map"):
-        return rf"regexp_replace({column}::VARCHAR, '{_FORMULA}', '\1''\2', 'g')"
-    return converted(column, kind, dict.fromkeys(("double", "float"), _FINITE))
 
 
 def wide_integers_as(sql_type: str) -> Conversions:

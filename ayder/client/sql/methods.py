@@ -82,6 +82,7 @@ class SqlMethods(Resource[W]):
         follow: bool = True,
         stop: threading.Event | None = None,
         progress: Callable[[PipelineTotals], object] | None = None,
+        on_start: Callable[[str, list[str]], object] | None = None,
     ) -> Plan[PipelineTotals]:
         """Run a pipeline: transform each record of a topic with a query, and write the rows to another topic exactly once.
 
@@ -98,6 +99,7 @@ class SqlMethods(Resource[W]):
             follow: Whether to wait for new records at the end of the source, and to wait out any outage.
             stop: An event that ends the pipeline after the current batch, or within ten seconds if the source is idle.
             progress: A function that is called with the totals after each transaction.
+            on_start: A function that is called with the source topic and the topics that were read once.
 
         Returns:
             The numbers of ``records`` read, and of ``rows`` and ``dead_letters`` written.
@@ -114,12 +116,17 @@ class SqlMethods(Resource[W]):
 
         def run(database: Database) -> Plan[PipelineTotals]:
             from ayder.client.sql.pipeline import Pipeline  # noqa: PLC0415 - these need the ``sql`` extra
-            from ayder.client.sql.pipeline_statement import prepare  # noqa: PLC0415
+            from ayder.client.sql.pipeline_statement import Statement, prepare  # noqa: PLC0415
 
             statement = yield from prepare(database, query, source, parameters)
-            for omission in database.omissions:
-                raise Invalid(f"{omission.message}; select _value to read them", code=omission.code, details=omission.details)
-            return (yield from Pipeline(self._session.policy, statement, options, progress).run())
+            if on_start is not None:
+                on_start(statement.source, sorted(copy.name for copy in statement.references))
+
+            def prepare_again() -> Plan[Statement]:
+                yield from database.run(database.clear)
+                return (yield from prepare(database, query, statement.source, parameters))
+
+            return (yield from Pipeline(self._session.policy, statement, prepare_again, options, progress).run())
 
         return with_database(self, run, None)
 

@@ -12,17 +12,20 @@ A transaction requires that the position and the types are still those that the 
 (another process runs the same pipeline, or the group was reset), or its outcome is unknown, the pipeline goes back to resuming.
 That condition alone ensures that each row is written exactly once, so transactions need no idempotency key.
 
+A transaction also requires that nothing has been erased from a topic since the pipeline read it. Resuming discards the buffered
+records and, if the erasure was in a reference topic, prepares the statement again. A new schema version causes resuming too.
+
 Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of one of
 its records, it is repeated with half as many records, until the bad one is alone. That record then goes to the dead-letter
 topic. If there is none, the pipeline stops, having written everything before the record.
-
-Methods that return a ``Plan`` are generators that yield their requests, so that blocking and async clients can both run them.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import math
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -30,14 +33,14 @@ from typing import Any, Final
 import msgspec
 
 from ayder.client.entries import get_call
-from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound, OutcomeUnknown, Unavailable
-from ayder.client.plans import Pause, Plan
-from ayder.client.records import Record, as_bytes, text_or_base64
+from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound, OutcomeUnknown, Refused, Unavailable
+from ayder.client.plans import Pause, Plan, Reply
+from ayder.client.records import Record, as_bytes
 from ayder.client.retry_policy import RETRY_INTERVAL_S, Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
 from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
-from ayder.client.sql.pipeline_source import Batch, Overtaken, Source
-from ayder.client.sql.pipeline_statement import Rows, Statement
+from ayder.client.sql.pipeline_source import Batch, Overtaken, SchemaChanged, Source
+from ayder.client.sql.pipeline_statement import Row, Statement
 from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
 from ayder.client.sql.value_types import sql_type
 
@@ -48,18 +51,28 @@ _MAX_ROWS: Final = 9000
 _MAX_BYTES: Final = 4 << 20
 _FIRST_STEP_RECORDS: Final = 256
 _MAX_REASON_CHARACTERS: Final = 500
+_WARNING_INTERVAL_S: Final = 10.0
+_UPGRADE_CHECK_INTERVAL_S: Final = 60.0
+_UNKNOWN_TO_OLD_NODE: Final = re.compile(r"\b(check|encode|value_from|pipeline): unknown field")
 
 logger = logging.getLogger("ayder.client")
 
 
 class _Produce(msgspec.Struct, omit_defaults=True, gc=False):
     topic: str
-    value_b64: bytes
+    value_b64: bytes | None
     """Sent as base64, which has no commas, because a node parses a body with many commas by a slower, interruptible method."""
     timestamp_ms: int
     key: str | None = None
     key_b64: bytes | None = None
     partition: int | None = None
+    headers: dict[str, str] | None = None
+    value_from: dict[str, object] | None = None
+    encode: bool = False
+
+
+class _OldNode(Exception):
+    """The leader runs release 0.4.0 or earlier, and rejected a transaction for its newer fields."""
 
 
 class Pipeline:
@@ -69,12 +82,22 @@ class Pipeline:
         self,
         policy: RetryPolicy,
         statement: Statement,
+        prepare_again: Callable[[], Plan[Statement]],
         options: PipelineOptions,
         progress: Callable[[PipelineTotals], object] | None,
     ) -> None:
         self._totals = PipelineTotals()
         self._policy = policy
         self._statement = statement
+        self._prepare_again = prepare_again
+        self._has_erased_references = False
+        self._is_node_old = False
+        """Whether transactions omit the fields that release 0.4.0 rejects."""
+        self._upgrade_check_at: float | None = None
+        self._needs_encoding = False
+        """Whether the output topic rejects JSON."""
+        self._interval = (policy.now(), self._totals)
+        """When the share of dead letters was last judged, and the totals at that time."""
         self._options = options
         self._progress = progress
         self._source = Source(policy, statement.source, options.group)
@@ -100,11 +123,14 @@ class Pipeline:
             try:
                 yield from self._resume()
                 yield from self._follow()
-            except Overtaken:
-                continue  # retention deleted unread records; resuming reports that, unless another process has handled them
+            except (Overtaken, SchemaChanged, _OldNode):
+                continue  # if retention deleted unread records, resuming reports that, unless another process has handled them
             except Conflict as error:
                 if error.code != "condition_failed":
                     raise
+                if "topic" in error.details:  # an erasure
+                    self._has_erased_references = any(copy.name == error.details["topic"] for copy in self._statement.references)
+                    continue
                 logger.info("group %s was moved by another client; resuming from its position", self._options.group)
             except (Unavailable, OutcomeUnknown) as error:
                 if not (self._partitions and self._options.follow):  # `_partitions` is 0 until the first successful start
@@ -112,6 +138,7 @@ class Pipeline:
                 logger.warning("the pipeline will resume from its group's position: %s", error)
                 self._step_records = max(1, self._step_records // 2)  # a proxy may drop a large request without a response
             else:
+                self._warn_of_dead_letters()
                 return self._totals
             if self._options.is_stopped():
                 return self._totals
@@ -119,11 +146,15 @@ class Pipeline:
 
     # -- resuming -------------------------------------------------------------------------------------------------
     def _resume(self) -> Plan[None]:
+        if self._has_erased_references:
+            self._statement = yield from self._prepare_again()
+            self._has_erased_references = False
         yield from self._load_types()  # before the position is read, so that the types are never newer than the position
         yield from self._source.open(follow=self._options.follow)
         if not self._source.committed:  # the group is new, or it or its topic was deleted, so stored types no longer apply
             self._stored = {}
-        fields = self._types.fields | self._stored | self._source.declared_fields
+        # A field that the schema no longer has is dropped, so that a statement that needs it stops instead of reading nulls.
+        fields = self._source.declared_fields or self._types.fields | self._stored
         self._types = ColumnTypes(fields, self._statement.needed)
         has_types = self._is_bound or self._source.has_schema
         if not has_types:
@@ -150,14 +181,22 @@ class Pipeline:
     def _learn(self, batch: Batch) -> bool:
         """Widen the types to fit a batch, and return whether it has any values to learn from."""
         values = [value for value in batch.values if value]
-        self._types = self._types.learned(values, fixed=self._stored)
+        learned = self._types.learned(values, fixed=self._stored).fields
+        excluded = self._hiding_metadata(learned) if self._source.committed and self._stored else ()
+        self._types = ColumnTypes({name: kind for name, kind in learned.items() if name not in excluded}, self._statement.needed)
         return bool(values)
+
+    def _hiding_metadata(self, fields: Fields) -> list[str]:
+        """Return the new fields that would take the place of a metadata column, and so change the statement's meaning."""
+        return [name for name in fields if name not in self._types.fields and name.lower() in self._statement.metadata]
 
     def _bind(self) -> Plan[None]:
         self._types = ColumnTypes(with_declared(self._types.fields, self._options.types), self._statement.needed)
         try:
             yield from self._statement.bind(self._types)
         except Invalid as error:
+            if error.__cause__ is None:  # not an error of DuckDB's
+                raise
             # DuckDB's further lines show the generated query, or suggest only fields that the statement already names.
             message = error.message.partition("\n")[0]
             known = ", ".join(f"{name} {sql_type(kind)}" for name, kind in self._types.fields.items()) or "none"
@@ -182,25 +221,34 @@ class Pipeline:
                 raise _lacks_scope(error, "admin", f"topic {topic!r} does not exist; create it first") from None
             info = yield from self._policy.execute(describe)
         schema = info.get("schema", {})
-        if topic == self._options.into and (schema.get("encoding") == "binary" or schema.get("framing") == "confluent"):
-            raise Invalid(f"a pipeline writes JSON, but topic {topic!r} accepts only encoded values", code="schema_mismatch")
+        if topic == self._options.into:
+            self._needs_encoding = schema.get("encoding") == "binary" or schema.get("framing") == "confluent"
+        if self._needs_encoding and schema["name"] != self._source.opened_as.get("schema", {}).get("name"):
+            text = f"a pipeline writes JSON unless the source has the same schema, but {topic!r} accepts only encoded values"
+            raise Invalid(text, code="schema_mismatch")
         return len(info["partitions"])
 
     # -- running --------------------------------------------------------------------------------------------------
     def _follow(self) -> Plan[None]:
         while not self._options.is_stopped() and (batch := (yield from self._source.next_batch())) is not None:
+            if self._policy.now() >= self._interval[0] + _WARNING_INTERVAL_S:
+                self._warn_of_dead_letters()
+            self._is_node_old = self._upgrade_check_at is not None and self._policy.now() < self._upgrade_check_at
             has_rows = self._reads_undecodable and any(batch.errors)
             if not self._is_bound and (self._learn(batch) or has_rows):
                 yield from self._bind()
             while batch.records:
-                part = batch.part(0, self._step_records)
+                part, types = batch.part(0, self._step_records), self._types
                 try:
                     done = yield from self._step(part)
                 except Misfit as misfit:
+                    if self._types is not types:  # a record that fails must not decide the type of a field
+                        self._types = types
+                        yield from self._statement.bind(types)
                     if len(part.records) > 1:
                         self._step_records = len(part.records) // 2
                         continue
-                    yield from self._commit(part.records, [], [self._dead_letter(part.records[0], misfit)])
+                    yield from self._set_aside(part.records[0], misfit)
                     done = 1
                 # Next, try twice as many records as were done. After a short batch that was done whole, keep the larger size.
                 at_least = self._step_records if done == len(part.records) else 1
@@ -225,14 +273,18 @@ class Pipeline:
             rows = yield from self._statement.apply(records, [batch.values[index] for index in indexes], _MAX_ROWS - len(misfits))
             if rows.covered < len(indexes):  # the row limit was reached, so the remaining records wait for the next step
                 count = indexes[rows.covered]
-            operations = self._produce(records, rows)
-        dead_letters = [self._dead_letter(batch.records[index], misfit) for index, misfit in misfits.items() if index < count]
+            operations = self._produce(records, rows.rows)
+            misfits |= {indexes[at]: misfit for at, misfit in rows.misfits.items()}
+        failed = sorted(index for index in misfits if index < count)
+        if failed and (len(batch.records) == 1 or not self._options.dead_letter):
+            raise misfits[failed[0]]
+        dead_letters = [self._dead_letter(batch.records[index], misfits[index]) for index in failed]
         try:
             yield from self._commit(batch.records[:count], operations, dead_letters)
         except Invalid as error:
-            # `operation` is the index of the rejected operation, and the output rows come first in the transaction.
-            is_about_row = error.details.get("operation", len(operations)) < len(operations) and error.code != "not_supported"
-            if not (is_about_row or error.status == 413):
+            # `operation` is the index of the rejected operation, and the records come first in the transaction.
+            is_about_record = error.details.get("operation", math.inf) < len(operations) + len(dead_letters)
+            if not (is_about_record or error.status == 413) or error.code == "not_supported":
                 raise
             raise Misfit(f"its rows cannot be written to {self._options.into!r}: {error.message}") from None
         return count
@@ -249,6 +301,8 @@ class Pipeline:
         for index in self._types.suspects([value or b"{}" for value in batch.values]):
             try:
                 refined = self._types.refined(batch.values[index] or b"{}")
+                for name in self._hiding_metadata(refined.fields):
+                    raise Misfit(f"its field {name!r} would hide the metadata column that the statement uses")
                 if refined is not self._types and index > 0:
                     count = index
                     break
@@ -263,52 +317,61 @@ class Pipeline:
             count = min(count, max(1, min(misfits)))  # write what precedes the first misfit, and stop at the next step
         return count, {index: misfits[index] for index in sorted(misfits) if index < count}
 
-    def _produce(self, records: Sequence[Record], rows: Rows) -> list[dict[str, _Produce]]:
-        operations = []
-        for row, index in enumerate(rows.records):
-            record = records[index]
-            time_ms = rows.times_ms[row] if rows.times_ms else None
-            produce = _Produce(self._options.into, rows.values[row], record.timestamp_ms if time_ms is None else time_ms)
-            key = rows.keys[row] if rows.keys else record.key
+    def _produce(self, records: Sequence[Record], rows: list[Row]) -> list[_Produce]:
+        operations, are_decoded = [], self._source.has_schema and not self._is_node_old
+        for row in rows:
+            record = records[row.record]
+            time_ms = record.timestamp_ms if row.time_ms is None else row.time_ms
+            produce = _Produce(self._options.into, row.value, time_ms, encode=are_decoded)
+            key = record.key if row.key is None else row.key
             if not key:  # the node would spread such rows over the partitions, and lose their order
                 produce.partition = record.partition % self._partitions
             elif key.isascii():
                 produce.key = key.decode()
             else:
                 produce.key_b64 = key
-            operations.append({"produce": produce})
+            operations.append(produce)
         return operations
 
-    def _dead_letter(self, record: Record, misfit: Misfit) -> dict[str, Any]:
+    def _dead_letter(self, record: Record, misfit: Misfit) -> _Produce:
         """Return the operation that stores a record in the dead-letter topic. Raises ``Invalid`` if there is no such topic."""
-        place = {"topic": record.topic, "partition": record.partition, "offset": record.offset}
         if not self._options.dead_letter:
-            raise Invalid(
-                f"the pipeline stopped at partition {record.partition}, offset {record.offset} of {record.topic!r}: {misfit}. "
-                "The records before it have been processed; name a dead-letter topic to set such records aside",
-                code="record_does_not_fit",
-                details=place,
-            )
-        headers = {f"sql-{name}": str(value) for name, value in place.items()}
-        headers["sql-error"] = " ".join(str(misfit).split())[:_MAX_REASON_CHARACTERS]
-        fields = text_or_base64("value", record.value) | (text_or_base64("key", record.key) if record.key else {})
-        return {
-            "produce": {"topic": self._options.dead_letter, **fields, "timestamp_ms": record.timestamp_ms, "headers": headers}
-        }
+            raise _stopped_at(record, misfit, "name a dead-letter topic to set such records aside")
+        headers = {f"sql-{name}": str(value) for name, value in _position_of(record).items()}
+        headers["sql-error"] = _reason(misfit)
+        return _Produce(self._options.dead_letter, record.value, record.timestamp_ms, key_b64=record.key or None, headers=headers)
 
-    def _commit(self, records: Sequence[Record], rows: list[Any], dead_letters: list[Any]) -> Plan[None]:
+    def _set_aside(self, record: Record, misfit: Misfit) -> Plan[None]:
+        """Dead-letter one record. The node copies its value, which may be too large for a request when it is encoded."""
+        letter = self._dead_letter(record, misfit)
+        if not self._is_node_old:
+            letter.value_b64, letter.value_from = None, _position_of(record)
+        try:
+            yield from self._commit([record], [], [letter])
+        except Refused as error:
+            if error.code == "offset_out_of_range":
+                raise Overtaken from error
+            if not isinstance(error, Invalid):
+                raise
+            raise _stopped_at(record, misfit, f"it cannot be written to {letter.topic!r}: {error.message}") from None
+
+    def _commit(self, records: Sequence[Record], rows: list[_Produce], dead_letters: list[_Produce]) -> Plan[None]:
         """Send the transaction that moves the group past these records."""
-        operations = [*rows, *dead_letters, *self._source.commits(records)]
+        operations = [{"produce": produce} for produce in rows + dead_letters] + self._source.commits(records)
+        transaction: dict[str, object] = {"operations": operations}
+        if not self._is_node_old:
+            operations += map(_no_erasure, [*(copy.info for copy in self._statement.references), self._source.opened_as])
+            transaction["pipeline"] = {"records": len(records), "dead_letters": len(dead_letters)}
         fields = self._stored | self._types.fields
         stores_types = self._stored_version is not None and fields != self._stored
         if stores_types:
             operations.append(
                 {"put": {"namespace": NAMESPACE, "key": self._types_key, "json": fields, "cas": self._stored_version}}
             )
-        body = msgspec.json.encode({"operations": operations})
+        body = msgspec.json.encode(transaction)
         if len(body) > _MAX_BYTES and len(records) > 1:
             raise Misfit("the transaction is too large")
-        reply = yield from self._policy.execute(Call("POST", "/broker/transaction", lambda reply: reply, body=body))
+        reply = yield from self._send(body)
         if stores_types:
             self._stored, self._stored_version = fields, reply.json()["results"][-1]["cas"]
         self._source.advance(records)
@@ -318,6 +381,51 @@ class Pipeline:
         )
         if self._progress is not None:
             self._progress(self._totals)
+
+    def _send(self, body: bytes) -> Plan[Reply]:
+        try:
+            return (yield from self._policy.execute(Call("POST", "/broker/transaction", lambda reply: reply, body=body)))
+        except Invalid as error:
+            if "operation" in error.details or not _UNKNOWN_TO_OLD_NODE.search(error.message):
+                raise
+        if self._needs_encoding:
+            raise Refused("writing encoded values needs a leader of release 0.5.0 or later", code="not_supported")
+        if self._upgrade_check_at is None:
+            logger.warning(
+                "the leader is older than release 0.5.0, so stop the pipeline before you erase records from its topics"
+            )
+        self._upgrade_check_at = self._policy.now() + _UPGRADE_CHECK_INTERVAL_S
+        raise _OldNode
+
+    def _warn_of_dead_letters(self) -> None:
+        """Log a warning if most of the records since the previous call were dead-lettered."""
+        (_, before), self._interval = self._interval, (self._policy.now(), self._totals)
+        records, failed = self._totals.records - before.records, self._totals.dead_letters - before.dead_letters
+        if 2 * failed > records:
+            text = "the pipeline dead-letters most of its input: %d of the last %d records went to %s"
+            logger.warning(text, failed, records, self._options.dead_letter)
+
+
+def _no_erasure(info: dict[str, Any]) -> dict[str, Any]:
+    """Return the operation that requires that nothing has been erased from a topic since it had the description ``info``."""
+    return {"check": {"topic": info["topic"], "topic_id": info.get("topic_id"), "last_erasure": info.get("last_erasure", 0)}}
+
+
+def _position_of(record: Record) -> dict[str, object]:
+    return {"topic": record.topic, "partition": record.partition, "offset": record.offset}
+
+
+def _reason(misfit: Misfit) -> str:
+    return " ".join(str(misfit).split())[:_MAX_REASON_CHARACTERS]
+
+
+def _stopped_at(record: Record, misfit: Misfit, advice: str) -> Invalid:
+    return Invalid(
+        f"the pipeline stopped at partition {record.partition}, offset {record.offset} of {record.topic!r}: {_reason(misfit)}. "
+        f"The records before it have been processed; {advice}",
+        code="record_does_not_fit",
+        details=_position_of(record),
+    )
 
 
 def _lacks_scope(error: Forbidden, scope: str, reason: str) -> Forbidden:

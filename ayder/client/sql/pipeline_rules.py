@@ -8,11 +8,13 @@ handle each source record independently. Any other relation, such as a lookup ta
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+import duckdb
+
 from ayder.client.errors import Invalid
-from ayder.client.sql.syntax import Node, Parser
+from ayder.client.sql.syntax import Node, Parser, nodes, query_of
 
 _MODIFIERS: Final = {"DISTINCT_MODIFIER": "distinct", "ORDER_MODIFIER": "order by"}
 _KEEPS_LEFT: Final = ("INNER", "LEFT", "SEMI", "ANTI")
@@ -61,12 +63,35 @@ def tables_of(node: Any, scope: _Scope = _NO_CTES) -> Iterator[Node]:
         yield from tables_of([node.get("from_table"), *others], scope)
 
 
+def all_tables_of(parser: Parser, query: Any, seen: set[tuple[str, str]]) -> Iterator[Node]:
+    """Like ``tables_of``, but also yield what the query's views and macros read. ``seen`` holds those already expanded."""
+
+    def expand(kind: str, name: str) -> Iterator[Node]:
+        if (kind, name) not in seen:
+            seen.add((kind, name))
+            yield from all_tables_of(parser, parser.definitions(kind, name), seen)
+
+    for table in tables_of(query):
+        yield table
+        yield from expand("view" if table["type"] == "BASE_TABLE" else "table_macro", name_of(table).lower())
+    for node in nodes(query):
+        if node.get("class") == "FUNCTION":
+            yield from expand("macro", node["function_name"].lower())
+
+
+def name_of(table: Node) -> str:
+    """Return the name of a table or table function."""
+    return str(table.get("table_name") or table["function"]["function_name"])
+
+
 class Rules:
     """Checks a statement against its source. The methods raise ``Invalid`` (invalid_sql)."""
 
     def __init__(self, parser: Parser, source: str) -> None:
         self._parser = parser
         self._source = source
+        self._selects: list[Node] = []
+        """The streaming ``SELECT`` nodes that ``check`` has accepted."""
 
     def is_source(self, table: Node) -> bool:
         """Return whether an item of ``tables_of`` is the source."""
@@ -84,13 +109,35 @@ class Rules:
         )
 
     def check_indirect_reads(self, query: Node) -> None:
-        """Reject macros that read the source topic, and ``query()``. They would see one record instead of the whole topic."""
-        bodies = list(self._parser.macro_bodies(query))
-        if self._streams(bodies, _NO_CTES):
-            raise self._rejection("a macro that reads the source")
-        for table in tables_of([query, *bodies]):
-            if (name := table.get("function", {}).get("function_name", "").lower()) in ("query", "query_table"):
+        """Reject other ways to read the source than by its plain name. They would see one record, or a copy made at the start."""
+        direct = {id(table) for table in tables_of(query) if self.is_source(table)}
+        for table in all_tables_of(self._parser, query, set()):
+            name, is_function = name_of(table).lower(), table["type"] == "TABLE_FUNCTION"
+            if is_function and name in ("query", "query_table"):
                 raise self._rejection(f"`{name}`, which can read the source")
+            is_local = not is_function and table["schema_name"].lower() in ("", "main", "memory")
+            if is_local and name == self._source.lower() and id(table) not in direct:
+                advice = "use `with` instead, or name another topic as the source"
+                raise self._rejection(f"a view, macro or qualified name that reads the source ({advice})")
+
+    def check_outer_aggregates(self, tree: Node, compile_query: Callable[[str], object]) -> None:
+        """Reject an aggregate in a subquery that belongs to a streaming ``SELECT``, as in ``select (select sum(v)) from s``.
+
+        That depends on which table has the column, so DuckDB is asked: only a query that does not aggregate compiles with a
+        clause that uses an ungrouped column. ``tree`` must have passed ``check``.
+        """
+        clause = query_of(self._parser.parse("FROM t QUALIFY lag(#1) OVER () IS NULL"))["qualify"]
+        for select in self._selects:
+            select["qualify"] = clause
+        try:
+            compile_query(self._parser.text(tree))
+        except duckdb.BinderException as error:
+            if "GROUP BY" in str(error):
+                raise self._rejection("an aggregate of the source's columns in a subquery") from None
+            raise
+        finally:
+            for select in self._selects:
+                select["qualify"] = None
 
     def check(self, node: Node, scope: _Scope = _NO_CTES) -> None:
         """Check a query, or an item of a ``FROM`` clause."""
@@ -133,6 +180,7 @@ class Rules:
         is_grouped = select["group_sets"] or select["having"] or select["aggregate_handling"] != "STANDARD_HANDLING"
         if is_grouped or select["group_expressions"]:
             raise self._rejection("`group by`")
+        self._selects.append(select)
         self.check(select["from_table"], scope)
 
     def _check_join(self, join: Node, scope: _Scope) -> None:

@@ -24,7 +24,7 @@ from ayder.client.reading import Options, Reader
 from ayder.client.records import Record
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
-from ayder.client.sql.pipeline_types import Fields
+from ayder.client.sql.pipeline_types import Fields, undeclared
 from ayder.client.sql.topic_copy import decode_export
 from ayder.client.sql.value_types import REJECTED
 
@@ -38,6 +38,10 @@ _check_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [], gc=False
 
 class Overtaken(Exception):
     """Retention has deleted records that the reader had not reached."""
+
+
+class SchemaChanged(Exception):
+    """The source's values now have other types than when it was opened."""
 
 
 class Batch(NamedTuple):
@@ -62,6 +66,8 @@ class Source:
         """The last processed offset of each partition that has one."""
         self.declared_fields: Fields = {}
         """The fields of the topic's schema."""
+        self.opened_as: dict[str, Any] = {}
+        """The topic's description from before any of the buffered records were read."""
         self._policy = policy
         self._topic = topic
         self._group = group
@@ -135,7 +141,7 @@ class Source:
     def open(self, *, follow: bool) -> Plan[None]:
         """Start to read at the group's position. Raises ``Refused`` if the records there have been deleted."""
         yield from self._describe()
-        self.committed = {}
+        self.opened_as, self.committed = self._info, {}
         self._sampled.clear()
         with suppress(NotFound):
             for status in (yield from self._get(f"/broker/groups/{path_segment(self._group)}"))["partitions"]:
@@ -151,10 +157,13 @@ class Source:
                 code="offset_out_of_range",
                 details={"topic": self._topic, "partition": number, "log_start_offset": start},
             )
-        if self.has_schema:
-            kind = (yield from self._get(f"{self._path}/value-type"))["type"]
-            self.declared_fields = kind.get("struct", {}) if isinstance(kind, dict) else {}
+        self.declared_fields = yield from self._schema_fields()
         self._reader = self._new_reader(None, follow=follow)
+
+    def _schema_fields(self) -> Plan[Fields]:
+        kind = (yield from self._get(f"{self._path}/value-type"))["type"] if self.has_schema else None
+        fields: Fields = undeclared(kind.get("struct", {})) if isinstance(kind, dict) else {}
+        return fields
 
     def sample(self) -> Plan[list[Batch]]:
         """Return the first records that the group has yet to process, or the newest ones if there are none."""
@@ -173,9 +182,9 @@ class Source:
         return batches
 
     def next_batch(self) -> Plan[Batch | None]:
-        """Return the next batch, which may be empty, or ``None`` at the end. Raises ``Overtaken`` or ``AyderError``.
+        """Return the next batch, which may be empty, or ``None`` at the end.
 
-        The earlier batches must have been committed.
+        The earlier batches must have been committed. Raises ``Overtaken``, ``SchemaChanged`` or ``AyderError``.
         """
         batch = self._sampled.popleft() if self._sampled else (yield from self._read(self._reader))
         expected = {number: self._next_offset(number) for number in range(self.partitions)}
@@ -206,7 +215,10 @@ class Source:
                 if record.partition in self._provisional:
                     self._provisional.remove(record.partition)
                     self._starts[record.partition] = record.offset
-        return (yield from self._decoded(records))
+        batch = yield from self._decoded(records)
+        if records and (yield from self._schema_fields()) != self.declared_fields:  # afterwards, so that no version is missed
+            raise SchemaChanged
+        return batch
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
         """Return the records with their values as JSON objects. Values in other formats are decoded by a topic export."""

@@ -3,19 +3,26 @@
 The statement is wrapped in a correlated subquery, so it sees the source as a table with just one record. DuckDB still evaluates
 the whole batch at once, but the result does not depend on how the records were batched. Each output row comes from one record,
 and inherits that record's key and time.
-Any other topics, tables or files in the statement are *reference tables*, which are copied once at the start.
+Any other topics, tables or files in the statement are *reference tables*, which are copied when it is prepared.
+
+``_key`` and ``_value`` are text, but ``BLOB`` in a record where they are not UTF-8. The statement is compiled for each case.
 """
 
 # ruff: noqa: S608 - the SQL is the caller's own, and runs in their process
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import chain
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import duckdb
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -24,18 +31,23 @@ from ayder.client.plans import Plan
 from ayder.client.records import Record
 from ayder.client.sql.conversions import FOR_JSON, converted, struct_of
 from ayder.client.sql.database import Database
-from ayder.client.sql.pipeline_rules import Rules, tables_of
+from ayder.client.sql.pipeline_lineage import Lineage, assigned_names
+from ayder.client.sql.pipeline_rules import Rules, all_tables_of, name_of, tables_of
 from ayder.client.sql.pipeline_types import ColumnTypes, Misfit
+from ayder.client.sql.pipeline_values import Inspection, encode_exactly, to_inspect
 from ayder.client.sql.query_names import field_names, metadata_names
 from ayder.client.sql.syntax import Node, query_of
-from ayder.client.sql.topic_copy import METADATA
+from ayder.client.sql.topic_copy import METADATA, TopicCopy
 from ayder.client.sql.topic_view import select_from
 from ayder.client.sql.value_types import quoted, without_repeated_fields
 
 _BATCH: Final = '"batch of records"'
 _READS_FILES: Final = re.compile(r"read_\w+|\w+_scan")
-_RECORD_ERRORS: Final = (duckdb.DataError, duckdb.InvalidInputException)
-"""The errors that a value can cause, as opposed to the statement or the machine."""
+_ENVIRONMENT_ERRORS: Final = (duckdb.InterruptException, duckdb.FatalException, duckdb.IOException, duckdb.ConnectionException)
+"""The errors that are never blamed on a record."""
+_MAY_BE_BINARY: Final = ("_key", "_value")
+_SETTABLE: Final = ("_key", "_timestamp")
+_decode_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _ATTRIBUTES: Final = {
     "_key": ("key", pa.binary()),
     "_partition": ("partition", pa.int32()),
@@ -45,56 +57,111 @@ _ATTRIBUTES: Final = {
 }
 
 
+class Row(msgspec.Struct, gc=False):
+    """An output row. Its key (which may be empty) and its time are ``None`` unless the statement sets them."""
+
+    record: int
+    """The index of its record."""
+    value: bytes
+    key: bytes | None
+    time_ms: int | None
+
+
 class Rows(NamedTuple):
-    """The output rows of the first ``covered`` records of a batch. Each list has one item per row."""
+    """The result of the first ``covered`` records of a batch."""
 
     covered: int
-    records: list[int]
-    """For each row, the index of its record."""
-    values: list[bytes]
-    keys: list[bytes] | None
-    """The keys, which are empty for rows without one, or ``None`` if the statement does not set them."""
-    times_ms: list[int | None] | None
+    rows: list[Row]
+    misfits: dict[int, Misfit]
+    """By index, the records that have no rows because a value would have changed."""
 
 
 class Statement:
     """A pipeline's validated SQL statement, with all its tables except the source topic loaded. Create one with ``prepare``."""
 
-    def __init__(self, database: Database, source: str, tree: Node, parameters: object) -> None:
+    def __init__(self, database: Database, source: str, tree: Node, rules: Rules, parameters: object) -> None:
         self.source = source
+        self.references = list(database.topics.values())
         self.metadata = [name for name in METADATA if name in metadata_names("", tree, source)]
         self.needed = field_names(tree)
         self._database = database
         self._connection = database.connection
+        self._tree = tree
+        self._rules = rules
         self._text = database.parser.text(tree)
         self._parameters = parameters
-        self._query = ""
+        self._inexact_references = {copy.name: self._inexact_in(copy) for copy in self.references}
+        self._types = ColumnTypes({}, None)
+        self._lineage: Lineage
+        self._queries: dict[tuple[str, ...], str] = {}
+        """The compiled statement, by the metadata columns that are not UTF-8."""
+
+    def _inexact_in(self, copy: TopicCopy) -> dict[tuple[str, ...], str]:
+        """Return the paths and SQL types of the inexact values in a reference topic."""
+        types, inexact = ColumnTypes(copy.known_fields, None), dict[tuple[str, ...], str]()
+        if "json" in copy.parts:
+            rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
+            while values := [value for (value,) in rows.fetchmany(10_000)]:
+                for index in to_inspect(types, values):
+                    with suppress(Misfit):
+                        inexact |= Inspection(types.fields, values[index]).inexact
+        return inexact
 
     def bind(self, types: ColumnTypes) -> Plan[None]:
         """Compile the statement for these column types. If that fails, raise ``Invalid`` and keep the previous query."""
         return self._database.run(partial(self._bind, types))
 
     def _bind(self, types: ColumnTypes) -> None:
-        """Build ``_query``, which returns one list of output rows for each record in the table ``_BATCH``."""
+        query, columns = self._compile(types, ())
+        lineage = Lineage(query_of(self._tree), self.source, types.fields, columns, self._database.parser.own_macros)
+        for topic, inexact in self._inexact_references.items():
+            for path in filter(lineage.passes_on, inexact):
+                text = f"in topic {topic!r}, {_would_change(path, inexact[path])}; omit the field, or cast it to accept that"
+                raise Invalid(text, code="invalid_sql")
+        self._types, self._lineage, self._queries = types, lineage, {(): query}
+
+    def _compile(self, types: ColumnTypes, binary: Sequence[str]) -> tuple[str, list[str]]:
+        """Return a query that gives one list of output rows for each record in ``_BATCH``, and the statement's column names."""
 
         def with_source(condition: str) -> str:
-            record = select_from(f"(FROM {_BATCH} WHERE {condition})", types.fields, self.metadata)
+            record = select_from(f"(FROM {_BATCH} WHERE {condition})", types.fields, self.metadata, binary)
             return f"WITH {quoted(self.source)} AS NOT MATERIALIZED ({record})"
 
-        self._register([], [])
-        result = self._connection.sql(f"{with_source('true')} FROM ({self._text})", params=self._parameters)
-        names = [f"c{position}" for position in range(len(result.columns))]
-        row = _output_row(dict(zip(result.columns, zip(names, result.types, strict=True), strict=True)))
-        rows = f"""{with_source('position = "record number"')} SELECT list({row}) FROM ({self._text}) t({", ".join(names)})"""
-        self._query = f'SELECT ({rows}) FROM (SELECT position AS "record number" FROM {_BATCH}) ORDER BY "record number"'
-        self._connection.sql(self._query, params=self._parameters)
+        def relation(text: str) -> duckdb.DuckDBPyRelation:
+            return self._connection.sql(f"{with_source('true')} FROM ({text})", params=self._parameters)
 
-    def _register(self, records: Sequence[Record], values: list[bytes]) -> None:
-        texts = [value or None for value in without_repeated_fields(values)]
-        columns = {"position": pa.array(range(len(records)), pa.int32()), "json": pa.array(texts, pa.string())}
+        self._register([], [], [])
+        try:
+            result = relation(self._text)
+        except duckdb.BinderException:
+            for name in _MAY_BE_BINARY:  # a function such as ``base64`` needs a BLOB even if the column is text
+                if name in self.metadata and name not in binary:
+                    with suppress(duckdb.BinderException):
+                        return self._compile(types, [*binary, name])
+            raise
+        self._rules.check_outer_aggregates(self._tree, relation)
+        names = [f"c{position}" for position in range(len(result.columns))]
+        columns = dict(zip(result.columns, zip(names, result.types, strict=True), strict=True))
+        assigned = assigned_names(self._tree)
+        if not (types.fields or self.metadata or "_value" in assigned):
+            columns.pop("_value", None)  # the placeholder of a table without columns
+        row = _output_row(columns, [name for name in _SETTABLE if name in assigned or not self._is_field(name, types)])
+        rows = f"""{with_source('position = "record number"')} SELECT list({row}) FROM ({self._text}) t({", ".join(names)})"""
+        query = f'SELECT ({rows}) FROM (SELECT position AS "record number" FROM {_BATCH}) ORDER BY "record number"'
+        self._connection.sql(query, params=self._parameters)
+        return query, result.columns
+
+    def _is_field(self, name: str, types: ColumnTypes) -> bool:
+        """Return whether an output column with the name of a metadata column comes from a field of some topic's values."""
+        if name in self.metadata:
+            return name in map(str.lower, types.fields)
+        return f"'{name}':" in repr([types.fields, *(copy.known_fields for copy in self.references)]).lower()  # at any depth
+
+    def _register(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> None:
+        columns = {"position": pa.array(range(len(records)), pa.int32()), "json": pa.array(readable, pa.string())}
         for name in self.metadata:
             attribute, arrow_type = _ATTRIBUTES[name]
-            columns[name] = pa.array([getattr(record, attribute) for record in records], arrow_type)
+            columns[name] = pa.array(values if name == "_value" else map(attrgetter(attribute), records), arrow_type)
         self._connection.register(_BATCH.strip('"'), pa.table(columns))
 
     def apply(self, records: Sequence[Record], values: list[bytes], max_rows: int) -> Plan[Rows]:
@@ -107,32 +174,90 @@ class Statement:
         return self._database.run(partial(self._apply, records, values, max_rows))
 
     def _apply(self, records: Sequence[Record], values: list[bytes], max_rows: int) -> Rows:
-        self._register(records, values)
+        values = without_repeated_fields(values)
+        readable, inspections, misfits = [value or b"{}" for value in values], {}, {}
+        for index in to_inspect(self._types, readable):
+            try:
+                inspections[index] = Inspection(self._types.fields, readable[index])
+                readable[index] = inspections[index].for_duckdb
+            except Misfit as misfit:
+                misfits[index] = misfit
         try:
-            lists = self._connection.sql(self._query, params=self._parameters).to_arrow_table().column(0).combine_chunks()
-        except _RECORD_ERRORS as error:
+            lists = self._execute(
+                records, [value or record.value for value, record in zip(values, records, strict=True)], readable
+            )
+        except _ENVIRONMENT_ERRORS:
+            raise
+        except (duckdb.Error, pa.ArrowException, UnicodeError, MemoryError) as error:
             raise Misfit(str(error).partition("\n")[0]) from None
         totals = pc.cumulative_sum(pc.fill_null(pc.list_value_length(lists), 0).cast(pa.int64()))
         covered = max(1, pc.sum(pc.less_equal(totals, max_rows)).as_py())
         lists = lists.slice(0, covered)
-        rows = lists.flatten()
-        columns = {field.name: column.to_pylist() for field, column in zip(rows.type, rows.flatten(), strict=True)}
-        return Rows(covered, pc.list_parent_indices(lists).to_pylist(), columns["json"], columns.get("key"), columns.get("time"))
+        columns = [pc.list_parent_indices(lists), *lists.flatten().flatten()]
+        rows = list(map(Row, *(column.to_pylist() for column in columns)))
+        for row in rows:
+            if row.record in inspections and inspections[row.record].inexact:
+                try:
+                    self._restore(row, inspections[row.record])
+                except Misfit as misfit:
+                    misfits[row.record] = misfit
+        return Rows(covered, [row for row in rows if row.record not in misfits], misfits)
+
+    def _execute(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> pa.Array:
+        """Return the list of rows of each record. ``values`` is the column ``_value``, and ``readable`` has the fields."""
+        groups = defaultdict[tuple[str, ...], list[int]](list)
+        names = [name for name in _MAY_BE_BINARY if name in self.metadata]
+        for index, record in enumerate(records):
+            binary = names and [name for name in names if not _is_utf8(record.key if name == "_key" else values[index])]
+            groups[tuple(binary)].append(index)
+        results = []
+        for columns, indexes in groups.items():
+            if columns not in self._queries:
+                self._queries[columns], _ = self._compile(self._types, columns)
+            self._register([records[at] for at in indexes], [values[at] for at in indexes], [readable[at] for at in indexes])
+            results += self._connection.sql(self._queries[columns], params=self._parameters).to_arrow_table().column(0).chunks
+        return pa.concat_arrays(results).take(pc.sort_indices(pa.array(chain(*groups.values()), pa.int32())))
+
+    def _restore(self, row: Row, record: Inspection) -> None:
+        """Put a record's inexact values back into the columns that copy them. Raises ``Misfit`` if one is passed on otherwise."""
+        for path in filter(self._lineage.passes_on, record.inexact):
+            advice = "declare its type as DECIMAL or VARCHAR, or cast it to accept the change"
+            raise Misfit(f"{_would_change(path, record.inexact[path])} ({advice})")
+        columns: dict[str, Any] = _decode_row(row.value)
+        originals = {path[0]: record.document[path[0]] for path in record.inexact}
+        for column, field in self._lineage.copied.items():
+            if field in originals and column in columns:
+                columns[column] = originals[field]
+            elif field in originals and column.lower() == "_key":
+                row.key = encode_exactly(originals[field]).strip(b'"')
+        row.value = encode_exactly(columns)
 
 
-def _output_row(columns: dict[str, tuple[str, Any]]) -> str:
-    """Return the SQL for a struct with a row's JSON, key and time. ``columns`` maps names to (SQL expression, type)."""
-    row, fields = {}, {}
+def _would_change(path: Sequence[str], sql_type: str) -> str:
+    return f"field {'.'.join(path)!r} has a value that the type {sql_type} would change"
+
+
+def _is_utf8(data: bytes) -> bool:
+    return data.isascii() or data.decode(errors="ignore").encode() == data
+
+
+def _output_row(columns: dict[str, tuple[str, Any]], settable: Sequence[str]) -> str:
+    """Return the SQL for a struct with a row's JSON, key and time. ``columns`` maps names to (SQL expression, type).
+
+    The columns ``_key`` and ``_timestamp`` are part of the JSON unless they are in ``settable``.
+    """
+    row, fields = {"key": "NULL::BLOB", "time": "NULL::BIGINT"}, {}
+    present = {name.lower() for name in columns}.intersection(settable)
     for name, (column, kind) in columns.items():
-        if name.lower() == "_key":
+        if name.lower().removesuffix("_1") not in present:
+            fields[name] = converted(column, kind, FOR_JSON)
+        elif name.lower() == "_key":
             row["key"] = f"coalesce({column if kind.id == 'blob' else f'encode({column}::VARCHAR)'}, ''::BLOB)"
         elif name.lower() == "_timestamp":
             is_number = kind.id.endswith(("int", "integer")) or kind.id in ("double", "float", "decimal")
             row["time"] = f"{column}::BIGINT" if is_number else f"epoch_ms({column}::TIMESTAMPTZ)"
-        elif name.lower() in ("_key_1", "_timestamp_1"):  # DuckDB's name for a second column with the same name
+        else:  # DuckDB's name for a second column with the same name
             raise Invalid(f"the result has two columns named {name[:-2]}; write * EXCLUDE ({name[:-2]})", code="invalid_sql")
-        else:
-            fields[name] = converted(column, kind, FOR_JSON)
     value = f"to_json({struct_of(fields)})::VARCHAR" if fields else "'{}'"
     return struct_of({"json": f"encode({value})", **row})
 
@@ -149,9 +274,9 @@ def prepare(database: Database, query: str, source: str | None, parameters: obje
         raise Invalid("the last statement of a pipeline must be a SELECT", code="invalid_sql")
     tables = list({id(table): table for table in tables_of(query_of(tree))}.values())
     topics: dict[str, str | None] = {}
-    for table in tables:
-        if table["type"] == "BASE_TABLE" and not table["schema_name"]:
-            topics[table["table_name"].lower()] = yield from database.topic_named(table["table_name"], query)
+    for table in (yield from database.run(lambda: list(all_tables_of(parser, query_of(tree), set())))):
+        if table["type"] == "BASE_TABLE" and (not table["schema_name"] or name_of(table).lower() in database.topics):
+            topics[name_of(table).lower()] = yield from database.topic_named(name_of(table), query)
     source = source or next(filter(None, topics.values()), None)
     if source is None or source not in topics.values():
         raise Invalid(f"the statement must read {f'topic {source!r}' if source else 'a topic'}", code="invalid_sql")
@@ -160,18 +285,20 @@ def prepare(database: Database, query: str, source: str | None, parameters: obje
     yield from database.run(partial(rules.check_indirect_reads, query_of(tree)))
     for topic in set(filter(None, topics.values())) - {source}:
         yield from database.load(topic, (yield from database.metadata_of(query, topic)))
+    for omission in database.omissions:
+        raise Invalid(f"{omission.message}; select _value to read them", code=omission.code, details=omission.details)
     for number, table in enumerate(tables):
         is_table = table["type"] == "BASE_TABLE" and not table["schema_name"] and not rules.is_source(table)
         if is_table or _READS_FILES.fullmatch(table.get("function", {}).get("function_name", "")):
             yield from database.run(partial(_replace_with_copy, database, table, f"reference {number}"))
     yield from database.run(partial(database.connection.execute, "SET threads = 1"))  # which keeps a record's rows in order
-    return (yield from database.run(partial(Statement, database, source, tree, parameters)))
+    return (yield from database.run(partial(Statement, database, source, tree, rules, parameters)))
 
 
 def _replace_with_copy(database: Database, table: Node, name: str) -> None:
     """Store the rows of an item of a ``FROM`` clause in a new table, and make the item refer to that."""
     database.connection.execute(f"CREATE TEMP TABLE {quoted(name)} AS {database.parser.select_from(table)}")
-    alias = table.get("table_name") or table["function"]["function_name"]
+    alias = name_of(table)
     if Path(alias).is_file():
         alias = Path(alias).name.partition(".")[0]
     replacement = query_of(database.parser.parse(f"FROM {quoted(name)} AS {quoted(table['alias'] or alias)}"))["from_table"]

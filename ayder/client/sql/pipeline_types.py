@@ -1,8 +1,9 @@
 """The column types of the topic that a SQL pipeline reads. They must stay the same from batch to batch.
 
 Types are *learned* from a sample, in which an integer may still become a double and a date may become text. After that they
-can only be *refined*: a field that has been absent or null takes the type of its first value. Any other value that the types
-cannot hold exactly is a ``Misfit``. ``value_types.py`` describes how types are represented.
+can only be *refined*: a field that has been absent or null takes the type of its first value. A value of another type is a
+``Misfit``. ``value_types.py`` describes how types are represented. Here, ``"mixed"`` means that the user has declared the field
+as ``VARCHAR``, and so asked for its numbers to become text. Any other text field is a ``"string"``, whatever scalars it holds.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import copy
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -21,6 +22,7 @@ from ayder.client.sql.value_types import (
     MAX_COLUMNS,
     REJECTED,
     ValueType,
+    decimal_size,
     decode_any,
     is_supported,
     sql_type,
@@ -33,11 +35,13 @@ Fields = dict[str, ValueType]
 _DECLARABLE: Final = {
     sql_type(kind): kind
     for kind in ("boolean", "int64", "int128", "double", "mixed", "date", "timestamp", "local_timestamp", "json")
-}
+} | {"DECIMAL": "decimal(38,18)"}
 _WIDER: Final = {"int64": ("int128", "double"), "int128": ("double",)}
 _MAX_OTHER_FIELDS: Final = 1000
 """Limits how often the decoder is rebuilt for a source that has new fields in every record."""
-_TIMES: Final = ("date", "time", "timestamp", "local_timestamp")
+_MAX_TYPES_BYTES: Final = 768 << 10
+"""The types must fit in one KV value, whose default limit is 1 MiB."""
+TIMES: Final = ("date", "time", "timestamp", "local_timestamp")
 
 
 class Misfit(Exception):
@@ -87,9 +91,7 @@ class ColumnTypes:
         for name, item in document.items():
             if self._needed is None or name in fields:
                 fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=False)
-        if len(fields) > MAX_COLUMNS:
-            raise Misfit(f"the source would have more than {MAX_COLUMNS:,} different fields")
-        return self if fields == self.fields else ColumnTypes(fields, self._needed)
+        return self if fields == self.fields else ColumnTypes(_within_limits(fields), self._needed)
 
     def learned(self, values: list[bytes], fixed: Collection[str]) -> ColumnTypes:
         """Return the types that fit a sample of JSON objects, apart from values that conflict with earlier ones.
@@ -112,8 +114,26 @@ class ColumnTypes:
             if len(others) < _MAX_OTHER_FIELDS:
                 fields |= others
             if fields != types.fields:
-                types = ColumnTypes(fields, None)
+                with suppress(Misfit):
+                    types = ColumnTypes(_within_limits(fields, len(others)), None)
         return ColumnTypes(types.fields, self._needed)
+
+
+def _within_limits(fields: Fields, unused: int = 0) -> Fields:
+    """Return ``fields``, of which the statement ignores ``unused``. Raises ``Misfit`` if they cannot be compiled and stored."""
+    encoded = msgspec.json.encode(fields)
+    if len(fields) - unused > MAX_COLUMNS or len(encoded) > _MAX_TYPES_BYTES:
+        raise Misfit(f"the source would have more than {MAX_COLUMNS:,} different fields, or their names would be too long")
+    if rb"\u0000" in encoded:
+        raise Misfit("SQL does not allow a NUL character in the name of a field")
+    return fields
+
+
+def undeclared(kind: Any, known: Any = None) -> Any:
+    """Return a type in which ``"mixed"`` has become ``"string"``, except where the type ``known`` has it too."""
+    if isinstance(kind, dict):
+        return {name: undeclared(inner, known.get(name) if isinstance(known, dict) else None) for name, inner in kind.items()}
+    return "string" if kind == "mixed" != known else kind
 
 
 def _items(value: bytes) -> Any:
@@ -127,7 +147,7 @@ def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> V
     """Return a type for the field ``name`` that fits both its ``known`` type and ``value``. Raises ``Misfit`` if not allowed."""
     kind = widened(copy.deepcopy(known), value, 1)
     _check_change(name, known, kind, may_widen=may_widen)
-    return kind
+    return cast(ValueType, undeclared(kind, known))
 
 
 def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
@@ -145,7 +165,7 @@ def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool)
             return
         if may_widen and "map" in new:
             return
-    elif may_widen and isinstance(old, str) and (new in _WIDER.get(old, ()) or (old in _TIMES and new == "string")):
+    elif may_widen and isinstance(old, str) and (new in _WIDER.get(old, ()) or (old in TIMES and new == "string")):
         return
     wider = sql_type(new) if isinstance(new, str) else "JSON"
     raise Misfit(f"field {path!r} has a value that is not {sql_type(old)} (to accept it, declare the field's type as {wider})")
@@ -155,8 +175,9 @@ def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
     """Return the fields with the types that the user gave, by name or dotted path. Raises ``ValueError`` for an unknown type."""
     fields = copy.deepcopy(fields)
     for path, name in declared.items():
-        if name.upper() not in _DECLARABLE:
-            raise ValueError(f"the type of {path!r} must be one of {', '.join(_DECLARABLE)}, not {name!r}")
+        spelling = name.replace(" ", "").lower()
+        if spelling.upper() not in _DECLARABLE and not decimal_size(spelling):
+            raise ValueError(f"the type of {path!r} must be one of {', '.join(_DECLARABLE)} or DECIMAL(p,s), not {name!r}")
         *parents, last = [path] if path in fields else path.split(".")
         parent = fields
         for part in parents:
@@ -166,5 +187,5 @@ def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
             if not (isinstance(kind, dict) and "struct" in kind):
                 kind = parent[part] = {"struct": {}}
             parent = kind["struct"]
-        parent[last] = _DECLARABLE[name.upper()]
+        parent[last] = _DECLARABLE.get(spelling.upper(), spelling)
     return fields

@@ -14,6 +14,7 @@ Node: TypeAlias = dict[str, Any]
 """A node of the tree that ``json_serialize_sql`` returns."""
 
 _WORD: Final = re.compile(rb'"((?:[^"]|"")*)"|([\w\x80-\xff]+)')
+_VIEW_HEAD: Final = re.compile(r'^CREATE (?:"[^"]*"|[^"])*? AS ')
 
 
 class Parser:
@@ -56,27 +57,25 @@ class Parser:
         return self._connection.execute(query, parameters).fetchall()[0][0]
 
     @cached_property
-    def _catalogue(self) -> list[tuple[str, str, str | None]]:
-        """The name, kind and definition of each aggregate function and macro."""
-        listing = "SELECT lower(function_name), function_type, macro_definition FROM duckdb_functions() WHERE function_type IN ?"
-        return self._connection.execute(listing, [["aggregate", "macro", "table_macro"]]).fetchall()
+    def _catalogue(self) -> dict[tuple[str, str], list[tuple[str, bool]]]:
+        """Views, macros and aggregates by kind and name, with each overload's query and whether it is built in."""
+        listing = """SELECT function_type, lower(function_name), internal, macro_definition FROM duckdb_functions()
+            WHERE function_type IN ('aggregate', 'macro', 'table_macro')
+            UNION ALL SELECT 'view', lower(view_name), internal, sql FROM duckdb_views() WHERE NOT internal AND sql <> ''"""
+        catalogue: dict[tuple[str, str], list[tuple[str, bool]]] = {}
+        for kind, name, is_built_in, text in self._connection.execute(listing).fetchall():
+            query = f"SELECT {text}" if kind == "macro" else _VIEW_HEAD.sub("", text or "")
+            catalogue.setdefault((kind, name), []).append((query, is_built_in))
+        return catalogue
 
     @cached_property
-    def _functions(self) -> dict[str, str | None]:
-        """The definition of each macro, and ``None`` for each aggregate function."""
-        return {name: definition for name, kind, definition in self._catalogue if kind != "table_macro"}
+    def own_macros(self) -> set[str]:
+        """The lower-case names of the macros and views that are not built in."""
+        return {name for (_, name), overloads in self._catalogue.items() for _, is_built_in in overloads if not is_built_in}
 
-    def macro_bodies(self, tree: Node) -> Iterator[Node]:
-        """Yield the definition of each macro that a query may call, directly or through other macros."""
-        pending, seen = [tree], set[str]()
-        while pending:
-            names = {node["function_name"].lower() for node in nodes(pending.pop()) if node.get("class") == "FUNCTION"} - seen
-            seen |= names
-            for name, kind, definition in self._catalogue:
-                is_shadowed = kind == "table_macro" and name in self._functions  # ``histogram`` is both; assume the function
-                if definition and name in names and not is_shadowed:
-                    pending.append(self.parse(definition if kind == "table_macro" else f"SELECT {definition}"))
-                    yield pending[-1]
+    def definitions(self, kind: str, name: str) -> list[Node]:
+        """Return the trees that define the ``view``, ``macro`` or ``table_macro`` with this lower-case name, if there is one."""
+        return [self.parse(text) for text, _ in self._catalogue.get((kind, name), ())]
 
     def calls(self, expression: Any, outer: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
         """Yield the kind (window, aggregate or scalar) and name of each function that ``expression`` calls outside subqueries.
@@ -88,10 +87,8 @@ class Parser:
             if node.get("class") == "WINDOW":
                 yield "window", name
             elif node.get("class") == "FUNCTION" and name not in outer:
-                definition = self._functions.get(name, "")
-                yield "aggregate" if definition is None else "scalar", name
-                if definition:
-                    yield from self.calls(self.parse(f"SELECT {definition}"), (*outer, name))
+                yield "aggregate" if ("aggregate", name) in self._catalogue else "scalar", name
+                yield from self.calls(self.definitions("macro", name), (*outer, name))
 
 
 def query_of(tree: Node) -> Node:

@@ -6,8 +6,6 @@ through the export endpoint, which decodes them. Erased records and *redriven* o
 
 A ``Selection`` (a row limit or a time range) makes the copy skip records that the query cannot use. The newest records of each
 partition are then also sampled for column types, so that recently added fields are not missed.
-
-Methods that return a ``Plan`` are generators that yield their requests, so that blocking and async clients can share them.
 """
 
 from __future__ import annotations
@@ -124,6 +122,8 @@ class TopicCopy:
         self.parts: list[str] = []
         """The names of the tables, once they have been downloaded."""
         self.rows = 0
+        self.info: dict[str, Any] = {}
+        """The topic's description from before it was first downloaded."""
         self.is_partial = False
         """Whether the selection made the copy skip any records."""
         self._selection = selection
@@ -151,30 +151,30 @@ class TopicCopy:
         )
 
     @property
-    def _known_fields(self) -> dict[str, ValueType]:
+    def known_fields(self) -> dict[str, ValueType]:
         kind = self.inference.type
         return kind.get("struct", {}) if isinstance(kind, dict) else {}
 
     def has_field(self, name: str) -> bool:
         """Return whether the values have a field with this name, in any case."""
-        return name.lower() in map(str.lower, self._known_fields)
+        return name.lower() in map(str.lower, self.known_fields)
 
     def add_unknown_field(self, name: str) -> bool:
         """If the topic has no records and no schema, add an untyped field, so a query can name it. Return whether it is new."""
         if self.rows or self._undecodable or self._has_schema or self.has_field(name):
             return False
-        self._known_fields[name] = "null"
+        self.known_fields[name] = "null"
         return True
 
     def assume_times(self, names: Collection[str]) -> bool:
         """Give the type timestamp to those of the named fields that have only nulls, and return whether there were any."""
-        untyped = [name for name, kind in self._known_fields.items() if kind == "null" and name.lower() in names]
-        self._known_fields.update(dict.fromkeys(untyped, "timestamp"))
+        untyped = [name for name, kind in self.known_fields.items() if kind == "null" and name.lower() in names]
+        self.known_fields.update(dict.fromkeys(untyped, "timestamp"))
         return bool(untyped)
 
     def download(self, progress: Progress | None) -> Plan[dict[str, pa.Table]]:
         """Return the tables by name, in order. There is at least one. Raises ``AyderError`` or ``OSError``."""
-        info = yield from self._get_json("")
+        info = self.info = yield from self._get_json("")
         self._has_schema = "schema" in info
         if self._has_schema:
             self.inference = TypeInference((yield from self._get_json("/value-type"))["type"], self.fields)

@@ -84,7 +84,7 @@ def _metadata_value(name: str, *, is_binary: bool) -> str:
         case "_key":
             return "nullif(_key, ''::BLOB)" if is_binary else "nullif(decode(_key), '')"
         case "_value":
-            return "coalesce(encode(json), _value)" if is_binary else "coalesce(json, decode(_value))"
+            return "coalesce(_value, encode(json))" if is_binary else "coalesce(decode(_value), json)"
         case "_timestamp":
             return "try(epoch_ms(_timestamp)::TIMESTAMP AT TIME ZONE 'UTC')"
     return name

@@ -49,6 +49,7 @@ _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
 """How Protobuf writes the doubles that JSON lacks."""
 _MAY_BE_TIME: Final = re.compile(r"[0-9]{2}[0-9:][-0-9:.+TZ ]{5,40}")
 _UNSUPPORTED_IN_NAME: Final = re.compile(r'["\\\x00-\x1f]')
+_DECIMAL: Final = re.compile(r"decimal\((\d+),(\d+)\)")
 _MAX_PRECISION: Final = 38
 REJECTED: Final = (msgspec.DecodeError, RecursionError, ValueError)
 decode_any = msgspec.json.Decoder(float_hook=float).decode
@@ -258,11 +259,19 @@ def _nullable(kind: ValueType) -> Any:
     return decoded_as if decoded_as in (None, msgspec.Raw) else decoded_as | None
 
 
+def decimal_size(kind: ValueType) -> tuple[int, int] | None:
+    """Return the precision and scale of a decimal type that DuckDB supports, or else ``None``."""
+    if not isinstance(kind, str) or not (match := _DECIMAL.fullmatch(kind)):
+        return None
+    precision, scale = map(int, match.groups())
+    return (precision, scale) if max(1, scale) <= precision <= _MAX_PRECISION else None
+
+
 def sql_type(kind: ValueType) -> str:
     """Return the DuckDB type for the values of ``kind``."""
     if isinstance(kind, str):
-        if decimal := re.fullmatch(r"decimal\((\d+),\d+\)", kind):
-            return kind.upper() if int(decimal[1]) <= _MAX_PRECISION else "DOUBLE"
+        if kind.startswith("decimal"):
+            return kind.upper() if decimal_size(kind) else "DOUBLE"
         return _SCALARS[kind][0] if kind in _SCALARS else "JSON"
     ((container, inner),) = kind.items()
     if container != "struct":

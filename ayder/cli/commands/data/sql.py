@@ -129,6 +129,10 @@ def _run_pipeline(client: Client, query: str, options: Options, progress: Progre
             say(f"a record did not fit and went to {options.dead_letter}, where its sql-error header gives the reason")
         totals = new_totals
 
+    def announce(source: str, references: list[str]) -> None:
+        if not options.quiet:
+            say(f"following {source}" + (f"; read once: {', '.join(references)}" if references else ""))
+
     def terminate(_number: int) -> None:
         raise _Terminated
 
@@ -139,7 +143,7 @@ def _run_pipeline(client: Client, query: str, options: Options, progress: Progre
         with suppress(_Terminated), handle_signals(terminate, signal.SIGTERM):
             client.sql_into(
                 query, into=options.into, group=options.group, source=options.source, dead_letter=options.dead_letter,
-                types=types, follow=not options.drain, progress=note,
+                types=types, follow=not options.drain, progress=note, on_start=announce,
             )  # fmt: skip
     except ValueError as error:
         raise UsageError(str(error)) from None
