@@ -6,9 +6,11 @@ from typing import Any
 
 
 def matches(schema: dict[str, Any], value: Any, components: dict[str, Any]) -> bool:
-    """Validate a response against the keywords type, properties, required, items, const, enum and ``$ref``."""
+    """Validate a response against the keywords type, properties, required, items, const, enum, anyOf and ``$ref``."""
     if "$ref" in schema:
         return matches(components[schema["$ref"].rpartition("/")[2]], value, components)
+    if "anyOf" in schema:
+        return any(matches(each, value, components) for each in schema["anyOf"])
     kinds = {"object": dict, "array": list, "string": str, "integer": int, "number": float, "boolean": bool, "null": type(None)}
     if "type" in schema:
         wanted = [kinds[name] for name in ([schema["type"]] if isinstance(schema["type"], str) else schema["type"])]
@@ -21,4 +23,4 @@ def matches(schema: dict[str, Any], value: Any, components: dict[str, Any]) -> b
         return set(schema["required"]) <= value.keys() <= known.keys() and all(
             matches(known[name], each, components) for name, each in value.items()
         )
-    return not isinstance(value, list) or all(matches(schema["items"], each, components) for each in value)
+    return not isinstance(value, list) or all(matches(schema.get("items", {}), each, components) for each in value)

@@ -2,11 +2,15 @@
 
 ``operations.py`` supplies the details that routes do not have; a test fails if a route is missing from it. Each operation lists
 every status that it can return, including those for authentication, rate limits, size limits, timeouts and shutdown.
+
+An operation's id, tag and description come from its handler's name, package and docstring. Generated clients name their
+functions and modules after the first two, so those must not change.
 """
 
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Iterable
 from typing import Any, Final
@@ -15,7 +19,7 @@ import msgspec
 
 from ayder import __version__
 from ayder.http.errors import STATUS
-from ayder.http.openapi.json_schema import Schema, reference
+from ayder.http.openapi.json_schema import Schema, flag, reference, text
 from ayder.http.openapi.operations import OPERATIONS, OperationSpec
 from ayder.http.openapi.response_schemas import RESPONSES
 from ayder.http.router import Route
@@ -24,6 +28,24 @@ from ayder.model.errors import ErrorCode
 __all__ = ["OPERATIONS", "document"]
 
 _JSON: Final = "application/json"
+_BYTES: Final = "application/octet-stream"
+_BINARY: Final = {"type": "string", "format": "binary"}
+_BINARY_BODY: Final = {**_BINARY, "anyOf": [_BINARY, {}]}
+"""Equivalent to ``_BINARY``, for which openapi-typescript would accept only strings, and no ``Uint8Array`` or ``Blob``."""
+_MERGED_TAGS: Final = {
+    "tickets": "consume",
+    "schema_values": "schemas",
+    "erase": "topics",
+    "routes": "admin",
+    "__main__": "admin",
+}
+"""The tags of handler modules that have none of their own. ``routes.py`` is ``__main__`` when it writes the document."""
+_FORWARD: Final = flag("forward", "1: a follower forwards the request to the leader, instead of redirecting or rejecting it")
+_REDIRECT: Final = {
+    "description": "redirect_to_leader: repeat the request, with its token, at `leader_url`",
+    "headers": {"Location": {"schema": text()}},
+    "content": {_JSON: {"schema": reference("Error")}},
+}
 _COMMON_ERRORS: Final = (
     ErrorCode.INVALID_REQUEST,
     ErrorCode.REQUEST_TIMEOUT,
@@ -42,6 +64,10 @@ def document(routes: Iterable[Route]) -> Schema:
     for component in components.values():
         if "description" in component:  # a docstring, which keeps its indentation before Python 3.13
             component["description"] = inspect.cleandoc(component["description"])
+        for field in component.get("properties", {}).values():
+            # openapi-typescript would make a field with a default required.
+            if (default := field.pop("default", None)) is not None and "$ref" not in field:
+                field["description"] = f"{field.get('description', '')} Default: `{json.dumps(default)}`".lstrip()
     body_schemas = iter(schemas)
     paths: dict[str, Schema] = {}
     for route, entry in described:
@@ -51,6 +77,7 @@ def document(routes: Iterable[Route]) -> Schema:
     return {
         "openapi": "3.1.0",
         "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
+        "tags": [{"name": tag} for tag in dict.fromkeys(_tag(route) for route, _ in described)],
         "paths": paths,
         "components": {
             "schemas": {**components, **RESPONSES},
@@ -65,25 +92,53 @@ def _bodies(entry: OperationSpec) -> tuple[Any, ...]:
     return entry.body if isinstance(entry.body, tuple) else (entry.body,)
 
 
+def _tag(route: Route) -> str:
+    package = route.handler.__module__.removeprefix("ayder.http.").removeprefix("handlers.").partition(".")[0]
+    return _MERGED_TAGS.get(package, package)
+
+
+def _description(route: Route) -> str:
+    """Return what the handler's docstring says after "Handle ``METHOD /path``", and the scope that the route requires."""
+    paragraph = (route.handler.__doc__ or "").partition("\n\n")[0]
+    description = f"{route.summary}."
+    if found := re.fullmatch(r"Handle ``[^`]+``([.:]) (.+)", paragraph):
+        details = found[2].replace("``", "`")
+        description = f"{description} {details}" if found[1] == "." else details[0].upper() + details[1:]
+    if route.scope is None:
+        return f"{description} No token is required."
+    if route.scope.action in ("describe", "transact", "subscribe"):  # several scopes grant these actions
+        return f"{description} Requires a scope for each topic or namespace involved."
+    resource = f":{route.scope.resource}" if route.scope.resource else ""
+    return f"{description} Requires the scope `{route.scope.action}{resource}`."
+
+
 def _operation(route: Route, entry: OperationSpec, body_schemas: list[Schema]) -> Schema:
     names = re.findall(r"\{([a-z_]+)\*?\}", route.template)
     kinds = {name: "integer" if name in ("partition", "offset") else "string" for name in names}
     path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": kinds[name]}} for name in names]
     operation: Schema = {
         "operationId": route.handler.__name__,
+        "tags": [_tag(route)],
         "summary": route.summary,
+        "description": _description(route),
         "parameters": [*path_parameters, *entry.parameters],
         "responses": _responses(route, entry),
         "security": [] if route.scope is None else [{"token": []}],
     }
     if route.scope is not None:
         operation["x-ayder-scope"] = route.scope.action
+    if entry.needs_leader and not route.always_forward:
+        operation["parameters"].append(_FORWARD)
     if body_schemas:
         body_schema = body_schemas[0] if len(body_schemas) == 1 else {"oneOf": body_schemas}
         operation["requestBody"] = {"required": entry.body_required, "content": {_JSON: {"schema": body_schema}}}
     elif entry.raw_bodies:
-        content: Schema = {kind: {"schema": {"type": "string", "format": "binary"}} for kind in entry.raw_bodies}
-        operation["requestBody"] = {"required": entry.body_required, "content": content}
+        # Generators send bytes unchanged only as application/octet-stream, so the other types are only mentioned.
+        operation["requestBody"] = {
+            "description": f"Raw bytes: {' or '.join(entry.raw_bodies)}",
+            "required": entry.body_required,
+            "content": {_JSON: {"schema": {}}} if entry.raw_bodies == (_JSON,) else {_BYTES: {"schema": _BINARY_BODY}},
+        }
     return operation
 
 
@@ -93,19 +148,26 @@ def _success(entry: OperationSpec) -> Schema:
     If it can be JSON, other media types appear only in the description, so that generated clients get a single response type.
     """
     if not entry.response:
-        return {"description": "Success", "content": {kind: {} for kind in entry.other_types}}
+        content = {kind: {"schema": {} if kind == _JSON else text()} for kind in entry.other_types}
+        if not any(kind.startswith(("text/", _JSON)) for kind in content):  # openapi-python-client would discard the response
+            content = {kind: {"schema": _BINARY} for kind in (*content, _BYTES)}
+        return {"description": "Success", "content": content}
     others = f". With an Accept header, also available as {', '.join(entry.other_types)}" if entry.other_types else ""
     return {"description": f"Success{others}", "content": {_JSON: {"schema": reference(entry.response)}}}
 
 
 def _responses(route: Route, entry: OperationSpec) -> Schema:
     errors = {*_COMMON_ERRORS, *entry.errors}
+    if entry.body is not None:
+        errors |= {ErrorCode.INVALID_JSON, ErrorCode.MISSING_FIELDS}
     if route.method != "GET":
         errors.add(ErrorCode.PAYLOAD_TOO_LARGE)
     if route.method in ("POST", "PUT"):
         errors |= {ErrorCode.UNSUPPORTED_MEDIA_TYPE, ErrorCode.LENGTH_REQUIRED}
     if route.scope is not None:
         errors |= {ErrorCode.UNAUTHORIZED, ErrorCode.FORBIDDEN, ErrorCode.RATE_LIMITED}
+    if entry.needs_leader:
+        errors |= {ErrorCode.NOT_LEADER, ErrorCode.REMOVED}
     by_status: dict[int, list[str]] = {}
     for code in ErrorCode:
         if code in errors:
@@ -115,6 +177,8 @@ def _responses(route: Route, entry: OperationSpec) -> Schema:
         responses["200"] = _success(entry)
     if entry.not_modified:
         responses["304"] = {"description": "Not modified"}
+    if entry.needs_leader:
+        responses["307"] = responses["308"] = _REDIRECT  # ``cluster.redirect_status`` selects one
     for status, codes in sorted(by_status.items()):
         error = {"schema": reference("Error")}
         if route.template == "/ready" and status == STATUS[ErrorCode.OVERLOADED]:

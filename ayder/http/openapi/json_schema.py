@@ -7,6 +7,8 @@ from typing import Any, Final
 Schema = dict[str, Any]
 OK: Final = {"ok": {"type": "boolean", "const": True}}
 """The field with which a successful response begins."""
+ANY_OBJECT: Final = {"type": "object", "additionalProperties": True}
+"""Without ``additionalProperties``, openapi-typescript would generate the type of an empty object."""
 
 
 def integer(description: str = "", *, minimum: int | None = None, maximum: int | None = None) -> Schema:

@@ -1,7 +1,6 @@
 """The OpenAPI details of each endpoint that its route does not provide: parameters, bodies, responses and errors.
 
-``builder.py`` adds path parameters and the errors that any endpoint can return. A *rocket* topic keeps its records in memory
-only. Its *epoch* changes whenever those records are lost, and an offset is valid only within one epoch.
+``builder.py`` adds path parameters and the errors that follow from the method, the scope and the body.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
 
 _E = ErrorCode
 _WRITE_ERRORS: Final = (_E.NO_QUORUM, _E.STORAGE_FULL, _E.SHUTTING_DOWN, _E.COMMIT_TIMEOUT)
-_JSON_ERRORS: Final = (_E.INVALID_JSON, _E.MISSING_FIELDS)
 
 
 @attrs.frozen(kw_only=True)
@@ -45,6 +43,11 @@ class OperationSpec:
     errors: tuple[ErrorCode, ...] = ()
     not_modified: bool = False
     """Whether a request with ``If-None-Match`` can return 304."""
+
+    @property
+    def needs_leader(self) -> bool:
+        """Whether a follower may redirect, forward or reject the request."""
+        return ErrorCode.NO_QUORUM in self.errors
 
 
 _CONSISTENCY: Final = query("consistency", text("", choices=("linearizable", "local")))
@@ -68,10 +71,10 @@ _TRACE: Final = (
     header("tracestate", text("W3C trace state, stored as a record header together with traceparent")),
 )
 _QUEUE_ERRORS: Final = (*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED)
-_RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.LEASE_LOST)
-_SCHEDULE_ERRORS: Final = (*_WRITE_ERRORS, *_JSON_ERRORS, _E.SCHEDULE_NOT_FOUND, _E.NOT_SUPPORTED, _E.KV_FULL)
-_JOB_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.WRONG_JOB_STATE)
-_PAUSE_OR_RESUME: Final = OperationSpec(response="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS))
+_RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, _E.LEASE_LOST)
+_SCHEDULE_ERRORS: Final = (*_WRITE_ERRORS, _E.INVALID_JSON, _E.SCHEDULE_NOT_FOUND, _E.NOT_SUPPORTED, _E.KV_FULL)
+_JOB_ERRORS: Final = (*_QUEUE_ERRORS, _E.WRONG_JOB_STATE)
+_PAUSE_OR_RESUME: Final = OperationSpec(response="QueuePaused", errors=(*_QUEUE_ERRORS, _E.INVALID_JSON))
 _PRODUCE_ERRORS: Final = (
     *_WRITE_ERRORS,
     _E.TOPIC_NOT_FOUND,
@@ -82,7 +85,6 @@ _PRODUCE_ERRORS: Final = (
     _E.NOT_SUPPORTED,
     _E.SCHEMA_MISMATCH,
     _E.SCHEMA_NOT_FOUND,
-    _E.PAYLOAD_TOO_LARGE,
 )
 _START_EVENT: Final = flag("start_event", "Event streams only. 1: send a relative start position as a `start` event")
 _READ_QUERY: Final = (
@@ -138,9 +140,7 @@ _EXPORT_QUERY: Final = (
     _TOPIC_ID,
     _CONSISTENCY,
 )
-_QUERY_ERRORS: Final = (
-    *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_OUT_OF_RANGE, _E.NO_QUORUM, _E.STORAGE_DAMAGED,
-)  # fmt: skip
+_QUERY_ERRORS: Final = (_E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_OUT_OF_RANGE, _E.NO_QUORUM, _E.STORAGE_DAMAGED)
 _SCHEMA_READ_ERRORS: Final = (_E.SCHEMA_NOT_FOUND, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
 _SCHEMA: Final = OperationSpec(response="Schema", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS)
 _KV_WRITE_QUERY: Final = (
@@ -155,7 +155,7 @@ _KV_WRITE_ERRORS: Final = (*_WRITE_ERRORS, _E.CAS_MISMATCH, _E.IDEMPOTENCY_KEY_R
 _KV_PUT: Final = OperationSpec(
     response="KeyPut", raw_bodies=("application/octet-stream",), body_required=False,
     parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("Time until the key expires; 0 means never", minimum=0))),
-    errors=(*_KV_WRITE_ERRORS, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE),
+    errors=_KV_WRITE_ERRORS,
 )  # fmt: skip
 _HOOK: Final = OperationSpec(
     response="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
@@ -163,6 +163,7 @@ _HOOK: Final = OperationSpec(
     errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.ROUTE_NOT_FOUND, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
             _E.MEMORY_FULL),
 )  # fmt: skip
+_STATES: Final = query("states", integer("1: also count the jobs by state"))
 _PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
 
 _SQS_ERRORS: Final = (*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.FORBIDDEN, _E.RATE_LIMITED, _E.ROUTE_NOT_FOUND)
@@ -190,8 +191,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("POST", "/broker/topics/{topic}/produce-ndjson"): OperationSpec(
         response="BatchReceipt",
-        # Client generators that do not know NDJSON need application/octet-stream, which is read in the same way.
-        raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson", "application/octet-stream"),
+        raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson"),
         parameters=(
             *_PRODUCE_QUERY, query("key", text("The key of every record that has none of its own")),
             query("format", text(
@@ -208,7 +208,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
     ("POST", "/tickets"): OperationSpec(
-        response="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+        response="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
     ),
     ("GET", "/broker/topics/{topic}/export"): OperationSpec(
         other_types=("application/x-ndjson",), parameters=_EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
@@ -217,23 +217,24 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         response="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics/{topic}/decode"): OperationSpec(
-        response="DecodedValues", body=schema_values.DecodeBody, errors=(*_JSON_ERRORS, _E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+        response="DecodedValues", body=schema_values.DecodeBody, errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics/{topic}/encode"): OperationSpec(
         response="EncodedValue", raw_bodies=("application/json",),
+        parameters=(flag("plain", "1: the body is a decoded value, even if the topic stores Avro's JSON encoding"),),
         errors=(_E.TOPIC_NOT_FOUND, _E.SCHEMA_MISMATCH, *_SCHEMA_READ_ERRORS),
     ),
     ("POST", "/broker/topics"): OperationSpec(
         response="TopicCreated", body=topics.CreateTopicBody,
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
     ),
     ("PUT", "/broker/topics/{topic}"): OperationSpec(
         response="TopicGrown", body=topics.ChangeTopicBody,
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.TOPIC_EXISTS, _E.NOT_SUPPORTED),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.TOPIC_EXISTS, _E.NOT_SUPPORTED),
     ),
     ("PUT", "/broker/topics/{topic}/schema"): OperationSpec(
         response="TopicSchemaSet", body=topics.TopicSchemaBody,
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.SCHEMA_NOT_FOUND),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.SCHEMA_NOT_FOUND),
     ),
     ("DELETE", "/broker/topics/{topic}/schema"): OperationSpec(
         response="TopicSchemaSet", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)
@@ -246,27 +247,27 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("DELETE", "/broker/topics/{topic}"): OperationSpec(response="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
     ("POST", "/broker/retention"): OperationSpec(
         response="RetentionSet", body=topics.RetentionBody,
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND),
     ),
     ("POST", "/broker/delete-before"): OperationSpec(
         response="DeletedBefore", body=topics.DeleteBeforeBody,
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END),
     ),
     ("POST", "/broker/erase"): OperationSpec(
         response="Erasure", body=erase.EraseBody,
         parameters=(query("encoding", text("b64: the keys are base64-encoded", choices=("b64",))),),
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED),
     ),
     ("GET", "/broker/erase/{id}"): OperationSpec(response="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
     ("POST", "/broker/groups/{group}/reset"): OperationSpec(
         response="GroupReset", body=groups.ResetBody,
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.STORAGE_DAMAGED),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.STORAGE_DAMAGED),
     ),
     ("DELETE", "/broker/groups/{group}"): OperationSpec(response="GroupDeleted", errors=_WRITE_ERRORS),
     ("POST", "/broker/commit"): OperationSpec(
         response="Committed", body=commit.CommitBody | list[commit.CommitBody],
         errors=(
-            *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END, _E.EPOCH_CHANGED,
+            *_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END, _E.EPOCH_CHANGED,
             _E.QUEUE_BUSY,
         ),
     ),
@@ -278,7 +279,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             *_TRACE,
         ),
         errors=(
-            *_WRITE_ERRORS, *_JSON_ERRORS, _E.CONDITION_FAILED, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END,
+            *_WRITE_ERRORS, _E.CONDITION_FAILED, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END,
             _E.IDEMPOTENCY_KEY_REUSED, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH, _E.SCHEMA_NOT_FOUND, _E.KEYS_DAMAGED, _E.KV_FULL,
             _E.GROUP_NOT_FOUND, _E.QUEUE_BUSY, _E.LEASE_LOST,
         ),
@@ -290,7 +291,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/groups/{group}"): OperationSpec(response="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
     ("POST", "/broker/queue/{topic}/{group}/receive"): OperationSpec(
         response="Received", body=queues.ReceiveBody, body_required=False,
-        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_FULL, _E.STORAGE_DAMAGED),
+        errors=(*_QUEUE_ERRORS, _E.QUEUE_FULL, _E.STORAGE_DAMAGED),
         parameters=(
             query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
             query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
@@ -312,21 +313,21 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         response="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
     ),
     ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
-        response="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+        response="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
     ),
     ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
-        response="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+        response="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
     ),
     ("GET", "/broker/queues"): OperationSpec(
         response="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
         parameters=(
             *_PAGING, query("topic", text("List only the queues of this topic")),
-            query("problems", integer("1: list only queues that have a problem")),
+            query("problems", integer("1: list only queues that have a problem")), _STATES,
         ),
     ),
     ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
         response="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
-        parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)),),
+        parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)), _STATES),
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
         response="Redriven", body=settings.RedriveBody, body_required=False,
@@ -368,7 +369,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("PUT", "/schedules/{name}"): OperationSpec(
         response="SchedulePut", body=schedules.ScheduleBody,
         errors=(
-            *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
+            *_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
             _E.SCHEMA_NOT_FOUND, _E.KV_FULL,
         ),
     ),
@@ -386,7 +387,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("PUT", "/streams/{name}"): OperationSpec(
         response="StreamPut", body=(StreamQuery, StreamJoin),
         parameters=(flag("dry_run", "1: preview the output without changing anything"),),
-        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.STREAM_EXISTS),
+        errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.STREAM_EXISTS),
     ),
     ("GET", "/streams"): OperationSpec(response="StreamList", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
     ("GET", "/streams/{name}"): OperationSpec(
@@ -409,7 +410,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("wait_ms", integer("Maximum time to wait for a change (default: 30000)", minimum=0)), _START_EVENT,
             header("If-None-Match", text("A version in quotes. The response is 304 if the key still has this version")),
         ),
-        errors=(_E.KEY_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.NO_QUORUM, _E.KEYS_DAMAGED), not_modified=True,
+        errors=(_E.KEY_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.REVISION_COMPACTED, _E.NO_QUORUM, _E.KEYS_DAMAGED), not_modified=True,
     ),
     ("DELETE", "/kv/{ns}/{key*}"): OperationSpec(response="KeyDeleted", parameters=_KV_WRITE_QUERY, errors=_KV_WRITE_ERRORS),
     ("GET", "/kv"): OperationSpec(response="NamespaceList", parameters=_PAGING, errors=(_E.NO_QUORUM, _E.KEYS_DAMAGED)),
@@ -428,10 +429,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("PUT", "/schemas/{name}"): OperationSpec(
         response="SchemaRegistered", body=registry.SchemaBody,
-        errors=(
-            *_WRITE_ERRORS, *_JSON_ERRORS, _E.INVALID_SCHEMA, _E.SCHEMA_INCOMPATIBLE, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE,
-            _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED,
-        ),
+        errors=(*_WRITE_ERRORS, _E.INVALID_SCHEMA, _E.SCHEMA_INCOMPATIBLE, _E.KV_FULL, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
     ("GET", "/schemas"): OperationSpec(response="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
     ("GET", "/schemas/{name}"): _SCHEMA,
@@ -442,7 +440,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/schemas/ids/{id}"): _SCHEMA,
     ("POST", "/schemas/{name}/check"): OperationSpec(
         response="SchemaChecked", body=registry.SchemaBody,
-        errors=(*_JSON_ERRORS, _E.INVALID_SCHEMA, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
+        errors=(_E.INVALID_SCHEMA, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
     ("DELETE", "/schemas/{name}"): OperationSpec(
         response="SchemaDeleted",
@@ -455,19 +453,15 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/metrics/history"): OperationSpec(response="TrafficHistory"),
     ("GET", "/admin/sealed/status"): OperationSpec(response="SealedStatus"),
     ("GET", "/admin/checkup"): OperationSpec(response="Checkup"),
-    ("POST", "/admin/sealed/gc"): OperationSpec(
-        response="Collected", body=operations.CollectBody, body_required=False, errors=_JSON_ERRORS
-    ),
+    ("POST", "/admin/sealed/gc"): OperationSpec(response="Collected", body=operations.CollectBody, body_required=False),
     ("POST", "/admin/sealed/release"): OperationSpec(response="Released"),
     ("POST", "/admin/compact"): OperationSpec(response="Compacted"),
     ("POST", "/admin/clock/confirm"): OperationSpec(
-        response="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN)
+        response="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),
     ("POST", "/admin/feature-level/raise"): OperationSpec(
         response="FeatureLevelRaised",
-        errors=(
-            _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN, _E.STORAGE_FULL, _E.OVERLOADED, _E.COMMIT_TIMEOUT,
-        ),
+        errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.SHUTTING_DOWN, _E.STORAGE_FULL, _E.COMMIT_TIMEOUT),
     ),
     ("POST", "/admin/snapshot"): OperationSpec(
         response="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
@@ -477,17 +471,14 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.STORAGE_DAMAGED, _E.NO_QUORUM, _E.SHUTTING_DOWN),
     ),
     ("GET", "/ha/membership"): OperationSpec(response="Membership"),
-    ("GET", "/ha/nodes"): OperationSpec(response="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),
+    ("GET", "/ha/nodes"): OperationSpec(response="Nodes", errors=(_E.NO_QUORUM, _E.SHUTTING_DOWN)),
     ("POST", "/ha/membership/{change}"): OperationSpec(
         response="MembershipChanged", body=membership.MemberBody,
-        errors=(
-            *_JSON_ERRORS, _E.NOT_SUPPORTED, _E.ROUTE_NOT_FOUND, _E.CHANGE_IN_PROGRESS, _E.STORAGE_FULL, _E.NOT_LEADER,
-            _E.NO_QUORUM, _E.COMMIT_TIMEOUT,
-        ),
+        errors=(_E.NOT_SUPPORTED, _E.ROUTE_NOT_FOUND, _E.CHANGE_IN_PROGRESS, _E.STORAGE_FULL, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
     ("POST", "/ha/transfer"): OperationSpec(
         response="Transferred", body=cluster.TransferBody, body_required=False,
-        errors=(*_JSON_ERRORS, _E.NOT_LEADER, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
+        errors=(_E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
     ("POST", "/hooks/{name}"): _HOOK,
     ("POST", "/hooks/{name}/{secret}"): _HOOK,

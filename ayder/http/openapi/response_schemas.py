@@ -3,8 +3,6 @@
 Request body schemas are not here; they are generated from the classes that decode the bodies.
 
 ``fields(required, optional)`` builds an object's schema, and the private constants hold properties that several responses share.
-A *rocket* topic keeps its records in memory only, and a *sealed* one in the log on disk. A rocket topic's *epoch* changes
-whenever its records are lost. A *stream* is a continuous query. *Log time* is the cluster's clock, which never goes back.
 The ``Receipt`` schemas are responses to produce requests, whereas a ``receipt`` field identifies a delivery from a queue.
 """
 
@@ -13,7 +11,19 @@ from __future__ import annotations
 from typing import Final
 
 from ayder.config.webhook_settings import SCHEME_NAMES
-from ayder.http.openapi.json_schema import OK, Schema, array, boolean, described, fields, integer, nullable, reference, text
+from ayder.http.openapi.json_schema import (
+    ANY_OBJECT,
+    OK,
+    Schema,
+    array,
+    boolean,
+    described,
+    fields,
+    integer,
+    nullable,
+    reference,
+    text,
+)
 from ayder.model.errors import ErrorCode
 
 # -- records, queues, queries and keys ----------------------------------------------------------------------------
@@ -35,7 +45,7 @@ _DURABLE: Final = {
 _EPOCH: Final = {"epoch": text("Rocket topics only: the epoch within which the offset is valid")}
 _RECEIPT_EXTRAS: Final = {
     **_EPOCH, "warning": text("Present if retention will delete a delayed record before it is due"),
-    "ack": described("Replication details, with `receipt=1` or `ack`", {"type": "object"}),
+    "ack": described("Replication details, with `receipt=1` or `ack`", ANY_OBJECT),
     **{
         name: integer("With `timing=1`; microseconds")
         for name in ("queue_us", "recv_parse_us", "server_us", "produce_us", "sync_wait_us")
@@ -110,6 +120,7 @@ _JOB_DETAILS: Final = {
 }  # fmt: skip
 _DEAD_LETTER: Final = {"dead_letter": described("The position of a dead job in the dead-letter topic", fields(_JOB))}
 _REJECTED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
+_REFUSALS: Final = array(fields({"reason": text()}, {"receipt": text(), **_JOB}))
 _LONG_DELAY: Final = {"warning": text("Present if the delay is longer than the retention")}
 _DEAD_LETTER_SCAN: Final = {
     "looked_at": integer("Number of dead letters examined", minimum=0),
@@ -120,7 +131,13 @@ _DEAD_LETTER_REST: Final = {
     "schema_mismatches": integer("How many of the `failed` the topic's schema rejects"), **_REJECTED_JOBS,
 }  # fmt: skip
 _PROBLEM_KINDS: Final = ("full", "stuck", "misconfigured", "paused", "retaining")
-_PROBLEMS: Final = {"problems": array(fields({"kind": text(choices=_PROBLEM_KINDS), "message": text()}))}
+_QUEUE_EXTRAS: Final = {
+    "problems": array(fields({"kind": text(choices=_PROBLEM_KINDS), "message": text()})),
+    "states": described("With `states=1`: the number of jobs in each state", fields({
+        **dict.fromkeys(("waiting", "delayed", "leased", "retrying"), integer(minimum=0)),
+        "unchecked": integer("Waiting jobs that were not examined for a delay", minimum=0),
+    })),
+}  # fmt: skip
 _QUEUE_SETTINGS: Final = {
     "topic": text(), "group": text(), "order": text(choices=("none", "key", "partition")),
     "max_attempts": nullable(integer("Null means unlimited", minimum=1)), "dead_letter": nullable(text("Dead-letter topic")),
@@ -138,23 +155,46 @@ _COMPLETENESS: Final = {
     "stopped_by": {"type": ["string", "null"], "enum": [*_STOP_REASONS, None]},
 }
 _COMPLETENESS_EXTRAS: Final = {
-    **_LOCAL, "explain": described("With `explain`", {"type": "object"}),
+    **_LOCAL, "explain": described("With `explain`", ANY_OBJECT),
     "warnings": described("Human-readable notes about data that was skipped or may have been misinterpreted", array(text())),
     "deleted": integer("Number of records that were deleted before the query or join had read them", minimum=1),
     "incomplete": text("Why the result lacks input, such as a limit or retention, and how to get the complete result"),
 }  # fmt: skip
-_STREAM_ROW: Final = fields({"key": text(), "value": {"type": "object"}})
+_STREAM_ROW: Final = fields({"key": text(), "value": ANY_OBJECT})
 _STREAM_STATE: Final = text(choices=("running", "paused", "failed"))
+_ERROR_DETAILS: Final = {
+    "leader_url": nullable(text("Where to send the request instead; null if no leader is known")),
+    "member_url": nullable(text("A current member, if this node was removed")),
+    "redirect": fields({"status": integer(), "location": text()}), "retry_after": integer("Seconds to wait before a retry"),
+    "expected": nullable(integer("The version or offset that a condition required")),
+    "current": nullable(integer("The actual version or offset")), "operation": integer("Index in the transaction"),
+    "committed": boolean("True if the write is stored, although not yet on every voter"),
+    "refused": described("The rejected receipts or jobs; for a transaction, their number", {"anyOf": [_REFUSALS, integer()]}),
+    "mistakes": array(fields({"path": text(), "message": text()})), "epoch": nullable(text("The topic's current epoch")),
+    "expired": boolean("Whether the key has expired"), **_RETRIED, **_LOCAL,
+    **dict.fromkeys(("allow", "codings", "nodes", "reasons", "streams", "topics"), array(text())),
+    **dict.fromkeys((
+        "compatibility", "error_id", "group", "order", "parameter", "path", "reason", "replicas", "schedule", "schema", "scope",
+        "storage", "stream", "topic", "topic_id",
+    ), text()),
+    **dict.fromkeys((
+        "batch_id", "high_watermark", "in_flight", "latest_version", "limit_bytes", "line", "log_start_offset", "map_bytes",
+        "max_bytes", "max_groups", "max_in_flight", "max_keys", "max_operations", "max_receipts", "max_records", "max_schedules",
+        "max_topics", "offset", "oldest_revision", "partition", "partitions", "rate_limit", "rate_remaining", "rate_reset",
+        "record", "revision", "version",
+    ), integer()),
+}  # fmt: skip
 
 _DATA_RESPONSES: Final[dict[str, Schema]] = {
     "Error": fields(
         {
             "ok": {"type": "boolean", "const": False},
-            "error": text(choices=tuple(dict.fromkeys(code.wire for code in ErrorCode))),
+            "error": text(choices=(*dict.fromkeys(code.wire for code in ErrorCode), "redirect_to_leader")),
             "message": text("Human-readable description of the error"),
             "outcome": text("not_applied: the operation had no effect; unknown: retry with the same idempotency key",
                             choices=("not_applied", "unknown")),
-        }
+        },
+        _ERROR_DETAILS,
     ),
     "Receipt": fields({**OK, "offset": _OFFSET, **_DURABLE}, _RECEIPT_EXTRAS),
     "BatchReceipt": fields(
@@ -215,13 +255,13 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
             "partition": integer(minimum=0), "log_start_offset": _LOG_START, "high_watermark": _HIGH_WATERMARK,
             "bytes": integer("Size of the retained values and keys", minimum=0), "retention": fields(_LIMITS, _KEEP),
         })),
-    }, {**_EPOCH, **_TOPIC_SCHEMA}),
+    }, {**_EPOCH, **_TOPIC_SCHEMA, "last_erasure": integer("The newest erasure in any topic, for a transaction's `check`")}),
     "TopicSchemaSet": fields({
         **OK, "topic": text(), "schema": nullable(_TOPIC_SCHEMA["schema"]), "changed": _CHANGED,
     }),
     "SchemaRegistered": fields({
         **OK, "name": text(), "version": _VERSION, "id": _SCHEMA_ID, "created": _CREATED,
-    }),
+    }, {"warnings": array(text())}),
     "SchemaList": fields(
         {
             **OK, "next_after": _NEXT_AFTER,
@@ -252,7 +292,7 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
         **OK, "name": text(), "compatible": boolean("Whether the schema could be registered"), "reasons": array(text()),
         "compatibility": _COMPATIBILITY, "latest_version": nullable(integer()),
         "version": nullable(integer("The existing version, if the schema is already registered")),
-    }),
+    }, {"warnings": array(text())}),
     "SchemaDeleted": fields({**OK, "name": text(), "deleted": boolean(), "versions": array(_VERSION)}),
     "RetentionSet": fields({
         **OK, "ttl_applied": boolean(), "size_applied": boolean(), "sealed_bytes_after": integer(minimum=0),
@@ -316,7 +356,9 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
     ),
     "Extended": fields({**OK, "extended": integer(minimum=1), **_REJECTED, "batch_id": _BATCH_ID}),
     "QueuePut": fields({**OK, **_QUEUE_SETTINGS}, {"warning": text("Present if the retry delays exceed the retention")}),
-    "QueueList": fields({**OK, "queues": array(fields(_QUEUE_SETTINGS | _QUEUE_COUNTS, _PROBLEMS)), "next_after": _NEXT_AFTER}),
+    "QueueList": fields({
+        **OK, "queues": array(fields(_QUEUE_SETTINGS | _QUEUE_COUNTS, _QUEUE_EXTRAS)), "next_after": _NEXT_AFTER,
+    }),
     "Queue": fields(
         {**OK, **_QUEUE_SETTINGS, **_QUEUE_COUNTS, "records": array(fields({
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
@@ -325,7 +367,7 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
             "reason": text("Why the last attempt failed, if the record awaits a retry")})),
          "recent_workers": array(fields({"worker": nullable(text()), "polled_ms_ago": integer(minimum=0)})),
          "due": integer("Delayed records that can be delivered now, such as released ones", minimum=0)},
-        {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_PROBLEMS,
+        {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_QUEUE_EXTRAS,
          "webhook": reference("WebhookDelivery")},
     ),
     "Redriven": fields({**OK, "redriven": integer(minimum=0), **_DEAD_LETTER_SCAN}, _DEAD_LETTER_REST),
@@ -333,19 +375,17 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
     "QueuePaused": fields({**OK, "paused": boolean(), "in_flight": integer("Records that are still leased", minimum=0)}),
     "Cancelled": fields({**OK, "cancelled": integer(minimum=1), **_REJECTED_JOBS}),
     "MadeDue": fields({**OK, "due": integer(minimum=1), **_REJECTED_JOBS}),
-    "DeadLettered": fields({
-        **OK, "dead": integer(minimum=1), "refused": array(fields({"reason": text()}, {"receipt": text(), **_JOB})),
-    }),
+    "DeadLettered": fields({**OK, "dead": integer(minimum=1), "refused": _REFUSALS}),
     "JobList": fields({**OK, "next_cursor": nullable(text("Null on the last page")), "jobs": array(fields({
         **_JOB, "state": text(choices=_JOB_STATES), **_JOB_DETAILS,
     }, _DEAD_LETTER))}),
     "Job": fields({**OK, **_JOB, "state": text(choices=(*_JOB_STATES, "finished"))}, {**_JOB_DETAILS, **_DEAD_LETTER}),
     "Purged": fields({**OK, "purged": integer("Records", minimum=0)}),
     "QueryResponse": {"anyOf": [reference(name) for name in ("QueryResult", "JoinResult", "TranslatedQuery")]},
-    "TranslatedQuery": fields({**OK, "request": {"type": "object"}, "limit": nullable(integer()), "warnings": array(text())}),
+    "TranslatedQuery": fields({**OK, "request": ANY_OBJECT, "limit": nullable(integer()), "warnings": array(text())}),
     "QueryResult": fields(
         {
-            **OK, "rows": array({"type": "object"}), "aggregates": array({"type": "object"}),
+            **OK, "rows": array(ANY_OBJECT), "aggregates": array(ANY_OBJECT),
             "source": fields(
                 {"topic": text(), "group": nullable(text()), "consumed": integer("Records read", minimum=0)},
                 {
@@ -410,7 +450,7 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
             for name in ("records_in", "rows_out", "undecodable", "late", "without_time", "without_key")
         },
         "dropping": boolean("Whether the stream dropped records in the last 10 minutes"),
-        "rules": integer("Version of the rules for interpreting records", minimum=1), "definition": {"type": "object"},
+        "rules": integer("Version of the rules for interpreting records", minimum=1), "definition": ANY_OBJECT,
     }, {
         "without_number": integer("Values that numeric measures have skipped since the stream was created", minimum=1),
         "warnings": described("Notes on the records read since the stream last started; leader only", array(text())),
