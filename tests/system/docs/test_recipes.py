@@ -1,11 +1,11 @@
-"""The blocks of each recipe in docs/guides/recipes.md run in order against a new node."""
+"""The blocks of docs/guides/recipes.md run in order against a new node."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -17,7 +17,6 @@ from tests.support.examples import documents, fits, text_fits
 from tests.support.server import Server
 from tests.system.docs.pages import ROOT, examples, text_of
 
-RECIPES = {title: text for title, _, text in (part.partition("\n") for part in text_of("guides/recipes.md").split("\n## ")[1:])}
 pytestmark = pytest.mark.slow
 
 
@@ -42,21 +41,12 @@ class Place:
         return server
 
 
-def plain(place: Place) -> None:
-    place.start(Server(place.folder / "node"))
-
-
 def with_legacy_server(place: Place) -> None:
-    plain(place)
+    place.start(Server(place.folder / "node"))
     old = place.closing.enter_context(old_program())
     old.fill("carts", 0, [b"tea", b"milk"])
     old.commits["carts", "billing", 0] = 0
     place.instead["http://old:1109"] = old.url
-
-
-PLACES: dict[str, Callable[[Place], None]] = {
-    "Import from the C implementation": with_legacy_server,
-}
 
 
 @pytest.fixture
@@ -67,11 +57,10 @@ def place(tmp_path: Path) -> Iterator[Place]:
         yield made
 
 
-@pytest.mark.parametrize("title", RECIPES)
-def test_recipe_produces_the_output_shown(title: str, place: Place) -> None:
-    PLACES.get(title, plain)(place)
+def test_the_recipes_produce_the_output_shown(place: Place) -> None:
+    with_legacy_server(place)
     path = f"{place.folder / 'bin'}:{os.environ['PATH']}"
-    blocks = list(examples(RECIPES[title]))
+    blocks = list(examples(text_of("guides/recipes.md")))
     assert blocks
     for block in blocks:
         code = block.code
