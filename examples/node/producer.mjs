@@ -1,0 +1,37 @@
+// Stores each line of standard input as one record, and prints its partition and offset.
+import { randomUUID } from "node:crypto";
+import { AyderError, post } from "./ayder.mjs";
+
+/**
+ * @param {string} topic
+ * @param {BodyInit} value
+ */
+function produce(topic, value) {
+  // Every retry has the same key, so the record is stored only once.
+  return post(`/broker/topics/${encodeURIComponent(topic)}/produce`, { idempotency_key: randomUUID() }, value);
+}
+
+/** Yields lines as bytes. node:readline would replace those that are not UTF-8. */
+async function* inputLines() {
+  let rest = Buffer.alloc(0);
+  for await (const data of process.stdin) {
+    rest = Buffer.concat([rest, data]);
+    for (let end; (end = rest.indexOf("\n")) >= 0; rest = rest.subarray(end + 1)) yield rest.subarray(0, end);
+  }
+  if (rest.length) yield rest;
+}
+
+if (process.argv.length !== 3) {
+  console.error("usage: node producer.mjs TOPIC");
+  process.exit(2);
+}
+try {
+  for await (const line of inputLines()) {
+    const { partition, offset } = await produce(process.argv[2], line);
+    console.log(`partition ${partition}, offset ${offset}`);
+  }
+} catch (error) {
+  if (!(error instanceof AyderError)) throw error;
+  console.error(`${error.message} (outcome: ${error.outcome})`);
+  process.exitCode = 1;
+}

@@ -1,0 +1,219 @@
+"""The Node and Go examples, and clients generated from the OpenAPI document, are built and run against three nodes."""
+
+import base64
+import contextlib
+import http.server
+import json
+import os
+import re
+import shutil
+import subprocess
+import threading
+import uuid
+from pathlib import Path
+
+import pytest
+
+from ayder.http.routes import table
+from tests.support.waiting import wait_for
+from tests.system.cluster.local import Cluster
+from tests.system.docs.pages import DOCS, ROOT, text_of
+
+pytestmark = pytest.mark.slow
+EXAMPLES = ROOT / "examples"
+LIMIT_S = 240
+
+
+def installed(name):
+    return shutil.which(name) or pytest.skip(f"{name} is not installed; .ci/run shows how to install it")
+
+
+def run(*command, cwd=None, **variables):
+    done = subprocess.run(command, cwd=cwd, env=os.environ | variables, capture_output=True, text=True, timeout=LIMIT_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("cluster"), topics__default_partitions=1) as cluster:
+        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 3000)  # a busy machine must not cause an election
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster):
+    for name in set(shared_cluster.names) - set(shared_cluster.running):
+        shared_cluster.start(name)
+    shared_cluster.wait_founded()
+    return shared_cluster
+
+
+def urls(cluster):
+    """Return the URLs of the running nodes, with the leader's last."""
+    leader = cluster.wait_leader()
+    return [f"http://127.0.0.1:{cluster.client_ports[name]}" for name in sorted(cluster.running, key=leader.__eq__)]
+
+
+def call(cluster, method, target, body=b""):
+    return cluster.client(cluster.wait_leader()).request(method, target, body).json
+
+
+def stored(cluster, topic):
+    page = call(cluster, "GET", f"/broker/topics/{topic}/records?encoding=b64&limit=1000")
+    return [base64.b64decode(record["value_b64"]) for record in page["messages"]]
+
+
+def first_job(cluster, topic):
+    return call(cluster, "GET", f"/broker/queue/{topic}/g/jobs/0/0")
+
+
+@pytest.fixture
+def topic(cluster):
+    name = uuid.uuid4().hex
+    assert call(cluster, "POST", "/broker/topics", json.dumps({"name": name}).encode())["ok"]
+    return name
+
+
+@pytest.fixture(scope="module", params=["node", "go"])
+def commands(request, tmp_path_factory):
+    """The commands that start one language's producer and worker."""
+    tool, source = installed(request.param), EXAMPLES / request.param
+    if request.param == "node":
+        return {name: [tool, source / f"{name}.mjs"] for name in ("producer", "worker")}
+    built = tmp_path_factory.mktemp("go")
+    assert run("gofmt", "-d", source) == ""
+    run(tool, "vet", "./...", cwd=source)
+    run(tool, "build", "-buildvcs=false", "-o", built, "./...", cwd=source)
+    return {name: [built / name] for name in ("producer", "worker")}
+
+
+@pytest.fixture
+def start(commands, cluster):
+    """A function that starts a program. By default, the program tries a follower first."""
+    with contextlib.ExitStack() as stack:
+
+        def started(name, *arguments, **variables):
+            env = os.environ | {"AYDER_URL": ",".join(urls(cluster)), "AYDER_TOKEN": "dev"} | variables
+            pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+            process = stack.enter_context(subprocess.Popen([*commands[name], *arguments], env=env, bufsize=0, **pipes))
+            stack.callback(process.kill)
+            return process
+
+        yield started
+
+
+def output(process, text=b""):
+    printed, errors = process.communicate(text, timeout=LIMIT_S)
+    assert process.returncode == 0, errors
+    return printed
+
+
+def test_every_record_is_stored_once_and_processed_despite_a_failover(cluster, start, topic):
+    values = [b"%d \x00\xff" % number for number in range(100)]
+    leader_first = ",".join(reversed(urls(cluster)))
+    workers = [start("worker", topic, "g", LEASE_MS="3000", **where) for where in ({}, {"AYDER_URL": leader_first})]
+    producer, leader = start("producer", topic, AYDER_URL=leader_first), cluster.wait_leader()
+    producer.stdin.write(b"\n".join(values))  # the last line is incomplete, so it cannot be sent before the failover
+    wait_for(lambda: first_job(cluster, topic).get("state") == "finished")
+    cluster.kill(leader)
+    assert output(producer).splitlines() == [b"partition 0, offset %d" % offset for offset in range(100)]
+    assert stored(cluster, topic) == values
+    wait_for(lambda: call(cluster, "GET", f"/broker/queue/{topic}/g/jobs").get("jobs") == [])
+    for worker in workers:
+        worker.terminate()
+    assert {line for worker in workers for line in output(worker).splitlines()} == set(values)
+
+
+@pytest.fixture
+def lossy_proxy(cluster):
+    """The URL of a proxy that passes each request on with a valid token, and then hangs up without responding."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            call(cluster, "POST", self.path, self.rfile.read(int(self.headers["Content-Length"])))
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def test_a_lost_response_causes_neither_a_duplicate_nor_a_false_rejection(cluster, start, topic, lossy_proxy):
+    nodes = f"{lossy_proxy},{urls(cluster)[0]}"
+    output(start("producer", topic, AYDER_URL=nodes), b"tea\ntea\n")
+    rejected = start("producer", topic, AYDER_URL=nodes, AYDER_TOKEN="wrong")
+    assert b"outcome: unknown" in rejected.communicate(b"milk", timeout=LIMIT_S)[1]
+    assert stored(cluster, topic) == [b"tea", b"tea", b"milk"]
+
+
+def test_a_permanent_error_ends_the_programs(start, topic):
+    producer, worker = start("producer", topic, AYDER_TOKEN="wrong"), start("worker", "missing", "g")
+    assert b"outcome: not_applied" in producer.communicate(b"tea", timeout=LIMIT_S)[1]
+    assert b"no topic" in worker.communicate(timeout=LIMIT_S)[1]
+    assert producer.returncode == worker.returncode == 1
+
+
+def test_a_stopped_worker_finishes_its_job_and_takes_no_other(cluster, start, topic):
+    output(start("producer", topic), b"tea\nmilk")
+    worker = start("worker", topic, "g", WORK_MS="4000")
+    wait_for(lambda: first_job(cluster, topic).get("state") == "leased")
+    worker.terminate()
+    assert output(worker) == b"tea\n"
+    jobs = call(cluster, "GET", f"/broker/queue/{topic}/g/jobs")["jobs"]
+    assert [(job["preview"], job["attempt"]) for job in jobs] == [("milk", 0)]
+
+
+def test_a_lease_is_extended_through_a_failover_and_losing_it_cancels_the_job(cluster, start, topic):
+    output(start("producer", topic), b"tea")
+    worker = start("worker", topic, "g", LEASE_MS="1500", WORK_MS="3600000")
+    wait_for(lambda: first_job(cluster, topic).get("state") == "leased")
+    cluster.kill(cluster.wait_leader())
+    remaining = []
+
+    def was_extended():
+        remaining.append(first_job(cluster, topic).get("ends_in_ms") or 0)
+        return remaining[-1] > min(remaining) + 100
+
+    wait_for(was_extended)
+    worker.terminate()
+    assert call(cluster, "POST", f"/broker/queue/{topic}/g/purge")["ok"]
+    assert output(worker) == b""
+
+
+def test_a_failed_job_is_nacked_and_a_worker_can_stop_without_a_cluster(cluster, start, topic):
+    output(start("producer", topic), b"\n")
+    call(cluster, "PUT", f"/broker/queue/{topic}/g", b'{"backoff_ms":[3600000]}')
+    worker = start("worker", topic, "g", AYDER_URL=urls(cluster)[-1])
+    assert "the job is empty" in wait_for(lambda: first_job(cluster, topic).get("reason"))
+    cluster.stop(cluster.wait_leader())
+    worker.terminate()
+    assert output(worker) == b""
+
+
+def test_the_generated_typescript_client(cluster, tmp_path):
+    """The build also type-checks the producer and the worker."""
+    npm, project = installed("npm"), tmp_path / "examples" / "node"
+    shutil.copytree(EXAMPLES / "node", project, ignore=shutil.ignore_patterns("node_modules"))
+    (tmp_path / "docs").symlink_to(DOCS)
+    run(npm, "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", cwd=project)
+    run(npm, "run", "build", cwd=project)
+    assert "4. " in run("node", "build/generated-client.js", cwd=project, AYDER_URL=urls(cluster)[0])
+    cluster.kill(cluster.wait_leader())
+    assert "4. " in run("node", "build/generated-client.js", cwd=project, AYDER_URL=urls(cluster)[0])
+
+
+def test_the_guide_shows_the_code_that_is_tested():
+    (sample,) = re.findall(r"```ts\n(.*?)```", text_of("guides/node-and-go.md"), re.DOTALL)
+    for paragraph in sample.split("\n\n"):
+        assert paragraph in (EXAMPLES / "node" / "generated-client.ts").read_text()
+
+
+def test_the_generated_python_client(cluster, tmp_path):
+    generator = Path(installed("openapi-python-client")).resolve()
+    path = f"{generator.parent}{os.pathsep}{os.environ['PATH']}"  # the generator runs ruff
+    run(generator, "generate", "--url", f"{urls(cluster)[0]}/openapi.json", "--fail-on-warning", cwd=tmp_path, PATH=path)
+    program = Path(__file__).with_name("generated_client.py")
+    printed = run(generator.with_name("python"), program, AYDER_URL=urls(cluster)[0], PYTHONPATH=str(tmp_path / "ayder-client"))
+    assert {name.rstrip("_") for name in printed.split()} == {route.handler.__name__ for route in table()}
