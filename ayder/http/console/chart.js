@@ -1,6 +1,6 @@
 // Time-series line chart, drawn as one SVG element, with gaps for missing data and values that follow the pointer.
 
-import { bytes, clock, h, show, svg } from "./dom.js";
+import { bytes, clock, h, show, svg, zone } from "./dom.js";
 
 const HEIGHT = 132;
 const LEFT = 52;
@@ -9,7 +9,7 @@ const TOP = 6;
 const MIN_SPAN_MS = 60_000;
 const MAX_POINTS = 120;
 const GAP_MS = 25_000;
-const LABEL_WIDTH = 78;
+const LABEL_WIDTH = 130;
 
 /** A chart whose colours come from the style sheet: the first line is `.line-0`, the second `.line-1`. */
 export class Chart {
@@ -94,7 +94,7 @@ export class Chart {
 }
 
 function timeLabel(time, x) {
-  return svg("text", { x: x(time), y: HEIGHT - 4, "text-anchor": "end" }, clock(time));
+  return svg("text", { x: x(time), y: HEIGHT - 4, "text-anchor": "end" }, `${clock(time)} ${zone(time)}`);
 }
 
 /** Return evenly spaced times for the axis labels, counting back from `end`. */

@@ -58,6 +58,19 @@ export async function clusterView({ page, signal, monitor }) {
   await poll(2000, signal, load);
 }
 
+/** Create a note that appears on a follower, and links to the same view on the leader, which has the `missing` figures. */
+export function followerNote(monitor, signal, missing) {
+  const note = h("p.quiet", { hidden: true });
+  monitor.follow(signal, () => {
+    const { role, leader } = monitor.reading?.ready ?? {};
+    const member = monitor.nodes.find(({ node_id: id }) => id === leader);
+    const name = member?.http_url ? h("a", { href: consoleOf(member) + location.hash }, leader) : leader;
+    note.hidden = role === "leader" || !leader;
+    show(note, `This node is a follower. For ${missing}, open the console of the leader, `, name, ".");
+  });
+  return note;
+}
+
 const roleOf = (member) =>
   (member.is_leader ? "leader" : member.is_voter ? "voter" : member.is_learner ? "learner" : "not a member");
 const stateOf = (member) => member && h("span.badge", { class: levelOf(member), title: member.reason ?? null }, member.state);

@@ -1,4 +1,4 @@
-// Dead-letter section of the queue view: the dead letters that can be redriven, and the form that redrives many at once.
+// Dead-letter tab of the queue view: the dead letters that can be redriven, and the form that redrives many at once.
 
 import { call } from "./api.js";
 import { h, plural } from "./dom.js";
@@ -6,16 +6,15 @@ import { deadJobs } from "./jobs.js";
 import { topicLink } from "./location.js";
 import { curlDetails, field, form } from "./parts.js";
 
-/** Return the section's elements (`parts`) and its `load` function. `letters` is the queue's dead-letter topic, or null. */
+/** Return the tab's `element` and its `load` function. `letters` is the queue's dead-letter topic, or null. */
 export function deadLetters(queue, letters) {
-  const title = h("h2", {}, "Dead letters");
   if (!letters) {
     const why = "This queue has no dead-letter topic, so records are redelivered until acknowledged. Add one in Settings.";
-    return { parts: [title, h("p.quiet", {}, why)], load: () => {} };
+    return { element: h("p.quiet", {}, why), load: () => {} };
   }
   const list = deadJobs(queue, letters);
   const about = h("p.quiet", {}, "Dead letters are stored in ", topicLink(letters), ". To redrive many at once:");
-  return { parts: [title, list.element, about, h("div.box", {}, redriveForm(queue))], load: () => list.load() };
+  return { element: h("div", {}, list.element, about, h("div.box", {}, redriveForm(queue))), load: () => list.load() };
 }
 
 function redriveForm({ path, reload, signal }) {

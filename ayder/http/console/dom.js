@@ -49,6 +49,12 @@ export function show(element, ...content) {
   return element;
 }
 
+const DIRECTION_MARKS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
+
+/** Replace direction marks with their code points, so that a key cannot reorder itself or the text around it. */
+export const keyText = (key) =>
+  key?.replace(DIRECTION_MARKS, (mark) => `<U+${mark.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}>`);
+
 const INTEGER = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
@@ -97,12 +103,23 @@ export function lagText(seconds) {
 
 const pad2 = (value) => String(value).padStart(2, "0");
 
-/** Format a time as 2026-12-17 18:47:45.123, in the browser's time zone. */
-export function dateTime(milliseconds) {
+/** Return the offset of the browser's time zone at a given time: UTC, UTC+2 or UTC-3:30. */
+export function zone(milliseconds) {
+  const offset = -new Date(milliseconds).getTimezoneOffset();
+  const [hours, minutes] = [Math.floor(Math.abs(offset) / 60), Math.abs(offset) % 60];
+  return offset ? `UTC${offset < 0 ? "-" : "+"}${hours}${minutes ? `:${pad2(minutes)}` : ""}` : "UTC";
+}
+
+/** The label of a field in which the user enters a time. It names the zone, because the offset depends on the date. */
+export const TIME_LABEL = `Time (${new Intl.DateTimeFormat().resolvedOptions().timeZone})`;
+
+/** Format a time as 2026-12-17 18:47:45 UTC+1, in the browser's time zone. `exact` adds the milliseconds. */
+export function dateTime(milliseconds, { exact = false } = {}) {
   const at = new Date(milliseconds);
   if (Number.isNaN(at.getTime())) return "–";
   const day = `${at.getFullYear()}-${pad2(at.getMonth() + 1)}-${pad2(at.getDate())}`;
-  return `${day} ${clock(milliseconds)}.${String(at.getMilliseconds()).padStart(3, "0")}`;
+  const fraction = exact ? `.${String(at.getMilliseconds()).padStart(3, "0")}` : "";
+  return `${day} ${clock(milliseconds)}${fraction} ${zone(milliseconds)}`;
 }
 
 /** Format a time of day as 18:47:45. */

@@ -1,7 +1,8 @@
 // Consumer group views: committed offsets, lag, offset reset and deletion.
 
 import { call, get, poll } from "./api.js";
-import { count, dateTime, duration, h, lagText, plural, show, sum } from "./dom.js";
+import { followerNote } from "./cluster.js";
+import { count, dateTime, duration, h, lagText, plural, show, sum, TIME_LABEL } from "./dom.js";
 import { recordUrl, topicLink } from "./location.js";
 import {
   action,
@@ -65,6 +66,7 @@ async function listView({ page, query, signal, monitor }) {
   const update = () => groups && table.update(groups.filter(({ group }) => filter.matches(group)));
   const filter = filterField("Filter groups", update);
   page.append(h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter.element)), table.element, more);
+  page.append(followerNote(monitor, signal, "the lag of groups that have not committed, or that read rocket topics"));
   monitor.follow(signal, update);
   await poll(5000, signal, async () => {
     const listed = await get(["broker", "groups"], { query: { limit: PAGE, after }, signal });
@@ -172,7 +174,7 @@ function resetForm(group, topics, load) {
   );
   const offset = h("input", { type: "number", min: 0, value: 0, required: true });
   const time = h("input", { type: "datetime-local", step: 1, required: true });
-  const [offsetField, timeField] = [field("Offset", offset), field("Time", time)];
+  const [offsetField, timeField] = [field("Offset", offset), field(TIME_LABEL, time)];
   const choose = () => {
     for (const [name, element, input] of [
       ["offset", offsetField, offset],
@@ -188,8 +190,8 @@ function resetForm(group, topics, load) {
   const parts = h("div.fields", {}, where);
   return form([parts], "Reset", async () => {
     const where = partition.value ? `partition ${partition.value} of ${topic.value}` : `all partitions of ${topic.value}`;
-    const target =
-      { offset: `offset ${offset.value}`, time: time.value.replace("T", " ") }[to.value] ?? to.selectedOptions[0].text;
+    const targets = { offset: `offset ${offset.value}`, time: dateTime(new Date(time.value).getTime()) };
+    const target = targets[to.value] ?? to.selectedOptions[0].text;
     const only = partition.value ? { partition: Number(partition.value) } : {};
     const offsetIn = {
       earliest: (item) => item.log_start_offset,

@@ -1,13 +1,15 @@
 // Job lists of the queue view. The user selects jobs in a list and applies an action to them.
 
 import { call, get } from "./api.js";
-import { bytes, count, dateTime, duration, h, plural, show } from "./dom.js";
+import { bytes, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
 import { fragment, recordUrl, setParameters, withParameters } from "./location.js";
 import { action, askToConfirm, errorNotice, Table } from "./parts.js";
 
 const PAGE = 25;
 const MAX_REQUESTS = 10;
-const STATES = ["waiting", "delayed", "leased", "retrying"];
+
+/** The name of each state of an unfinished job, for counters, columns and tabs. */
+export const STATES = { waiting: "Waiting", delayed: "Delayed", leased: "Leased", retrying: "Retrying" };
 const LEVELS = { leased: "good", retrying: "warn" };
 const BINARY = /[\0-\x08\x0e-\x1f]|\ufffd./;
 const REFUSALS = {
@@ -58,7 +60,7 @@ const longText = (text) => (text ? h("span", { title: text }, text) : "–");
 
 function valueCell({ key, preview, value_bytes: size }) {
   const value = BINARY.test(preview) ? h("em", {}, bytes(size)) : h("span.preview", { title: preview }, preview);
-  return [key && [h("strong", {}, key), " "], value].filter(Boolean);
+  return [key && [h("strong", {}, keyText(key)), " "], value].filter(Boolean);
 }
 
 /** One page of a queue's jobs, with a check box for each and buttons that act on the selection. */
@@ -68,10 +70,10 @@ class JobList {
 
   /**
    * `queue` is `{path, reload, signal}`: the queue's API path, a function that refreshes the whole view, and the view's signal.
-   * `parameter` is the URL parameter that holds this list's cursor, and `link` returns the URL of a job's record.
+   * `link` returns the URL of a job's record.
    */
-  constructor(queue, { state, parameter, link, columns, verbs, empty }) {
-    Object.assign(this, { queue, state, parameter });
+  constructor(queue, { state, link, columns, verbs, empty }) {
+    Object.assign(this, { queue, state });
     [this.problem, this.pages, this.outcome] = [h("div"), h("span.buttons"), h("div.outcome", { "aria-live": "polite" })];
     this.table = new Table(
       [
@@ -92,7 +94,7 @@ class JobList {
   /** Fetch and show the current page. A rejected request is shown in place of the list, so the rest of the view still works. */
   async load() {
     const request = ++this.#latestRequest;
-    const cursor = fragment().query.get(this.parameter);
+    const cursor = fragment().query.get("cursor");
     let page = { jobs: [], next_cursor: null };
     let problem = null;
     try {
@@ -140,7 +142,7 @@ class JobList {
   }
 
   #turnTo(cursor) {
-    setParameters({ [this.parameter]: cursor });
+    setParameters({ cursor });
     return this.load();
   }
 
@@ -188,13 +190,17 @@ class JobList {
   }
 }
 
-/** Create the section with the jobs that are neither finished nor dead. Return its `element` and its `load` function. */
-export function unfinishedJobs(queue, topic) {
-  const wanted = fragment().query.get("state");
-  const state = STATES.includes(wanted) ? wanted : "";
-  const list = new JobList(queue, {
+/** Create the tabs that select a state. */
+export function stateTabs(state) {
+  const tab = ([name, title]) =>
+    h("a", { href: withParameters({ state: name, cursor: null }), "aria-current": name === state ? "page" : null }, title);
+  return h("div.tabs.close", {}, Object.entries({ "": "Unfinished", ...STATES, dead: "Dead letters" }).map(tab));
+}
+
+/** Create the list of the jobs in one of `STATES`, or in all of them if `state` is empty. */
+export const unfinishedJobs = (queue, topic, state) =>
+  new JobList(queue, {
     state,
-    parameter: "cursor",
     link: (job) => recordUrl(topic, job),
     columns: [
       { title: "State", of: (job) => h("span.badge", { class: LEVELS[job.state] }, job.state) },
@@ -204,22 +210,15 @@ export function unfinishedJobs(queue, topic) {
     verbs: ["run-now", "cancel", "dead-letter"],
     empty: `No ${state || "unfinished"} jobs.`,
   });
-  const tabs = ["", ...STATES].map((name) => {
-    const href = withParameters({ state: name, cursor: null });
-    return h("a", { href, "aria-current": name === state ? "page" : null }, name ? name[0].toUpperCase() + name.slice(1) : "All");
-  });
-  return { element: h("section", {}, h("h2", {}, "Jobs"), h("div.tabs.close", {}, tabs), list.element), load: () => list.load() };
-}
 
 /** Create the list of the dead letters that can still be redriven. `letters` is the dead-letter topic. */
 export const deadJobs = (queue, letters) =>
   new JobList(queue, {
     state: "dead",
-    parameter: "dead_cursor",
     link: (job) => recordUrl(letters, job.dead_letter),
     columns: [
       { title: "Attempts", kind: "number", of: (job) => count(job.attempt) },
-      { title: "Time", of: (job) => dateTime(job.timestamp_ms).slice(0, 19) },
+      { title: "Time", of: (job) => dateTime(job.timestamp_ms) },
     ],
     verbs: ["redrive", "discard"],
     empty: "No dead letters.",

@@ -1,7 +1,7 @@
 // KV store views: namespaces, their keys, and an editor that uses compare-and-set.
 
 import { call, get, poll } from "./api.js";
-import { bytes, count, dateTime, duration, h, plural, show } from "./dom.js";
+import { bytes, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
 import { setParameters } from "./location.js";
 import { action, askToConfirm, field, form, notify, pageLinks, properties, Table } from "./parts.js";
 import { edited } from "./edited_text.js";
@@ -61,7 +61,7 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
         title: "Key",
         kind: "wide",
         of: ({ key, key_b64: encoded }) =>
-          key === undefined ? h("code", {}, `base64 ${encoded}`) : h("a", { href: keyUrl(namespace, key) }, key),
+          key === undefined ? h("code", {}, `base64 ${encoded}`) : h("a", { href: keyUrl(namespace, key) }, keyText(key)),
         by: (item) => item.key ?? item.key_b64,
       },
       { title: "Value", kind: "content", of: ({ value }) => preview(fromBase64(value)) },
@@ -69,7 +69,7 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
       { title: "Version", kind: "number", of: (item) => count(item.cas), by: (item) => item.cas },
       {
         title: "Expires",
-        of: ({ expires_at_ms: at }) => (at ? dateTime(at).slice(0, 19) : "never"),
+        of: ({ expires_at_ms: at }) => (at ? dateTime(at) : "never"),
         by: (item) => item.expires_at_ms || Infinity,
       },
     ],
@@ -174,7 +174,7 @@ const breadcrumbs = (...names) =>
 // -- one key -----------------------------------------------------------------------------------------------------------
 async function keyView({ page, path: [namespace, key], signal }) {
   const sheet = h("div");
-  page.append(breadcrumbs(namespace), h("h1", {}, key), sheet);
+  page.append(breadcrumbs(namespace), h("h1", {}, keyText(key)), sheet);
   const load = async () => {
     // A key sorts first among the keys that it prefixes, so one listing returns its value, version and expiry atomically.
     const {
@@ -196,9 +196,9 @@ function editor(namespace, key, { value, cas: version }, remainingMs, load) {
     "Delete key",
     async () => {
       const condition = `The key and its value (${bytes(content.length)}) are deleted only if it is still at version ${version}.`;
-      if (!(await askToConfirm(`Delete ${key}?`, condition, "Delete key"))) return;
+      if (!(await askToConfirm(`Delete ${keyText(key)}?`, condition, "Delete key"))) return;
       await call("DELETE", ["kv", namespace, key], { query: { cas: version } });
-      notify(`${key} was deleted.`);
+      notify(`${keyText(key)} was deleted.`);
       location.hash = keyUrl(namespace);
     },
     { kind: "danger", where: outcome },
@@ -218,7 +218,7 @@ function editor(namespace, key, { value, cas: version }, remainingMs, load) {
     "Save",
     async () => {
       await put(namespace, key, edited(text, textarea.value), version, seconds.value);
-      notify(`${key} was saved.`);
+      notify(`${keyText(key)} was saved.`);
       await load();
     },
   );

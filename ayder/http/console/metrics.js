@@ -83,18 +83,18 @@ const hasLabels = (series, labels) => Object.entries(labels).every(([name, value
 function chartPoint(reading) {
   return {
     time: reading.time,
-    recordsIn: reading.rate("ayder_topic_records_in_total"),
-    recordsOut: reading.rate("ayder_topic_records_out_total"),
-    bytesIn: reading.rate("ayder_topic_bytes_in_total"),
-    bytesOut: reading.rate("ayder_topic_bytes_out_total"),
+    records_in: reading.rate("ayder_topic_records_in_total"),
+    records_out: reading.rate("ayder_topic_records_out_total"),
+    bytes_in: reading.rate("ayder_topic_bytes_in_total"),
+    bytes_out: reading.rate("ayder_topic_bytes_out_total"),
     requests: reading.rate("ayder_http_requests_total"),
     refused: responseRate(reading, "4xx", "401", "429"),
     failed: responseRate(reading, "5xx", "503"),
-    fsyncMedian: milliseconds(reading.quantile("ayder_fsync_duration_seconds", 0.5)),
-    fsyncTail: milliseconds(reading.quantile("ayder_fsync_duration_seconds", 0.99)),
-    commitMedian: milliseconds(reading.quantile("ayder_commit_latency_seconds", 0.5)),
-    commitTail: milliseconds(reading.quantile("ayder_commit_latency_seconds", 0.99)),
-    logBytes: reading.value("ayder_log_bytes"),
+    append_p50_ms: milliseconds(reading.quantile("ayder_fsync_duration_seconds", 0.5)),
+    append_p99_ms: milliseconds(reading.quantile("ayder_fsync_duration_seconds", 0.99)),
+    produce_p50_ms: milliseconds(reading.quantile("ayder_commit_latency_seconds", 0.5)),
+    produce_p99_ms: milliseconds(reading.quantile("ayder_commit_latency_seconds", 0.99)),
+    log_bytes: reading.value("ayder_log_bytes"),
   };
 }
 
@@ -107,18 +107,7 @@ function points({ now_ms: now, figures: kept }) {
   const clockOffset = Date.now() - now; // the browser's clock may differ from the node's
   return kept.time_ms.map((time, at) => ({
     time: time + clockOffset,
-    recordsIn: kept.records_in[at],
-    recordsOut: kept.records_out[at],
-    bytesIn: kept.bytes_in[at],
-    bytesOut: kept.bytes_out[at],
-    requests: kept.requests[at],
-    refused: kept.refused[at],
-    failed: kept.failed[at],
-    fsyncMedian: kept.append_p50_ms[at],
-    fsyncTail: kept.append_p99_ms[at],
-    commitMedian: kept.produce_p50_ms[at],
-    commitTail: kept.produce_p99_ms[at],
-    logBytes: kept.log_bytes[at],
+    ...Object.fromEntries(Object.entries(kept).map(([name, values]) => [name, values[at]])),
   }));
 }
 

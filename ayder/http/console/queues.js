@@ -3,7 +3,7 @@
 import { call, get, poll } from "./api.js";
 import { deadLetters } from "./dead_letters.js";
 import { count, duration, h, lagText, plural, show } from "./dom.js";
-import { unfinishedJobs } from "./jobs.js";
+import { STATES, stateTabs, unfinishedJobs } from "./jobs.js";
 import { queueUrl, topicLink } from "./location.js";
 import {
   action,
@@ -28,15 +28,18 @@ export const queuesView = (route) => (route.path.length === 2 ? queueView(route)
 const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
 
 async function listView({ page, query, signal }) {
-  const number = (title, name) => ({ title, kind: "number", of: (item) => count(item[name]), by: (item) => item[name] });
+  const stateColumn = ([state, title]) => ({
+    title,
+    kind: "number",
+    of: (item) => stateCount(item, state),
+    by: (item) => item.states?.[state] ?? 0,
+  });
   const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), pausedBadge(item)];
   const table = new Table(
     [
       { title: "Queue", kind: "wide", of: nameOf, by: ({ group }) => group },
-      { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
-      number("Ready", "ready"),
-      number("In flight", "in_flight"),
-      number("Delayed", "delayed"),
+      { title: "Topic", kind: "topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
+      ...Object.entries(STATES).map(stateColumn),
       { title: "Dead letters", kind: "number", of: deadBadge, by: (item) => item.dead_letters ?? Infinity },
       { title: "Lost to retention", kind: "number", of: (item) => problemCount(item.removed), by: (item) => item.removed },
       { title: "Time lag", kind: "number", of: (item) => lagText(item.lag_seconds), by: (item) => item.lag_seconds },
@@ -50,7 +53,7 @@ async function listView({ page, query, signal }) {
   const [problems, more] = [h("div"), h("p.buttons")];
   page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter.element)), problems, table.element, more);
   await poll(3000, signal, async () => {
-    const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after") }, signal });
+    const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after"), states: 1 }, signal });
     listed = response.queues;
     update();
     show(more, pageLinks(response.next_after));
@@ -63,26 +66,34 @@ async function listView({ page, query, signal }) {
 const problemNotices = ({ problems = [] }, subject = ["This queue is "]) =>
   problems.map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
 
+/** Show the number of jobs in a state. In a long backlog, some jobs that count as waiting may be delayed. */
+function stateCount({ states = {} }, state) {
+  const bound = states.unchecked > 0 && { waiting: "≤", delayed: "≥" }[state];
+  if (!bound) return count(states[state]);
+  return h("span", { title: `${plural(states.unchecked, "job")} not checked for a delay` }, `${bound} ${count(states[state])}`);
+}
+
 const deadBadge = ({ dead_letters: letters }) => (letters === null ? "counting …" : problemCount(letters));
 
-async function queueView({ page, path: [topic, group], signal }) {
+async function queueView({ page, path: [topic, group], query, signal }) {
+  const state = [...Object.keys(STATES), "dead"].find((name) => name === query.get("state")) ?? "";
   const path = ["broker", "queue", topic, group];
-  const describe = () => get(path, { query: { limit: 1 }, signal });
-  const [head, pausing, letters, workers, outcome] = [h("div"), h("div"), h("section"), h("section"), h("div.outcome")];
-  let [info, dead] = [null, null];
+  const describe = () => get(path, { query: { limit: 1, states: 1 }, signal });
+  const [head, pausing, tab, workers, outcome] = [h("div"), h("div"), h("section"), h("section"), h("div.outcome")];
+  let [info, jobs, letters] = [null, null, null];
   const reload = async () => {
     info = await describe();
     show(head, problemNotices(info), info.paused && pausedNotice(), queueStats(info));
     show(pausing, info.paused ? resume : pause);
     show(workers, recentWorkers(info.recent_workers ?? []));
-    if (dead?.topic !== info.dead_letter) {
-      dead = { topic: info.dead_letter, ...deadLetters(queue, info.dead_letter) };
-      letters.replaceChildren(...dead.parts);
+    if (!jobs || letters !== info.dead_letter) {
+      letters = info.dead_letter;
+      jobs = state === "dead" ? deadLetters(queue, letters) : unfinishedJobs(queue, topic, state);
+      tab.replaceChildren(h("h2", {}, "Jobs"), stateTabs(state), jobs.element);
     }
-    await Promise.all([jobs.load(), dead.load()]);
+    await jobs.load();
   };
   const queue = { path, reload, signal };
-  const jobs = unfinishedJobs(queue, topic);
   const control = (label, verb) => action(label, () => call("POST", [...path, verb]).then(reload), { where: outcome });
   const [pause, resume] = [control("Pause", "pause"), control("Resume", "resume")];
   page.append(
@@ -92,7 +103,7 @@ async function queueView({ page, path: [topic, group], signal }) {
     head,
   );
   info = await describe();
-  page.append(jobs.element, letters, workers, settings(path, info, reload), purgeSection(queue, group, () => info));
+  page.append(tab, workers, settings(path, info, reload), purgeSection(queue, group, () => info));
   await poll(2000, signal, reload);
 }
 
@@ -113,8 +124,7 @@ function purgeSection({ path, reload }, group, latestInfo) {
     "Purge queue",
     async () => {
       const { ready, in_flight: leased, delayed } = latestInfo();
-      const kinds = `${count(ready)} ready, ${count(leased)} in flight, ${count(delayed)} delayed`;
-      const lost = `This queue will skip ${plural(ready + leased + delayed, "job")} (${kinds}). The records are kept.`;
+      const lost = `This queue will skip ${plural(ready + leased + delayed, "job")}, even if leased. The records are kept.`;
       if (!(await askToConfirm(`Purge ${group}?`, lost, "Purge", { name: group }))) return;
       notify(`${plural((await call("POST", [...path, "purge"])).purged, "record")} purged.`);
       await reload();
@@ -128,10 +138,7 @@ const ORDERS = { none: "none", key: "by key", partition: "by partition" };
 
 const queueStats = (info) =>
   properties([
-    ["Ready", count(info.ready)],
-    ["In flight", count(info.in_flight)],
-    ["Delayed", count(info.delayed)],
-    info.due > 0 && ["Delayed, now due", count(info.due)],
+    ...Object.entries(STATES).map(([state, title]) => [title, stateCount(info, state)]),
     ["Dead letters", deadBadge(info)],
     info.dead > 0 && ["Total dead letters", count(info.dead)],
     info.removed > 0 && ["Lost to retention", problemCount(info.removed)],

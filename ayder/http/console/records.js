@@ -1,7 +1,7 @@
 // Records view of a topic: start position, search, live tail and download. The controls' state is kept in the URL.
 
 import { get, poll } from "./api.js";
-import { bytes, count, dateTime, h, plural, saveFile, show } from "./dom.js";
+import { bytes, count, dateTime, h, keyText, plural, saveFile, show, TIME_LABEL } from "./dom.js";
 import { topicUrl } from "./location.js";
 import { dropdown, errorNotice, field, notify, properties } from "./parts.js";
 import { MergedRecords, Tail } from "./reading.js";
@@ -57,7 +57,7 @@ class Records {
     this.more = h("button", { type: "button", hidden: true, onclick: loadMore }, "Load more");
     this.save = h("button", { type: "button", onclick: () => this.#download() }, "Download");
     this.offsetField = field("Offset", this.offset);
-    this.timeField = field("Time", this.time);
+    this.timeField = field(TIME_LABEL, this.time);
     const controls = h(
       "form.fields.controls",
       {},
@@ -247,8 +247,8 @@ function row(message, kind = "") {
       { title: `partition ${message.partition}, offset ${message.offset}` },
       `${message.partition} : ${message.offset}`,
     ),
-    h("time", {}, dateTime(message.timestamp_ms)),
-    h("span.key", { title: keyOf(message) }, keyOf(message)),
+    h("time", {}, dateTime(message.timestamp_ms, { exact: true })),
+    h("span.key", { title: keyOf(message) }, keyText(keyOf(message))),
     h("span.preview", {}, preview),
   );
   const element = h("details.record", { class: kind }, line);
@@ -269,9 +269,9 @@ function recordDetails(message, text) {
     properties([
       ["Partition", message.partition],
       ["Offset", count(message.offset)],
-      ["Time", dateTime(message.timestamp_ms)],
+      ["Time", dateTime(message.timestamp_ms, { exact: true })],
       ["Size", bytes(content.length)],
-      keyOf(message) && ["Key", h("code", {}, keyOf(message))],
+      keyOf(message) && ["Key", h("code", {}, keyText(keyOf(message)))],
       ...headers.map(([name, value]) => [h("code", {}, name), h("code", {}, value)]),
     ]),
     decoded?.error && h("div.notice.forbidden", {}, h("strong", {}, "Not decoded: "), decoded.error),

@@ -15,7 +15,7 @@ const UNITS = [
   [86_400_000, "days"],
 ];
 
-const timeText = (time) => (time ? dateTime(time).slice(0, 19) : "–");
+const timeText = (time) => (time ? dateTime(time) : "–");
 const ruleText = (item) => (item.cron ? `${item.cron} (${item.time_zone})` : `every ${duration(item.every_ms)}`);
 const valueText = ({ value }) => (value === undefined ? h("em", {}, "binary") : h("span.preview", {}, value.slice(0, PREVIEW)));
 const lines = (first, second) => [first, h("br"), h("small", {}, second)];
@@ -31,7 +31,7 @@ export async function schedulesView({ page, query, signal }) {
       { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicLink(item.topic), valueText(item)) },
       { title: "When", kind: "long", of: (item) => (item.cron ? lines(item.cron, item.time_zone) : ruleText(item)) },
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },
-      { title: "Produced", kind: "number", of: (item) => count(item.occurrences), by: (item) => item.occurrences },
+      { title: "Fired", kind: "number", of: (item) => count(item.occurrences), by: (item) => item.occurrences },
       { title: "Missed", kind: "number", of: (item) => count(item.missed), by: (item) => item.missed },
       { title: "", of: (item) => buttons(item) },
     ],

@@ -93,7 +93,7 @@ function progress(info) {
       ["Rows out", plural(info.rows_out, "row")],
       into.topic && ["Output topic", h("a", { href: `#/topics/${encodeURIComponent(into.topic)}` }, into.topic)],
       table && ["Output KV namespace", h("a", { href: `#/keys/${encodeURIComponent(table)}` }, table)],
-      info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms)],
+      info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms, { exact: true })],
       info.stepped_at_ms > 0 && ["Last step", dateTime(info.stepped_at_ms)],
       ...Object.entries(DROPPED)
         .filter(([kind]) => info[kind])

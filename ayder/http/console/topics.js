@@ -1,6 +1,7 @@
 // Topic views: the topic list, and one topic with its records, partitions, groups and settings.
 
 import { call, get, poll } from "./api.js";
+import { followerNote } from "./cluster.js";
 import { bytes, count, duration, h, plural, short, show, sum } from "./dom.js";
 import { groupsOfTopic } from "./groups.js";
 import { topicUrl } from "./location.js";
@@ -63,6 +64,7 @@ async function listView({ page, query, signal, monitor }) {
   const update = () => topics && table.update(topics.filter(({ topic }) => filter.matches(topic)));
   const filter = filterField("Filter topics", update);
   page.append(h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, filter.element), newTopic()), table.element, more);
+  page.append(followerNote(monitor, signal, "the rates of reads and of rocket topics"));
   monitor.follow(signal, update);
   await poll(5000, signal, async () => {
     const listed = await get(["broker", "topics"], { query: { limit: PAGE, after, sizes: 1 }, signal });

@@ -18,11 +18,11 @@ export async function webhooksView({ page, signal }) {
   const inbound = new Table(
     [
       { title: "Path", kind: "wide", of: ({ name }) => `/hooks/${name}`, by: ({ name }) => name },
-      { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
+      { title: "Topic", kind: "topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       { title: "Scheme", of: ({ scheme }) => scheme },
       number("Stored", "stored"),
       number("Duplicates", "duplicates"),
-      { title: "Errors", of: rejections },
+      { title: "Rejected", of: rejections },
       { title: "Error", kind: "long", of: ({ error, hint }) => error ?? hint ?? "–" },
     ],
     { key: ({ name }) => name, empty: "No inbound webhooks. Add them to webhooks.in in the settings." },
@@ -30,13 +30,13 @@ export async function webhooksView({ page, signal }) {
   const outbound = new Table(
     [
       { title: "Queue", kind: "wide", of: (hook) => h("a", { href: queueUrl(hook) }, hook.group), by: ({ group }) => group },
-      { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
+      { title: "Topic", kind: "topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       { title: "Receiver", kind: "long", of: ({ receiver }) => receiver },
       { title: "State", of: ({ state }) => h("span.badge", { class: LEVELS[state] ?? null }, state.replace("_", " ")) },
       number("Pending", "pending"),
       number("Delivered", "delivered"),
       number("Failed", "failed"),
-      number("Dead letters", "dead"),
+      number("Total dead letters", "dead"),
       { title: "Last error", kind: "long", of: (hook) => hook.last_error ?? "–" },
     ],
     { key: queueUrl, empty: "No outbound webhooks. Add them to webhooks.out in the settings." },

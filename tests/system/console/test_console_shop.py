@@ -28,7 +28,8 @@ VIEWS = {
     "overview": "× payload", "topics": "payments", "topics/orders": "50 records", "topics/orders/groups": "6 h",
     "topics/orders/partitions": "142", "topics/payments": "Zoë Müller",
     "groups": "6 h", "groups/analytics": "Lost to retention\n42",
-    "queues": "mailer", "queues/emails/mailer": "mailbox", "schedules": "Europe/Berlin",
+    "queues": "mailer", "queues/emails/mailer?state=dead": "mailbox", "queues/emails/mailer": "timed out",
+    "schedules": "Europe/Berlin",
     "query?q=orders+group+by+item+select+sum(total)+as+revenue": "5 rows from", "webhooks": "Outbound",
 }  # fmt: skip
 ADMIN_VIEWS = {
@@ -97,13 +98,14 @@ def test_a_read_token_sees_everything_and_changes_nothing(browser, shop):
 def test_jobs_are_controlled_one_by_one(browser, shop, snap):
     queue = add_jobs(shop, "letters")
     sign_in(browser, shop)
-    visit(browser, "queues/letters/mailer", "550 <b>mailbox</b>")
+    visit(browser, "queues/letters/mailer?state=dead", "550 <b>mailbox</b>")
     browser.see("mailer-1")
     assert not browser.evaluate("!!document.querySelector('main b')")
     browser.click("button", "Pause")
     browser.see("This queue is paused")
     assert shop.call("POST", f"{queue}/receive", b"")["paused"]
 
+    visit(browser, "queues/letters/mailer", "timed out")
     select(browser, 3, 4)  # job 3 is leased, so only one can be cancelled
     browser.click("button", "Cancel jobs")
     browser.see("Cancel 1 job?")
@@ -117,6 +119,8 @@ def test_jobs_are_controlled_one_by_one(browser, shop, snap):
         ((0,), "Redrive selected", False, "1 job sent back"),
         ((1,), "Discard selected", True, "1 job discarded."),
     ):
+        if label == "Redrive selected":
+            browser.click(".tabs a", "Dead letters")
         select(browser, *offsets)
         browser.click("fieldset:enabled button", label)
         if asks:
@@ -129,6 +133,30 @@ def test_jobs_are_controlled_one_by_one(browser, shop, snap):
     browser.click("button", "Resume")
     browser.until("!document.body.innerText.includes('is paused')")
     assert shop.call("POST", f"{queue}/receive", b"")["count"] == 3
+
+
+def test_long_names_direction_marks_and_time_zones(browser, shop, snap):
+    name, key = "w" * 120, "abc\u202edef"
+    shop.produce(name, {"key": key, "value": "12 34", "timestamp_ms": 1_000_000_000_000})
+    shop.call("POST", f"/broker/queue/{name}/{name}/receive", b"")
+    shop.call("GET", f"/broker/consume/{name}/{name}2/0")
+    shop.call("PUT", "/kv/marks/abc%E2%80%AEdef", b"12 34")
+    shop.call("PUT", f"/schedules/{name}", {"topic": name, "value": "x", "every_ms": 86_400_000})
+    browser.send("Emulation.setTimezoneOverride", timezoneId="America/St_Johns")
+    sign_in(browser, shop)
+    for place in ("topics", "groups", f"groups/{name}2", "queues", "schedules"):
+        visit(browser, place, name)
+        browser.until("!!document.querySelector('td')")
+        snap(f"long-{place[:7].replace('/', '-')}")
+        assert browser.evaluate("[...document.querySelectorAll('.table-frame')].every((f) => f.scrollWidth <= f.clientWidth)"), (
+            place
+        )
+    for place in (f"queues/{name}/{name}", "keys/marks", f"topics/{name}"):
+        visit(browser, place, "abc<U+202E>def")
+    browser.see("2001-09-08 23:16:40.000 UTC-2:30")
+    snap("zone")
+    browser.open("about:blank")
+    shop.call("DELETE", f"/schedules/{name}")
 
 
 def test_pages_of_jobs_are_in_the_url(browser, shop):
@@ -339,7 +367,7 @@ def test_a_node_below_feature_level_3_stays_there_until_a_queue_is_paused(browse
         (job,) = node.call("POST", "/broker/queue/mail/sender/receive?limit=1", b"")["messages"]
         node.call("POST", "/broker/queue/mail/sender/nack", {"receipts": [job["receipt"]], "reason": "bounced"})
         sign_in(browser, node)
-        for place, text in (("groups", "sender"), ("schedules", "No schedules"), ("queues/mail/sender", "bounced")):
+        for place, text in (("groups", "sender"), ("schedules", "No schedules"), ("queues/mail/sender?state=dead", "bounced")):
             visit(browser, place, text)
         select(browser, 0)
         browser.click("button", "Redrive selected")
