@@ -207,7 +207,7 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_raft_snapshots_failed": "Aborted snapshot transfers to this node; the next attempt resumes them",
     "ayder_raft_snapshots_sent_bytes": "Bytes of snapshots sent",
     "ayder_raft_snapshots_received_bytes": "Bytes of snapshots received",
-    "ayder_schedule_occurrences": "Records that this process produced for schedules",
+    "ayder_schedule_occurrences": "Occurrences of schedules that this process produced, without manual runs",
     "ayder_schedule_missed": "Occurrences of schedules that were skipped because they were too late",
     "ayder_schedule_failures": "Failed attempts to fire a schedule",
     "ayder_schema_mismatches": "Produce requests rejected because a value did not match the topic's schema",

@@ -95,7 +95,8 @@ def _size(node: Node, topic: str) -> dict[str, int]:
 def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
     groups: list[dict[str, Any]] = []
     for (name, labels), lag in now.values.items():
-        if name == "ayder_group_lag_records":
+        # A redrive group only tracks dead letters, and has no consumer that could catch up.
+        if name == "ayder_group_lag_records" and not labels_of(labels)["group"].endswith(".redrive"):
             change = (lag - before.values.get((name, labels), lag)) / (now.taken_at - before.taken_at)
             groups.append({**labels_of(labels), "lag": int(lag), "change": change})
     return sorted(groups, key=lambda group: (-group["lag"], group["group"]))[:limit]

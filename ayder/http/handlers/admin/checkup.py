@@ -1,7 +1,6 @@
 """Handlers for ``GET /admin/checkup``, which returns the data that `ayder doctor` evaluates, and for raising the feature level.
 
-Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them. The *feature
-level* determines which commands the log may contain. The leader can also raise it automatically, some time after an upgrade.
+Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ The configuration lists the addresses of the initial nodes. The address of a nod
 and reaches all nodes in the log entry that makes it a member. A node whose disk was replaced needs no membership change,
 because it repairs itself (``raft/repair.py``).
 
-A node is added as a *learner*, which receives the log but does not vote, and is then promoted to a *voter*.
-
 Only one change is in progress at a time, and the response is sent when it is committed (``settle``). A change of voters takes
 two log entries, and the response waits for both. If the membership is already as requested, the handler only waits until that
 membership is committed (``confirm``).
