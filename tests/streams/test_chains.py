@@ -6,6 +6,7 @@ from random import Random
 import pytest
 import trio
 
+from ayder.broker.proposer import Proposer
 from tests.streams.stream_requests import JOIN, put, records, until_read
 from tests.support.in_process import running
 
@@ -65,10 +66,17 @@ async def test_a_query_that_would_close_a_loop_is_rejected():
         assert (await put(client, "back", copy("end", "r")))["created"]
 
 
-async def test_concurrent_requests_cannot_close_a_loop():
+async def test_concurrent_requests_cannot_close_a_loop(monkeypatch):
+    execute = Proposer.execute
+
+    async def execute_slowly(*arguments, **options):
+        await trio.sleep(0.05)  # lets the other requests reach their own check
+        return await execute(*arguments, **options)
+
     async with running() as client:
         for name in "abc":
             await client.post("/broker/topics", {"name": name})
+        monkeypatch.setattr(Proposer, "execute", execute_slowly)
         async with trio.open_nursery() as nursery:
             for name in ("ab", "bc", "ca"):
                 nursery.start_soon(client.call, "PUT", f"/streams/{name}", copy(*name))
