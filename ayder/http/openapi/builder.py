@@ -179,6 +179,8 @@ def _responses(route: Route, entry: OperationSpec) -> Schema:
         responses["304"] = {"description": "Not modified"}
     if entry.needs_leader:
         responses["307"] = responses["308"] = _REDIRECT  # ``cluster.redirect_status`` selects one
+    elif route.template == "/console":
+        responses["308"] = {"description": "Redirect to `/console/`"}
     for status, codes in sorted(by_status.items()):
         error = {"schema": reference("Error")}
         if route.template == "/ready" and status == STATUS[ErrorCode.OVERLOADED]:

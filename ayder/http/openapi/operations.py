@@ -281,7 +281,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         errors=(
             *_WRITE_ERRORS, _E.CONDITION_FAILED, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END,
             _E.IDEMPOTENCY_KEY_REUSED, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH, _E.SCHEMA_NOT_FOUND, _E.KEYS_DAMAGED, _E.KV_FULL,
-            _E.GROUP_NOT_FOUND, _E.QUEUE_BUSY, _E.LEASE_LOST,
+            _E.GROUP_NOT_FOUND, _E.QUEUE_BUSY, _E.LEASE_LOST, _E.OFFSET_OUT_OF_RANGE,
         ),
     ),
     ("GET", "/broker/groups"): OperationSpec(

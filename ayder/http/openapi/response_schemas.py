@@ -307,6 +307,7 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
              "partition": integer(minimum=0), "offset": _OFFSET, "cas": _CAS, "expires_at_ms": _EXPIRES, "deleted": boolean(),
              "revision": _REVISION, "committed_offset": integer("The group's committed offset after the transaction", minimum=0),
              "acked": integer("Records acknowledged", minimum=0), "nacked": integer("Records nacked", minimum=0),
+             "committed_cursor": text("For the commit of a cursor"),
          }))},
         {**_RETRIED, **_RECEIPT_EXTRAS},
     ),
