@@ -55,6 +55,10 @@ class _Buffer(CachedRun, kw_only=True):
     def run(self) -> Run:
         return Run(self.payload)
 
+    def log_times_of(self, first: int, last: int) -> Sequence[int]:
+        times = self.run.timestamps(first, last) if self.stamped else None
+        return [self.last_ms] * (last - first) if times is None else [time_ms - self.correction_ms for time_ms in times]
+
     def first_at(self, time_ms: int) -> int:
         """Return the position of the first record that arrived at or after log time ``time_ms`` (at most ``last_ms``)."""
         times = self.run.timestamps(0, self.count) if self.stamped else None

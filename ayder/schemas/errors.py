@@ -46,6 +46,10 @@ class Undecodable(_ErrorAtPath):
     """A payload does not match its schema. ``path`` is the JSON path of the mismatch, if known."""
 
 
+class Unresolvable(Undecodable):
+    """A payload matches the writer's schema, but cannot be converted to the reader's."""
+
+
 def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool = False) -> str:
     """Explain why a library failed to decode a binary payload, since its own message may be just a number.
 

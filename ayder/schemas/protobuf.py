@@ -1,6 +1,5 @@
 """Decodes binary or canonical JSON Protobuf payloads to plain (JSON-like) values.
 
-The *writer's* schema is the one that a payload was encoded with, and the *reader's* is the one that the codec was built with.
 A *framed* payload starts with a Confluent header, whose *message indexes* locate a message type in the writer's schema. The
 payload is decoded with the reader's message type of the same name. See "ProtoJSON Format" and ``confluent.py``.
 """

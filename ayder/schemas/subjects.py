@@ -34,6 +34,12 @@ class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
         return hashlib.blake2b(msgspec.msgpack.encode((self.type, self.text, self.message)), digest_size=16).digest()
 
 
+class StoredContent(SchemaContent, array_like=True, frozen=True):
+    """A version as it is stored. The time is kept here, because release 0.4.0 would drop it when it rewrites the index."""
+
+    registered_ms: int = 0
+
+
 @attrs.frozen
 class Registered:
     """A registered version with its schema."""
@@ -42,6 +48,8 @@ class Registered:
     version: int
     id: int
     content: SchemaContent
+    registered_ms: int = 0
+    """The log time of the registration, or 0 if a release before 0.5.0 made it."""
 
 
 class VersionEntry(msgspec.Struct, array_like=True, frozen=True):
@@ -116,4 +124,5 @@ _FORMAT = 1
 _encoder = msgspec.msgpack.Encoder()
 _directory = msgspec.msgpack.Decoder(Directory).decode
 encode_content = _encoder.encode
+decode_stored = msgspec.msgpack.Decoder(StoredContent).decode
 decode_content = msgspec.msgpack.Decoder(SchemaContent).decode

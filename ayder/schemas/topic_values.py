@@ -1,8 +1,7 @@
 """Converts a topic's stored values to single-line JSON, using the topic's schema if it has one, and back.
 
-Setting or changing a topic's schema does not rewrite its records. A value that the current schema cannot decode is therefore
-tried with the earlier versions, then with the schema that its Confluent header names if it is *framed* (has such a header), and
-finally as plain JSON. The *writer's* schema is the one that a value was encoded with, and the *reader's* is the one to decode to.
+Setting or changing a topic's schema does not rewrite its records. A value is therefore tried with the versions that it may have
+been written with (``history.py``), then with the schema that its Confluent header names, and finally as plain JSON.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import Final
 
 import msgspec
@@ -24,17 +22,19 @@ from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
+from ayder.schemas.history import SchemaHistory
 from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.protobuf_values import json_number
 from ayder.schemas.registry_codecs import Schemas, codec_of
 from ayder.schemas.subjects import Registered
+from ayder.schemas.version_codecs import VersionCodecs
 
-_MAX_EARLIER_VERSIONS: Final = 16
 _MAX_SCHEMA_IDS: Final = 64
 _MAX_CHARACTERS: Final = 16 << 20
 _LONG_NAME_CHARACTERS: Final = 250
 """With shorter names, the codecs' limits on the number of values keep a decoded value below ``_MAX_CHARACTERS``."""
 _NAME_DELIMITERS: Final = re.compile('[";]')
+_OPTIONS: Final = ReadOptions(unknown_fields=False, proto_names=True)
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
 _validate = msgspec.json.Decoder(msgspec.Raw).decode
 _to_json = msgspec.json.Encoder(decimal_format="number").encode
@@ -57,21 +57,8 @@ def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
         encoding="binary" if schema.encoding == "binary" else "json",
         framing="confluent" if schema.framing == "confluent" else "none",
         apply_defaults=True,
+        fallback=True,
     )
-
-
-def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> list[Decode]:
-    """Return a copy of ``decode`` for each version before ``reader``, newest first, with that version as the writer's schema.
-
-    The list is empty for Protobuf, which needs no writer's schema, and for values with a Confluent header, which names it.
-    """
-    if decode.type != "avro" or decode.framing != "none":
-        return []
-    writers = filter(None, (schemas.find(reader.name, version) for version in range(reader.version - 1, 0, -1)))
-    return [
-        msgspec.structs.replace(decode, writer_schema_text=writer.content.text)
-        for writer in islice(writers, _MAX_EARLIER_VERSIONS)
-    ]
 
 
 async def from_json(schema: TopicSchema, writer: Registered, payload: bytes, *, is_decoded: bool = False) -> bytes:
@@ -132,30 +119,40 @@ def is_single_line_json(values: list[bytes]) -> bool:
 class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
-    def __init__(self, registry: Schemas, schema: TopicSchema | None) -> None:
+    def __init__(self, registry: Schemas, schema: TopicSchema | None, history: SchemaHistory) -> None:
         """Look up the topic's schema, if it has one. Raises ``AyderError`` (schema_not_found)."""
         self._registry = registry
-        self._schema = schema
-        self._reader = None if schema is None else registered_for(registry, schema)
-        self._codecs: list[Codec] | None = None
+        self._history = history
+        self._versions = None
+        if schema is not None:
+            reader = registered_for(registry, schema)
+            self._versions = VersionCodecs(registry, reader, topic_decode(schema, reader), _OPTIONS)
+        self._period = -1
+        self._codec: Codec | None = None
+        """The codec for the records of ``_period``."""
         self._by_id: dict[int, Codec | None] = {}
         self._encode: Callable[[object], bytes] = _encode
 
     @property
     def has_schema(self) -> bool:
         """Whether the topic has a schema, so that even JSON values must be decoded to fill in their defaults."""
-        return self._schema is not None
+        return self._versions is not None
 
-    async def to_json(self, value: bytes) -> bytes:
-        """Return the value as one line of JSON, or raise ``Undecodable`` with the first decoder's reason."""
-        if self._codecs is None:
-            self._codecs = await self._build_codecs()
+    @property
+    def needs_log_times(self) -> bool:
+        """Whether the meaning of a value can depend on when it was written."""
+        return self._versions is not None and self._versions.needs_writer and bool(self._history.changes)
+
+    async def to_json(self, value: bytes, log_time_ms: int) -> bytes:
+        """Return a record's value as one line of JSON, or raise ``Undecodable`` with the first decoder's reason."""
+        if self._versions is not None and (period := self._history.period(log_time_ms)) != self._period:
+            self._period, self._codec = period, await self._codec_at(self._versions, log_time_ms)
         reason = ""
-        for codec in self._codecs:
+        if self._codec is not None:
             try:
-                return await decode_any_size(codec, value, self._encode)
+                return await decode_any_size(self._codec, value, self._encode)
             except Undecodable as error:
-                reason = reason or str(error)
+                reason = str(error)
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
             try:
                 return await decode_any_size(framed, value, self._encode)
@@ -165,14 +162,14 @@ class TopicValues:
             return await in_worker(partial(_plain_json, value, reason))
         return _plain_json(value, reason)
 
-    async def _build_codecs(self) -> list[Codec]:
-        """Return the codecs for the topic's schema, in the order in which to try them."""
-        schema, reader = self._schema, self._reader
-        if schema is None or reader is None:
-            return []
-        current = topic_decode(schema, reader)
-        decodes = [current, *earlier_decodes(self._registry, current, reader)]
-        return [codec for decode in decodes if (codec := await self._build(decode)) is not None]
+    async def _codec_at(self, versions: VersionCodecs, log_time_ms: int) -> Codec | None:
+        try:
+            codec = await versions.at(self._history, log_time_ms)
+        except SpecRefused:
+            return None
+        for text in {candidate.result.text for candidate in codec.candidates}:
+            self._limit_size_for(text)
+        return codec if versions.needs_writer else codec.candidates[0].codec
 
     async def _framed_codec(self, value: bytes) -> Codec | None:
         """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
@@ -189,18 +186,15 @@ class TopicValues:
                 framing="confluent",
                 apply_defaults=True,
             )
-            self._by_id[number] = await self._build(decode)
+            self._limit_size_for(registered.content.text)
+            self._by_id[number] = None
+            with suppress(SpecRefused):
+                self._by_id[number] = await build_codec(decode, "schema", self._registry, _OPTIONS)
         return self._by_id.get(number)
 
-    async def _build(self, decode: Decode) -> Codec | None:
-        """Build a codec. Return ``None`` if the schemas are incompatible or have been deleted."""
-        reader = self._registry.find(decode.schema or "", decode.version)
-        if reader is not None and max(map(len, _NAME_DELIMITERS.split(reader.content.text))) > _LONG_NAME_CHARACTERS:
+    def _limit_size_for(self, schema_text: str) -> None:
+        if max(map(len, _NAME_DELIMITERS.split(schema_text))) > _LONG_NAME_CHARACTERS:
             self._encode = _encode_within_limit
-        options = ReadOptions(unknown_fields=False, proto_names=True)
-        with suppress(SpecRefused):
-            return await build_codec(decode, "schema", self._registry, options)
-        return None
 
 
 def _encode(value: object) -> bytes:

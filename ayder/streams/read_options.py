@@ -44,23 +44,23 @@ def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> 
     return ReadOptions(names=frozenset(names), needs_default=frozenset(restored - left_missing))
 
 
-def paths_of(part: object) -> list[str]:
-    """Return the distinct field paths in a request or a part of one."""
-    return list(dict.fromkeys(path for path, _ in _paths_in(msgspec.to_builtins(part))))
+def paths_of(part: object, ignored: tuple[str, ...] = ()) -> list[str]:
+    """Return the distinct field paths in a request or a part of one, except in fields that start with any of ``ignored``."""
+    return list(dict.fromkeys(path for path, _ in _paths_in(msgspec.to_builtins(part), ignored)))
 
 
-def _paths_in(value: Any) -> Iterator[tuple[str, bool]]:
+def _paths_in(value: Any, ignored: tuple[str, ...] = ()) -> Iterator[tuple[str, bool]]:
     """Yield each path in a request, and whether that field must be restored when Protobuf omits it for being 0 or empty."""
     if isinstance(value, list):
         for item in value:
-            yield from _paths_in(item)
+            yield from _paths_in(item, ignored)
     elif isinstance(value, dict):
         for name, inner in value.items():
             if name in ("decode", "value"):  # these hold user data, in which any name can occur
                 continue
             if name not in _PATHS:
-                yield from _paths_in(inner)
-            elif inner is not None:
+                yield from _paths_in(inner, ignored)
+            elif inner is not None and not name.startswith(ignored):
                 needs_default = name not in _MAY_BE_MISSING and value.get("op") not in _OPS_FOR_MISSING
                 paths = [inner] if isinstance(inner, str) else inner
                 yield from ((path, needs_default) for path in paths)

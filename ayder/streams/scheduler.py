@@ -10,8 +10,9 @@ topic, are counted separately, so that they never keep short queries waiting.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import attrs
@@ -20,8 +21,9 @@ import trio
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.codecs import SlowCodec
 from ayder.schemas.decoding import Codec
-from ayder.streams.machine import Batch, FallbackCodec, Machine
+from ayder.streams.machine import FallbackCodec, Machine
 from ayder.streams.merge import Merge
+from ayder.streams.versioned_codec import VersionedCodec
 
 SLICE_S: Final = 0.001
 MAX_RUNNING: Final = 4
@@ -99,14 +101,13 @@ async def execute(
     ``codecs`` has the decoder of each input topic. Values that are slow to decode are decoded in a thread between time slices.
     """
     preferred = [codec.preferred if isinstance(codec, FallbackCodec) else codec for codec in codecs]
-    slow_codecs = {source: codec for source, codec in enumerate(preferred) if isinstance(codec, SlowCodec)}
     while True:
         if merge.needs_data:
             await merge.fill()
         async with scheduler.time_slice() as until:
-            ended = _feed_until(machine, merge, until, slow_codecs)
-        if isinstance(ended, Batch):  # a slow value. Ignore the deadline until it is fed, so that every request makes progress
-            await slow_codecs[ended.source].prepare(ended.values[0])
+            ended = _feed_until(machine, merge, until, preferred)
+        if callable(ended):  # ignore the deadline until the value is fed, so that every request makes progress
+            await ended()
         elif ended:
             return
         elif trio.current_time() >= deadline:
@@ -114,11 +115,11 @@ async def execute(
             return
 
 
-def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mapping[int, SlowCodec]) -> bool | Batch:
+def _feed_until(machine: Machine, merge: Merge, until: float, codecs: Sequence[Codec]) -> bool | Callable[[], Awaitable[None]]:
     """Feed the operator for one time slice, and return whether the records ran out or the operator stopped.
 
-    If the very first value is too slow to decode on the event loop, feed nothing and return its batch, so that the caller can
-    decode that value in a thread.
+    If the very first value needs a new codec, or is too slow to decode on the event loop, feed nothing and return the function
+    that prepares it.
     """
     clock, has_fed = time.perf_counter, False
 
@@ -129,11 +130,19 @@ def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mappi
         batch = merge.take(slice_ended)
         if batch is None:
             return True
-        if slow_codecs and (codec := slow_codecs.get(batch.source)) is not None:
+        codec = codecs[batch.source] if codecs else None
+        if isinstance(codec, VersionedCodec):
+            if not (count := codec.select(batch)):
+                merge.consumed(0)
+                return False if has_fed else partial(codec.prepare, batch)
+            if count < len(batch.values):
+                batch = attrs.evolve(batch, values=batch.values[:count], times=batch.times[:count])
+            codec = codec.first
+        if isinstance(codec, SlowCodec):
             first_slow = codec.first_slow(batch.values)
             if first_slow == 0:
                 merge.consumed(0)
-                return False if has_fed else batch
+                return False if has_fed else partial(codec.prepare, batch.values[0])
             if first_slow is not None:
                 batch = attrs.evolve(batch, values=batch.values[:first_slow])
         merge.consumed(machine.feed(batch))

@@ -29,7 +29,7 @@ export async function decodeMessages(info, messages, signal) {
   for (const [topic, group] of Map.groupBy(messages, (message) => schemaTopic(info, message))) {
     if (topic === null) continue;
     for (const batch of batches(group)) {
-      const outcomes = await decodeBatch(topic, batch, signal);
+      const outcomes = await decodeBatch(topic, batch, topic !== info.topic, signal);
       batch.forEach(({ message }, at) => {
         if (info.schema || outcomes[at].json) results.set(message, outcomes[at]);
       });
@@ -62,8 +62,12 @@ function* batches(messages) {
 }
 
 /** Return the outcome for each value. If the node rejects the request, the records are still shown, as they are stored. */
-async function decodeBatch(topic, batch, signal) {
+async function decodeBatch(topic, batch, areDeadLetters, signal) {
   const body = { values_b64: batch.map(({ encoded }) => encoded) };
+  const positions = batch.map(({ message: { partition, offset, headers } }) =>
+    areDeadLetters ? [Number(headers["ayder-dead-partition"]), Number(headers["ayder-dead-offset"])] : [partition, offset],
+  );
+  if (positions.flat().every(Number.isInteger)) body.positions = positions; // they select the version of the schema
   try {
     return (await call("POST", ["broker", "topics", topic, "decode"], { body, signal })).values;
   } catch (error) {

@@ -1,7 +1,4 @@
-"""Encodes records as the NDJSON lines of an export. Every record becomes exactly one line of valid JSON.
-
-The records are given as slices, each of which is a range of one *run*, a stored batch of one partition's records.
-"""
+"""Encodes records as the NDJSON lines of an export. Every record becomes exactly one line of valid JSON."""
 
 from __future__ import annotations
 
@@ -58,9 +55,10 @@ async def decoded_lines(slices: list[Slice], decoder: TopicValues, *, metadata: 
     failures: dict[int, _Failure] = {}
     if decoder.has_schema or not is_single_line_json(values):
         time_slice = TimeSlice()
+        log_times = [ms for piece in slices for ms in piece.cached.log_times_of(piece.first, piece.last)]
         for index, value in enumerate(values):
             try:
-                values[index] = await decoder.to_json(value)
+                values[index] = await decoder.to_json(value, log_times[index])
             except Undecodable as error:
                 failures[index] = _failure(value, error)
             if time_slice.is_over:

@@ -187,14 +187,14 @@ class GroupState:
         """Write a changed group. Raises ``StepTooLarge`` if it is too large."""
         entry = self._entry(group)
         state = changes[group.number] = pack(entry)
-        if self._spilling and self._limits.allows_chunks:
+        if self._spilling and self._limits.allows_spills:
             values = sum([len(entry[_GROUP_FIELDS - 1][index]) for index in self._spilling])
             if values > _MAX_INLINE_VALUES or (values and len(state) > _MAX_INLINE_BYTES):
                 self._write_spills(group, changes)
                 state = changes[group.number] = pack(self._entry(group))
         if len(state) > _MAX_GROUP_BYTES:
             size = f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}"
-            if self._spilling and not self._limits.allows_chunks:
+            if self._spilling and not self._limits.allows_spills:
                 raise GroupTooLarge(f"{size} while a member runs an older release; upgrade all members, then resume the query")
             raise StepTooLarge(f"{size}; group by shorter values, or keep fewer long values with min, max, first and last")
         self._resize(group.number, state)

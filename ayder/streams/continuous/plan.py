@@ -1,8 +1,4 @@
-"""Builds a continuous query's executor, input partitions and output topic from its specification.
-
-A specification's ``rules`` is the version of the query semantics (``FIRST`` to ``FOURTH``) under which it was created. It is
-stored so that an upgrade does not change the query's results. A specification without one has ``FIRST``.
-"""
+"""Builds a continuous query's executor, input partitions and output topic from its specification."""
 
 from __future__ import annotations
 
@@ -20,16 +16,18 @@ from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import whole_topic
-from ayder.schemas.decoding import Codec
-from ayder.schemas.registry_codecs import Schemas
+from ayder.schemas.decoding import INT64_MAX, Codec
+from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of
 from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
-from ayder.streams.read_options import read_options
-from ayder.streams.rules import FIRST, FOURTH
+from ayder.streams.expressions import segments
+from ayder.streams.read_options import paths_of, read_options
+from ayder.streams.rules import FIFTH, FIRST, FOURTH
 from ayder.streams.spec import DEFAULT_DECODE, Source
 from ayder.streams.topic_schemas import schemaless_codec, source_codec
+from ayder.streams.versioned_codec import StopConditions
 
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 _CACHED_SPECS: Final = 128
@@ -47,18 +45,27 @@ def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
     return read_stream({"rules": FIRST, **_decode(text)})
 
 
-async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas, limits: StateLimits | None = None) -> ContinuousMachine:
-    """Build a query's executor with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
+async def build_machine(
+    spec: StreamQuery | StreamJoin, schemas: SchemaRegistry, limits: StateLimits | None = None, accepted_id: int = INT64_MAX
+) -> ContinuousMachine:
+    """Build a query's executor with empty state. It may stop for schemas above ``accepted_id``. May raise ``SpecRefused``."""
     options = read_options(spec, spec.rules)
 
     async def codec(source: Source, name: str) -> Codec:
         if source.decode is DEFAULT_DECODE and spec.rules >= FOURTH:
             return await schemaless_codec(f"{name}.decode", schemas, options)
-        return await source_codec(source.decode, f"{name}.decode", schemas, options)
+        stops = StopConditions(accepted_id, _needed_paths(spec, name), has_old_rules=spec.rules < FIFTH)
+        return await source_codec(source.decode, f"{name}.decode", schemas, options, source.topic, stops)
 
     if isinstance(spec, StreamQuery):
         return ContinuousQuery(spec, await codec(spec.source, "source"), limits)
     return ContinuousJoin(spec, await codec(spec.left, "left"), await codec(spec.right, "right"), limits)
+
+
+def _needed_paths(spec: StreamQuery | StreamJoin, source: str) -> list[tuple[str, ...]]:
+    """Return the paths that a query filters, joins, groups or measures a source by. Fields that it only returns may be absent."""
+    other_side = "left_" if source == "right" else "right_"
+    return [segments(path) for path in paths_of(spec, ignored=(other_side, "left_fields", "right_fields"))]
 
 
 @attrs.define(slots=True, eq=False)

@@ -11,7 +11,8 @@ Invariant: rows are validated against the schema that the topic has when they ar
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -20,13 +21,20 @@ import msgspec
 from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.codecs import in_worker
+from ayder.schemas.errors import Undecodable
+from ayder.schemas.registry_codecs import Schemas
+from ayder.schemas.topic_values import plain_encoder, registered_for
 from ayder.schemas.value_check import SchemaCheck
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped
 from ayder.streams.field_names import field_names, measure_names
+from ayder.streams.rules import FIFTH
 
 _EXAMPLE_VALUES: Final[tuple[Any, ...]] = (None, "x", 1, 1.5, True)
 _NEVER_KNOWN: Final = ("$.key", "$.key_parts", "$.group", "$.left", "$.right")
 """Paths in group and join rows whose values always depend on the input records."""
+_NEEDS_CONVERSION: Final = re.compile(r'"(bytes|fixed|logicalType)"')
+"""Matches the Avro schemas whose JSON encoding can differ from their decoded values."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -36,6 +44,7 @@ class RowCheck:
 
     state: StateMachine
     check: SchemaCheck
+    schemas: Schemas
 
     async def check_specification(self, spec: StreamQuery | StreamJoin) -> None:
         """Reject a query whose rows could never match the output topic's schema.
@@ -58,6 +67,16 @@ class RowCheck:
         certain = {_path_and_reason(details): details for details in mismatches if details and _is_certain(details, unknown)}
         if len(certain) == 1:  # a mismatch that differs between examples depends on the values after all
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
+
+    async def stored_form(self, spec: StreamQuery | StreamJoin, rows: list[bytes]) -> list[bytes]:
+        """Convert the decimals, times and bytes in rows to Avro's JSON encoding, if the output topic has an Avro schema."""
+        schema = self._schema(spec.into.topic) if rows and spec.into.topic and spec.rules >= FIFTH else None
+        if schema is None or (schema.encoding, schema.framing) != ("json", "none"):
+            return rows
+        writer = registered_for(self.schemas, schema)
+        if writer.content.type != "avro" or not _NEEDS_CONVERSION.search(writer.content.text):
+            return rows
+        return await in_worker(lambda: list(_converted(plain_encoder(schema, writer), rows)))
 
     async def check_rows(self, topic: str, rows: Sequence[bytes]) -> None:
         """Validate rows. Raises ``AyderError``: schema_mismatch for the first invalid row, schema_not_found."""
@@ -86,6 +105,14 @@ class RowCheck:
                 raise
             return {name: fact for name, fact in error.details.items() if name != "record"}
         return None
+
+
+def _converted(encode: Callable[[bytes], bytes], rows: list[bytes]) -> Iterator[bytes]:
+    for row in rows:
+        try:
+            yield encode(row)
+        except Undecodable:
+            yield row  # it may already be in Avro's encoding; if not, ``check_rows`` reports it
 
 
 def _impossible(details: dict[str, Any]) -> AyderError:

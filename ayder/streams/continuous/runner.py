@@ -60,7 +60,7 @@ from ayder.model.fence import RUNNING
 from ayder.model.records import Record, whole_topic
 from ayder.model.runs import encode_records
 from ayder.schemas.errors import SpecRefused
-from ayder.schemas.registry_codecs import Schemas
+from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.continuous.erasure import StateEraser, StepRejected, kv_command, operator_state
 from ayder.streams.continuous.group_state import GroupTooLarge
 from ayder.streams.continuous.lost_records import SKIP_LOST, SKIP_LOST_ADVICE
@@ -84,6 +84,7 @@ from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
+from ayder.streams.versioned_codec import accepted_id
 
 logger = logging.getLogger("ayder.stream_runner")
 
@@ -162,7 +163,7 @@ class StreamRunner:
     erased: ErasedRecords
     fetcher: Fetcher
     kv: KvApi
-    schemas: Schemas
+    schemas: SchemaRegistry
     row_check: RowCheck
     raise_level: Callable[[], Awaitable[None]]
     """Raises the feature level to ``STREAMS_LEVEL``."""
@@ -238,8 +239,8 @@ class StreamRunner:
         stream = self.stream
         spec = decode_spec(stream.spec)
         await self.release()
-        limits = attrs.evolve(self.limits, allows_chunks=self.state.level >= STREAMS_LEVEL)
-        machine = self._machine = await build_machine(spec, self.schemas, limits)
+        limits = attrs.evolve(self.limits, allows_spills=self.state.level >= STREAMS_LEVEL)
+        machine = self._machine = await build_machine(spec, self.schemas, limits, accepted_id(stream.reason))
         self._seq = seq = stream.seq
         parts = _Parts(spec, machine, stored_inputs(self.state, stream), output_of(self.state, spec), table_of(spec))
         if stream.metadata:
@@ -359,6 +360,10 @@ class StreamRunner:
         """Propose the pending rows, state changes and ``next_offsets`` as one atomic update, and wait until it is applied."""
         effects = parts.machine.take()
         metadata = pack(parts.machine.step_metadata())
+        values = await self.row_check.stored_form(parts.spec, [row.value for row in effects.rows])
+        effects.rows = [
+            row if row.value is new else row._replace(value=new) for row, new in zip(effects.rows, values, strict=True)
+        ]
         await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
         commands = self._commands(parts, effects)
         await trio.lowlevel.checkpoint()

@@ -44,7 +44,7 @@ class StateLimits:
 
     max_groups: int = 1_000_000
     max_memory_bytes: int = MEMORY_BYTES
-    allows_chunks: bool = True
+    allows_spills: bool = True
     """Whether a large group's state may be split over several KV entries. False while release 0.2.0 may have to read it."""
 
     def check_memory(self, memory_bytes: int, holder: str, advice: str) -> None:

@@ -122,7 +122,7 @@ class StreamSupervisor:
     @row_check.default
     def _own_row_check(self) -> RowCheck:
         """Use a separate ``SchemaCheck``, so that invalid rows are not counted as mismatches of produce requests."""
-        return RowCheck(self.state, SchemaCheck(self.schemas))
+        return RowCheck(self.state, SchemaCheck(self.schemas), self.schemas)
 
     @health.default
     def _own_health(self) -> StreamHealth:

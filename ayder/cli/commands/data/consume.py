@@ -33,7 +33,7 @@ from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.cli.subprocesses import handle_signals
-from ayder.client import Client, Group, OutcomeUnknown, Record, Refused, Topic, Unavailable
+from ayder.client import Client, Group, Invalid, OutcomeUnknown, Record, Refused, Topic, Unavailable
 from ayder.client.retry_policy import RETRY_INTERVAL_S
 
 _COMMIT_S: Final = 1.0
@@ -241,13 +241,18 @@ class _RecordDecoder:
         outcomes = [outcome for batch in _value_batches(records) for outcome in self._outcomes(batch)]
         return [self._with_outcome(record, outcome) for record, outcome in zip(records, outcomes, strict=True)]
 
-    def _outcomes(self, values: list[bytes]) -> list[dict[str, str]]:
+    def _outcomes(self, records: list[Record]) -> list[dict[str, str]]:
+        values = [record.value for record in records]
         if len(values[0]) > _MAX_VALUE_BYTES:
             return [{"error": f"the value has {len(values[0])} bytes, but at most {_MAX_VALUE_BYTES} can be decoded"}]
-        body = {"values_b64": [b64encode(value).decode() for value in values]}
+        positions = [(record.partition, record.offset) for record in records]  # they select the version of the schema
+        body = {"values_b64": [b64encode(value).decode() for value in values], "positions": positions}
         while True:
             try:
                 return list(self._client.api("POST", self._path, body, repeatable=True).json()["values"])
+            except Invalid:
+                if body.pop("positions", None) is None:  # release 0.4.0 rejects the field
+                    raise
             except (Unavailable, OutcomeUnknown) as error:
                 if not self._outlasts_outages:  # Decoding changes nothing, so report an unknown outcome as a plain failure.
                     raise Unavailable(f"cannot decode the records: {error.message}") from error
@@ -264,14 +269,14 @@ class _RecordDecoder:
         return dataclasses.replace(record, value=json.dumps(line, separators=(",", ":")).encode())
 
 
-def _value_batches(records: Sequence[Record]) -> Iterator[list[bytes]]:
-    """Yield the values in batches that fit in a request. A value that is too large to decode is alone in its batch."""
-    batch, size = list[bytes](), 0
+def _value_batches(records: Sequence[Record]) -> Iterator[list[Record]]:
+    """Yield the records in batches that fit in a request. A value that is too large to decode is alone in its batch."""
+    batch, size = list[Record](), 0
     for record in records:
         if batch and (len(batch) == _MAX_BATCH_VALUES or size + len(record.value) > _MAX_VALUE_BYTES):
             yield batch
             batch, size = [], 0
-        batch.append(record.value)
+        batch.append(record)
         size += len(record.value)
     if batch:
         yield batch

@@ -44,6 +44,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition
 from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.field_types import type_of
+from ayder.schemas.history import NO_HISTORY
 from ayder.schemas.topic_values import TopicValues, registered_for
 
 _PAGE_RECORDS: Final = 2000
@@ -134,7 +135,7 @@ class _Export:
         self._topic = topic
         self._cursors = cursors
         self._options = options
-        self._decoder = TopicValues(context.schemas, None if options.raw else topic.schema)
+        self._decoder: TopicValues | None = None
         self._partitions: Sequence[Partition] = tuple(cursors.partitions)
         self._ends = list(end_of(self._partitions))
         if options.partition is not None:
@@ -153,7 +154,10 @@ class _Export:
 
         The first page is read before responding, so that most failures get an error status.
         """
-        options = self._options
+        options, schemas = self._options, self._context.schemas
+        if not options.raw:
+            schema = self._topic.schema
+            self._decoder = TopicValues(schemas, schema, await schemas.history(self._topic.name) if schema else NO_HISTORY)
         self._position = TopicPosition(tuple([await self._start_of(number, at) for number, at in enumerate(self._given_start())]))
         first = await self._next_lines(may_skip=options.offset is None and not options.cursor)
         headers = [(b"accept-ranges", b"none"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
@@ -233,7 +237,7 @@ class _Export:
         return lines
 
     async def _encode(self, slices: list[Slice]) -> bytes:
-        if self._options.raw:
+        if self._decoder is None:
             return await stored_lines(slices)
         return await decoded_lines(slices, self._decoder, metadata=self._options.metadata)
 

@@ -261,7 +261,7 @@ class _ResolvedSource:
         with spec_errors():
             if self.decode is DEFAULT_DECODE:
                 return await schemaless_codec(f"{name}.decode", schemas, options)
-            return await source_codec(self.decode, f"{name}.decode", schemas, options)
+            return await source_codec(self.decode, f"{name}.decode", schemas, options, self.source.topic)
 
     @property
     def has_more(self) -> bool:

@@ -1,5 +1,6 @@
 """A topic of Avro values whose schema evolves, and schemas that come and go."""
 
+import base64
 import io
 import json
 
@@ -27,6 +28,17 @@ class Schemas(Feature):
         await self.evolve()
         await self.api("POST", "/broker/topics", {"name": "trips", "partitions": 1})
         await self.enforce_schema()
+        self.fares, self.fare_fields = [], [{"name": "id", "type": "long"}, {"name": "cents", "type": "long"}]
+        await self.swap_fields()
+        await self.api(
+            "POST", "/broker/topics", {"name": "fares", "partitions": 1, "schema": {"name": "fare", "encoding": "binary"}}
+        )
+
+    async def swap_fields(self):
+        """Register a version that would misread every value of the previous one, because the values have no header."""
+        self.fare_fields = [{**field, "default": next(self.app.numbers)} for field in reversed(self.fare_fields)]
+        schema = {"type": "record", "name": "Fare", "fields": self.fare_fields}
+        await self.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(schema)})
 
     def steps(self):
         return {self.produce: 4, self.evolve: 1, self.register_and_delete: 1, self.suspend_validation: 0.5, self.check: 1}
@@ -42,6 +54,7 @@ class Schemas(Feature):
 
     async def evolve(self):
         if self.ids:
+            await self.swap_fields()
             assert (await self.api("POST", "/schemas/trip/check", registration(len(self.ids))))["compatible"]
         self.ids.append(await self.register("trip", len(self.ids)))
 
@@ -58,17 +71,21 @@ class Schemas(Feature):
         self.trips.append(next(self.app.numbers))
         fastavro.schemaless_writer(value, schema_with(version), {"id": self.trips[-1]})
         await self.client.topic("trips").send(b"\0" + self.ids[version].to_bytes(4) + value.getvalue())
+        self.fares.append({"id": self.trips[-1], "cents": -1})
+        fare = await self.api("POST", "/broker/topics/fares/encode", self.fares[-1])
+        await self.client.topic("fares").send(base64.b64decode(fare["value_b64"]))
         with pytest.raises(Invalid):
             await self.client.topic("trips").send(b"not Avro")
 
     async def check(self):
         export = await self.app.request("GET", f"{PATH}/export")
         assert export.is_complete and [line["id"] for line in export.lines()] == self.trips
+        assert list((await self.app.request("GET", "/broker/topics/fares/export")).lines()) == self.fares
         value = (await self.api("POST", f"{PATH}/encode", {"id": 7}))["value_b64"]
         (decoded,) = (await self.api("POST", f"{PATH}/decode", {"values_b64": [value]}))["values"]
         assert json.loads(decoded["json"])["id"] == 7
         assert "id" in (await self.api("GET", f"{PATH}/value-type"))["type"]["struct"]
-        assert [one["name"] for one in (await self.api("GET", "/schemas"))["schemas"]] == ["trip"]
+        assert [one["name"] for one in (await self.api("GET", "/schemas"))["schemas"]] == ["fare", "trip"]
         assert [one["id"] for one in (await self.api("GET", "/schemas/trip/versions"))["versions"]] == self.ids
         for path, version in [("trip", len(self.ids)), ("trip/versions/1", 1), (f"ids/{self.ids[0]}", 1)]:
             assert json.loads((await self.api("GET", f"/schemas/{path}"))["schema"]) == schema_with(version - 1)

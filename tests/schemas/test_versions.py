@@ -1,0 +1,204 @@
+"""Records keep their meaning as their schema evolves. fastavro's own resolution is the reference."""
+
+import base64
+import io
+import json
+import random
+
+import fastavro
+import pytest
+
+from ayder.model.commands import TopicSchema
+from ayder.schemas.avro.ambiguity import can_misread
+from ayder.schemas.history import SchemaHistory
+from ayder.schemas.subjects import Registered, SchemaContent
+from tests.schemas.orders import put as register
+from tests.schemas.orders import record
+from tests.streams.stream_requests import put, records, until_read
+from tests.support.in_process import running
+from tests.support.waiting import until
+
+PRICED, SWAPPED = record(("qty", "long"), ("cents", "long")), record(("cents", "long"), ("qty", "long"))
+ORDER = {"qty": 3, "cents": 1999}
+COPY = {"source": {"topic": "t"}, "into": {"topic": "out"}}
+SOLD = {**COPY, "filter": [{"field": "qty", "op": "gt", "value": 0}]}
+
+
+async def create(client, schema, kind="avro", storage="sealed", **setting):
+    await register(client, "s", schema, kind=kind)
+    body = {"name": "t", "partitions": 1, "storage": storage, "schema": {"name": "s", "encoding": "binary", **setting}}
+    await client.post("/broker/topics", body)
+
+
+async def send(client, value):
+    if not isinstance(value, bytes):
+        value = base64.b64decode((await client.post("/broker/topics/t/encode?plain=1", value))["value_b64"])
+    await client.call("POST", "/broker/topics/t/produce?partition=0", value, ok=200)
+    return value
+
+
+async def exported(client, topic="t"):
+    pieces = []
+
+    async def receive(data):
+        pieces.append(data)
+
+    await (await client.ask("GET", f"/broker/topics/{topic}/export")).stream(receive)
+    return list(map(json.loads, b"".join(pieces).splitlines()))
+
+
+async def check_every_path(client, stored, expected):
+    assert await exported(client) == expected
+    assert (await client.post("/broker/query", {"query": "t limit 1000"}))["rows"] == expected
+    positions = [[0, offset] for offset in range(len(stored))]
+    body = {"values_b64": [base64.b64encode(value).decode() for value in stored], "positions": positions}
+    assert [json.loads(one["json"]) for one in (await client.post("/broker/topics/t/decode", body))["values"]] == expected
+    (total,) = (await client.post("/broker/query", {"query": "t select sum(qty)"}))["aggregates"]
+    assert total["sum_qty"] == sum(row["qty"] for row in expected)
+
+
+def evolve(generator, fields, number):
+    fields = [dict(field) for field in fields]
+    chosen = generator.choice(fields)
+    if generator.random() < 0.3 and chosen["name"] != "qty":
+        fields.remove(chosen)
+    elif isinstance(chosen["type"], str):
+        chosen["type"] = generator.choice(["long", [chosen["type"], "null"]])
+    fields.append({"name": f"f{number}", "type": "int", "default": number})
+    if len(fields) > 2 and generator.random() < 0.7:  # values of equal length are the ones that parse under the wrong version
+        fields.remove(next(field for field in fields if field["name"] != "qty"))
+    generator.shuffle(fields)
+    return fields
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+async def test_random_histories_read_the_same_on_every_path(seed):
+    generator, written, stored = random.Random(seed), [], []
+    schema = json.loads(record(("qty", "int"), ("a", "int", 0), ("b", "int", 0)))
+    async with running(storage__pause_expiry=bool(seed % 2)) as client:  # which stops log time
+        await create(client, json.dumps(schema))
+        await put(client, "q", SOLD)
+        for number in range(20 if seed == 2 else 5):
+            schema = {**schema, "fields": evolve(generator, schema["fields"], number)}
+            await register(client, "s", json.dumps(schema))
+            for _ in range(generator.randint(1, 4)):
+                value, data = {field["name"]: generator.randrange(3) for field in schema["fields"]}, io.BytesIO()
+                written.append((schema, value := {**value, "qty": len(written) + 1}))
+                fastavro.schemaless_writer(data, schema, value)
+                stored.append(data.getvalue())
+                line = {"value_b64": base64.b64encode(stored[-1]).decode(), "timestamp_ms": generator.randrange(1, 10**12)}
+                await client.post("/broker/topics/t/produce-ndjson?format=records", line)
+        pairs = zip(stored, written, strict=True)
+        expected = [fastavro.schemaless_reader(io.BytesIO(data), writer, schema) for data, (writer, _) in pairs]
+        await check_every_path(client, stored, expected)
+        await until_read(client, "q")
+        assert await records(client, "out") == [{"a": 0, "b": 0, **value} for _, value in written]
+        sides = {"left": {"topic": "t"}, "right": {"topic": "out"}, "on": {"left_key": "qty", "right_key": "qty"}}
+        joined = await client.post("/broker/join", {**sides, "window": {"left_time_field": "qty", "right_time_field": "qty"}})
+        assert sorted(int(row["key"]) for row in joined["rows"]) == [row["qty"] for row in expected]
+
+
+@pytest.mark.parametrize("storage", ["sealed", "rocket"])
+async def test_records_keep_the_version_that_their_topic_required(storage):
+    async with running() as client:
+        await create(client, PRICED, storage=storage, version=1)
+        assert "version 1" in (await client.post("/schemas/s/check", {"type": "avro", "schema": SWAPPED}))["warnings"][0]
+        assert "framing" in (await register(client, "s", SWAPPED))["warnings"][0]
+        assert "warnings" not in await register(client, "other", SWAPPED)
+        stored = [await send(client, ORDER)]
+        for setting in ({"version": 2}, {"version": 1}, {}, {"version": 1}, {"name": "other"}):
+            await client.call("PUT", "/broker/topics/t/schema", {"name": "s", "encoding": "binary", **setting}, ok=200)
+            stored.append(await send(client, ORDER))
+            await check_every_path(client, stored, [ORDER] * len(stored))
+        await client.post("/broker/topics/t/decode", {"values_b64": [], "positions": [[0, 0]]}, ok=400)
+        await client.post("/broker/topics/t/decode", {"values_b64": [""], "positions": [[9, 0]]}, ok=404)
+
+
+async def test_a_value_that_fits_its_version_is_not_tried_with_another():
+    async with running() as client:
+        await create(client, record(("qty", "long")))
+        await register(client, "s", record(("other", "long")), compatibility="none")
+        await send(client, {"other": 5})
+        await register(client, "s", record(("qty", "long"), ("more", "long", 0)))
+        assert "no default" in (await exported(client))[0]["_error"]
+
+
+def test_undated_versions_count_as_existing_since_their_predecessor():
+    history = SchemaHistory(TopicSchema("s"), (), {"s": [0, 0, 50, 0]})
+
+    def versions(reader, log_time_ms):
+        return [number for _, number in history.writers(Registered("s", reader, 1, SchemaContent("", "", None)), log_time_ms)]
+
+    assert (versions(4, 49), versions(4, 50), versions(1, 49)) == ([2, 1], [4, 3, 2, 1], [1, 2])
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_ambiguous"),
+    [
+        ([("qty", ["null", "long"]), ("cents", "long")], True),
+        ([("qty", "long"), ("discount", "long", 0)], True),
+        ([("qty", "long"), ("cents", "long"), ("note", "string", "")], False),
+        ([("qty", "long"), ("tax", "long", 0), ("cents", "long")], False),
+        ([("cents", "long")], False),
+    ],
+)
+def test_ambiguous_versions_are_found(fields, is_ambiguous):
+    assert can_misread(record(*fields), PRICED) is is_ambiguous
+
+
+RENAMED = json.dumps({**json.loads(PRICED), "fields": [{"name": "amount", "aliases": ["qty"], "type": ["null", "long"]}]})
+WIDENED = {
+    "avro": (record(("qty", "int")), RENAMED),
+    "proto": tuple(f'syntax = "proto3"; message M {{ {field} = 1; }}' for field in ("int32 qty", "int64 amount")),
+}
+
+
+async def resume_once_failed(client):
+    stream = client.node.broker.state.streams.by_name["q"]
+    await until(lambda: stream.state == "failed")
+    reason = stream.reason
+    await client.post("/streams/q/resume")
+    return reason
+
+
+@pytest.mark.parametrize("rules", [pytest.param(3, marks=pytest.mark.slow), 4, 5])
+@pytest.mark.parametrize("framing", ["none", "confluent"])
+@pytest.mark.parametrize("kind", ["avro", "proto"])
+async def test_a_continuous_query_reads_a_newer_version_or_stops_without_loss(kind, framing, rules):
+    async with running() as client:
+        await create(client, WIDENED[kind][0], kind, framing=framing)
+        await put(client, "q", {**SOLD, "rules": rules})
+        await send(client, {"qty": 1})
+        await register(client, "s", WIDENED[kind][1], kind=kind)
+        await send(client, {"amount": 1 << 40})
+        if rules < 5:
+            assert "drop or misread" in await resume_once_failed(client)
+        assert (await until_read(client, "q"))["undecodable"] == 0
+        assert await records(client, "out") == [{"qty": 1}, {"qty": 1 << 40}]
+
+
+@pytest.mark.parametrize("encoding", ["binary", "json"])
+async def test_a_continuous_query_stops_at_a_version_without_a_field_that_it_needs(encoding):
+    async with running() as client:
+        await create(client, PRICED, encoding=encoding)
+        await put(client, "q", SOLD)
+        await send(client, ORDER)
+        await register(client, "s", record(("cents", "long")))
+        await send(client, {"cents": 5})
+        assert "no field 'qty'" in await resume_once_failed(client)
+        assert (await until_read(client, "q"))["records_in"] == 2 and await records(client, "out") == [ORDER]
+
+
+async def test_a_continuous_query_copies_to_a_topic_with_the_same_schema():
+    decimal = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
+    value = {"price": 12.5, "at": "2026-03-01T10:00:00.000Z", "blob": "/wA="}
+    async with running() as client:
+        await create(
+            client, record(("price", decimal), ("at", {"type": "long", "logicalType": "timestamp-millis"}), ("blob", "bytes"))
+        )
+        await client.post("/broker/topics", {"name": "out", "schema": {"name": "s"}})
+        await send(client, value)
+        await put(client, "q", COPY, query="?dry_run=1")
+        await put(client, "q", COPY)
+        await until_read(client, "q")
+        assert await exported(client, "out") == [value]
