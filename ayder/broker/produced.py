@@ -9,6 +9,8 @@ class Produced:
     def __init__(self) -> None:
         self.records: defaultdict[int, int] = defaultdict(int)
         self.size_bytes: defaultdict[int, int] = defaultdict(int)
+        self.last_replayed_index = 0
+        """The end of the log at start-up. Applying the entries up to it does not count as traffic."""
 
     def add(self, topic_id: int, records: int, size_bytes: int) -> None:
         self.records[topic_id] += records

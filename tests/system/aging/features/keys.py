@@ -5,6 +5,7 @@ import itertools
 from dataclasses import dataclass
 
 import pytest
+import trio
 
 from ayder.client import Conflict, NotFound
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, Feature
@@ -90,6 +91,18 @@ class Keys(Feature):
         await self.app.wait_until_erased(erasure["id"], [secret.encode()])
         await retry()
         self.app.check_files()
+        await self.check_count()
+
+    async def check_count(self):
+        """The metric equals the listings, once expired keys are removed and continuous queries have caught up."""
+        for _ in range(20):
+            listed = 0
+            for namespace in (await self.api("GET", "/kv"))["namespaces"]:
+                listed += len([entry async for entry in self.client.kv(namespace).items()])
+            if (counted := (await self.app.metrics()).get("ayder_kv_user_keys")) == listed:
+                return
+            await trio.sleep(1)
+        pytest.fail(f"{counted} keys are counted, but {listed} are listed")
 
     async def time_passed(self):
         expired = [name for name, item in self.items.items() if item.expires_at and item.expires_at < self.now]
