@@ -5,6 +5,7 @@ A command's module is imported only when the command runs. The server commands h
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Final
@@ -27,6 +28,8 @@ Exit status: 0 success, 1 rejected, 2 usage error, 3 outcome unknown, 4 no node 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
+    if argv is None:
+        _leave_ascii_locale()
     arguments = move_flags_after_command(list(sys.argv[1:] if argv is None else argv))
     if not arguments:
         print(overview(), end="", file=sys.stderr)  # fail, so that `ayder $UNSET` in a script is noticed
@@ -56,6 +59,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     from ayder.cli import runner  # noqa: PLC0415
 
     return runner.run(name, arguments[1:])
+
+
+def _leave_ascii_locale() -> None:
+    """Restart in Python's UTF-8 mode if arguments, file names and the environment could otherwise only be ASCII.
+
+    Python does this by itself in the C locale, unless it is told not to. The mode cannot be changed in a running process.
+    """
+    if sys.getfilesystemencoding() == "ascii" and "-Xutf8" not in sys.orig_argv:
+        os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606  (this same program)
 
 
 def version() -> str:

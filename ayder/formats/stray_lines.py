@@ -39,15 +39,18 @@ def may_have_comment(objects: bytes) -> bool:
     return not objects.endswith((b"}", b"}\r")) or (b"*" in objects and b"/*" in objects)
 
 
+def has_comment(line: bytes) -> bool:
+    """Return whether a line is a comment, or is valid JSON up to a comment."""
+    at = error_offset(line)
+    return at is not None and any(_COMMENT.match(line, start, start + _EXAMINED_BYTES) for start in (0, at))
+
+
 def find_stray_line(lines: Iterable[bytes], meter: WorkMeter = UNMETERED) -> StrayLine | None:
     """Return the first line with a comment, or else the first that is only an opening bracket."""
     bracket = None
     for position, line in enumerate(lines):
         meter.spend(2 + len(line) // 256)
-        at = error_offset(line)
-        if at is None:
-            continue
-        if any(_COMMENT.match(line, start, start + _EXAMINED_BYTES) for start in (0, at)):
+        if has_comment(line):
             return StrayLine(position, "has a comment, which JSON does not allow")
         if bracket is None and line.strip() in (b"[", b"{"):
             bracket = StrayLine(position, "starts a value of several lines, but the input as a whole is not valid JSON")

@@ -44,9 +44,9 @@ def warn(text: str) -> None:
 
 
 class Progress:
-    """Counts items and bytes. On a terminal, it shows a progress line after the first second."""
+    """Counts bytes, and items if ``what`` names them. On a terminal, it shows a progress line after the first second."""
 
-    def __init__(self, what: str, *, quiet: bool) -> None:
+    def __init__(self, what: str = "", *, quiet: bool) -> None:
         self.count = 0
         self.size = 0
         self._what = what
@@ -66,12 +66,12 @@ class Progress:
             print(f"\r{line:<{self._width}}", end="", file=sys.stderr, flush=True)
             self._width = len(line)
 
-    def end(self, summary: str, *, with_stats: bool = True) -> None:
+    def end(self, summary: str) -> None:
         """Replace the progress line with a summary, adding the rate and size if the command ran for a second or more."""
         self.clear()
         if not self._quiet:
             now = time.monotonic()
-            if with_stats and now - self._began >= _SILENT_S:
+            if now - self._began >= _SILENT_S:
                 summary = " · ".join([summary, *self._stats(now)[1:]])
             print(summary, file=sys.stderr)
 
@@ -82,5 +82,8 @@ class Progress:
             self._width = 0
 
     def _stats(self, now: float) -> list[str]:
-        rate = [f"{amount(self.count / (now - self._began))}/s"] if self.count > now - self._began else []
-        return [f"{amount(self.count)} {self._what}", *rate, bytes_text(self.size)]
+        rate = self.count / (now - self._began)
+        stats = [f"{amount(self.count)} {self._what}"] if self._what else []
+        if rate > 1:
+            stats.append(f"{amount(rate)} {self._what}/s")
+        return [*stats, bytes_text(self.size)] if self.size else stats

@@ -20,6 +20,11 @@ def prepare_streams() -> None:
     for name, flags, mode in (("stdin", os.O_WRONLY, "r"), ("stdout", os.O_RDONLY, "w"), ("stderr", os.O_WRONLY, "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, flags), mode))
+    escape_unencodable_output()
+
+
+def escape_unencodable_output() -> None:
+    """Print characters that the locale's encoding lacks as escapes, instead of failing."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
 
@@ -37,7 +42,11 @@ def write_bytes(data: bytes) -> None:
 
 def write_row(*cells: str) -> None:
     """Write a line of tab-separated cells. Control characters are escaped only for a terminal, as ``ls`` does."""
-    write_bytes(os.fsencode("\t".join(map(printable, cells) if sys.stdout.isatty() else cells) + "\n"))
+    line = "\t".join(map(printable, cells) if sys.stdout.isatty() else cells) + "\n"
+    try:
+        write_bytes(os.fsencode(line))
+    except UnicodeEncodeError:  # in a locale such as Latin-1
+        write_bytes(line.encode(errors="surrogateescape"))
 
 
 def is_output_closed() -> bool:

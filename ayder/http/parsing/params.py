@@ -1,7 +1,7 @@
 """Parses query parameters, the ``Accept`` header and JSON bodies. Errors name the invalid parameter.
 
 Parameter names are case-sensitive and the first occurrence wins. Values are percent-decoded exactly once, and ``+`` is a
-space. Unknown names are ignored, because old clients send some. The exception is a misspelling of a parameter that the
+space. Unknown names only get a warning, because old clients send some. The exception is a misspelling of a parameter that the
 endpoint reads, which is rejected: ignoring a misspelt idempotency key would make a retry store its record twice.
 
 See WHATWG URL (application/x-www-form-urlencoded) and RFC 9110 section 12.5.1.
@@ -176,6 +176,10 @@ class Query:
         if raw in (b"1", b"true"):
             return True
         raise invalid(name, "must be 1 or 0")
+
+    def wants_base64(self) -> bool:
+        """Return whether ``encoding`` asks for base64. Any other value gets a warning (``unrecognised.py``)."""
+        return self.text("encoding").lower() in ("b64", "base64")
 
     def raw(self, name: str, *, max_bytes: int) -> bytes:
         """Return the percent-decoded value, or ``b""`` if the parameter is absent."""

@@ -20,8 +20,8 @@ from ayder.model.errors import AyderError, ErrorCode
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
     b" format forward from group idempotency_key key key_b64 key_field lease_ms limit max_bytes metadata missing offset"
-    b" partition prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event state ticket"
-    b" timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
+    b" partition plain prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event state states"
+    b" ticket timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
     b" linearizable_timeout_ms".split()
 )
 """The names that are never treated as typos. The last two are unused, but clients of ayder's C predecessor may send them."""

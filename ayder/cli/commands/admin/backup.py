@@ -32,7 +32,7 @@ def run(options: Options) -> None:
     if options.curl:
         node.print_call(call)
         return
-    progress = Progress("pieces", quiet=options.quiet)
+    progress = Progress(quiet=options.quiet)
     try:
         if options.file == "-":
             _copy(node, call, sys.stdout.buffer, progress)
@@ -40,7 +40,7 @@ def run(options: Options) -> None:
         _write(node, call, options.file, progress)
     finally:
         progress.clear()
-    progress.end(f"{bytes_text(progress.size)} in {options.file}", with_stats=False)
+    progress.end(f"{bytes_text(progress.size)} in {options.file}")
 
 
 def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
@@ -66,7 +66,7 @@ def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
         try:
             for chunk in iter_chunks(url, call.target, node.target.token, timeout_s=_READ_TIMEOUT_S):
                 file.write(chunk)
-                progress.add(1, len(chunk))
+                progress.add(0, len(chunk))
             return
         except NoResponse as error:
             if 400 <= error.status < 500:

@@ -69,7 +69,7 @@ def _restore_archive(options: argparse.Namespace, config: Config, incarnation: i
     from ayder.node import point_in_time  # noqa: PLC0415  (slow, and only needed here)
 
     until_ms = None if options.until is None else _time(options.until)
-    progress = Progress("pieces", quiet=False)
+    progress = Progress(quiet=False)
     try:
         restored = point_in_time.restore_from_archive(
             options.source,
@@ -77,7 +77,7 @@ def _restore_archive(options: argparse.Namespace, config: Config, incarnation: i
             until_ms=until_ms,
             new_cluster=options.new_cluster,
             incarnation=incarnation,
-            on_progress=lambda size: progress.add(1, size),
+            on_progress=lambda size: progress.add(0, size),
             history=options.history,
             allow_unencrypted=options.allow_unencrypted,
             skip_damaged=options.skip_damaged,

@@ -91,7 +91,7 @@ def read_options(raw: bytes) -> ReadOptions:
         limit=query.limit(DEFAULT_LIMIT, MAX_LIMIT),
         max_bytes=query.integer("max_bytes", DEFAULT_PAGE_BYTES, least=1, most=MAX_PAGE_BYTES) or DEFAULT_PAGE_BYTES,
         wait_ms=query.integer("wait_ms", 0) or 0,
-        b64=query.text("encoding") == "b64",
+        b64=query.wants_base64(),
         local=wants_local(query),
         epoch=query.text("epoch"),
         topic_id=query.text("topic_id"),

@@ -29,7 +29,7 @@ from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
 from ayder.formats.record_keys import key_from_field
-from ayder.formats.stray_lines import find_stray_line, may_have_comment, starts_like_json
+from ayder.formats.stray_lines import find_stray_line, has_comment, may_have_comment, starts_like_json
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
 from ayder.model.errors import AyderError, ErrorCode
@@ -347,7 +347,7 @@ def parse_records(
             raise AyderError(ErrorCode.INVALID_REQUEST, f"line {number}: {reason}", line=number) from None
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             # Records are numbered without the blank lines, but a comment is not a record.
-            at = _line_number(body, lines, number - 1) if find_stray_line([line]) else number
+            at = _line_number(body, lines, number - 1) if has_comment(line) else number
             raise AyderError(ErrorCode.INVALID_REQUEST, f"line {at}: {describe_json_error(line, error)}", line=at) from None
     return records
 
