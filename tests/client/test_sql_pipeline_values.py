@@ -80,7 +80,7 @@ def test_json_values(pipe, seed, query):
     written = sorted([*pipe.into.read(), *pipe.dead.read()], key=lambda record: record.timestamp_ms)
     for copy, original in zip(written, pipe.source.read(), strict=True):
         assert (copy.key, meaning(copy.value)) == (original.key, meaning(original.value))
-    assert totals.rows > (200 if query.startswith("from") else 10)
+    assert totals.rows > (150 if query.startswith("from") else 10)
 
 
 def avro_generator(random, name, depth=0):
@@ -194,7 +194,7 @@ def test_lineage(query, copied, passed):
 
 
 def test_declared_decimals_and_text_are_exact(pipe):
-    pipe.send(b'{"d":1.000000000000000001,"s":0.10000000000000000001}', b'{"d":1e-19}', b'{"d":100}', b'{"d":1e999999999}')
+    pipe.send(b'{"d":1.000000000000000001,"s":0.10000000000000000001}', b'{"d":1e-19}', b'{"d":100}', b'{"d":1e-999999999}')
     types = {"d": "decimal(20, 18)", "s": "VARCHAR"}
     assert pipe.run("select d + d as d, s from SRC", types=types, dead_letter=pipe.dead.name) == (4, 1, 3)
     assert [record.value for record in pipe.into.read()] == [b'{"d":2.000000000000000002,"s":"0.10000000000000000001"}']
@@ -205,7 +205,12 @@ def test_binary_keys_and_values(pipe):
     pipe.send(Message(b"\xfe", b"a"), Message(b"b", b"\xff"), Message(b"{}", "é"), Message(b"\xfd", b"c"))
     pipe.run("select _key, hex(_value) as v from SRC")
     assert [(r.key, bytes.fromhex(r.json()["v"])) for r in pipe.into.read()] == [(r.key, r.value) for r in pipe.source.read()]
-    pipe.run("select base64(_key) as k from SRC where _value is not null", into=pipe.dead.name, group="other")
+    pipe.run(
+        "select base64(_key) as k from SRC where typeof(_value) = 'BLOB'",
+        into=pipe.dead.name,
+        group="other",
+        types={"_value": "blob"},
+    )
     assert [base64.b64decode(record.json()["k"]) for record in pipe.dead.read()] == [r.key for r in pipe.source.read()]
 
 

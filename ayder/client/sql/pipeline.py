@@ -40,7 +40,7 @@ from ayder.client.retry_policy import RETRY_INTERVAL_S, Call, RetryPolicy, json_
 from ayder.client.session import path_segment
 from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
 from ayder.client.sql.pipeline_source import Batch, Overtaken, SchemaChanged, Source
-from ayder.client.sql.pipeline_statement import Row, Statement
+from ayder.client.sql.pipeline_statement import MAY_BE_BINARY, Row, Statement
 from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
 from ayder.client.sql.value_types import sql_type
 
@@ -52,7 +52,7 @@ _MAX_BYTES: Final = 4 << 20
 _FIRST_STEP_RECORDS: Final = 256
 _MAX_REASON_CHARACTERS: Final = 500
 _WARNING_INTERVAL_S: Final = 10.0
-_UPGRADE_CHECK_INTERVAL_S: Final = 60.0
+_UPGRADE_CHECK_INTERVAL_S: Final = 10.0
 _UNKNOWN_TO_OLD_NODE: Final = re.compile(r"\b(check|encode|value_from|pipeline): unknown field")
 
 logger = logging.getLogger("ayder.client")
@@ -99,6 +99,8 @@ class Pipeline:
         self._interval = (policy.now(), self._totals)
         """When the share of dead letters was last judged, and the totals at that time."""
         self._options = options
+        self._blobs = [name for name in MAY_BE_BINARY if options.types.get(name, "").upper() == "BLOB"]
+        self._declared = {name: kind for name, kind in options.types.items() if name not in self._blobs}
         self._progress = progress
         self._source = Source(policy, statement.source, options.group)
         self._partitions = 0
@@ -118,7 +120,7 @@ class Pipeline:
         if self._statement.source in (self._options.into, self._options.dead_letter):
             text = f"a pipeline cannot write to its source {self._statement.source!r}: it would read its own output forever"
             raise Invalid(text, code="invalid_sql")
-        with_declared({}, self._options.types)  # reports an unknown type before the first record arrives
+        with_declared({}, self._declared)  # reports an unknown type before the first record arrives
         while True:
             try:
                 yield from self._resume()
@@ -191,7 +193,8 @@ class Pipeline:
         return [name for name in fields if name not in self._types.fields and name.lower() in self._statement.metadata]
 
     def _bind(self) -> Plan[None]:
-        self._types = ColumnTypes(with_declared(self._types.fields, self._options.types), self._statement.needed)
+        self._statement.always_binary = self._blobs
+        self._types = ColumnTypes(with_declared(self._types.fields, self._declared), self._statement.needed)
         try:
             yield from self._statement.bind(self._types)
         except Invalid as error:

@@ -33,7 +33,7 @@ from ayder.client.sql.conversions import FOR_JSON, converted, struct_of
 from ayder.client.sql.database import Database
 from ayder.client.sql.pipeline_lineage import Lineage, assigned_names
 from ayder.client.sql.pipeline_rules import Rules, all_tables_of, name_of, tables_of
-from ayder.client.sql.pipeline_types import ColumnTypes, Misfit
+from ayder.client.sql.pipeline_types import ColumnTypes, Misfit, undeclared
 from ayder.client.sql.pipeline_values import Inspection, encode_exactly, to_inspect
 from ayder.client.sql.query_names import field_names, metadata_names
 from ayder.client.sql.syntax import Node, query_of
@@ -45,7 +45,7 @@ _BATCH: Final = '"batch of records"'
 _READS_FILES: Final = re.compile(r"read_\w+|\w+_scan")
 _ENVIRONMENT_ERRORS: Final = (duckdb.InterruptException, duckdb.FatalException, duckdb.IOException, duckdb.ConnectionException)
 """The errors that are never blamed on a record."""
-_MAY_BE_BINARY: Final = ("_key", "_value")
+MAY_BE_BINARY: Final = ("_key", "_value")
 _SETTABLE: Final = ("_key", "_timestamp")
 _decode_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _ATTRIBUTES: Final = {
@@ -83,6 +83,8 @@ class Statement:
         self.source = source
         self.references = list(database.topics.values())
         self.metadata = [name for name in METADATA if name in metadata_names("", tree, source)]
+        self.always_binary: Sequence[str] = ()
+        """The metadata columns that the user has declared as ``BLOB``."""
         self.needed = field_names(tree)
         self._database = database
         self._connection = database.connection
@@ -98,7 +100,7 @@ class Statement:
 
     def _inexact_in(self, copy: TopicCopy) -> dict[tuple[str, ...], str]:
         """Return the paths and SQL types of the inexact values in a reference topic."""
-        types, inexact = ColumnTypes(copy.known_fields, None), dict[tuple[str, ...], str]()
+        types, inexact = ColumnTypes(undeclared(copy.known_fields), None), dict[tuple[str, ...], str]()
         if "json" in copy.parts:
             rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
             while values := [value for (value,) in rows.fetchmany(10_000)]:
@@ -124,7 +126,9 @@ class Statement:
         """Return a query that gives one list of output rows for each record in ``_BATCH``, and the statement's column names."""
 
         def with_source(condition: str) -> str:
-            record = select_from(f"(FROM {_BATCH} WHERE {condition})", types.fields, self.metadata, binary)
+            record = select_from(
+                f"(FROM {_BATCH} WHERE {condition})", types.fields, self.metadata, [*binary, *self.always_binary]
+            )
             return f"WITH {quoted(self.source)} AS NOT MATERIALIZED ({record})"
 
         def relation(text: str) -> duckdb.DuckDBPyRelation:
@@ -134,7 +138,7 @@ class Statement:
         try:
             result = relation(self._text)
         except duckdb.BinderException:
-            for name in _MAY_BE_BINARY:  # a function such as ``base64`` needs a BLOB even if the column is text
+            for name in MAY_BE_BINARY:  # a function such as ``base64`` needs a BLOB even if the column is text
                 if name in self.metadata and name not in binary:
                     with suppress(duckdb.BinderException):
                         return self._compile(types, [*binary, name])
@@ -206,7 +210,7 @@ class Statement:
     def _execute(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> pa.Array:
         """Return the list of rows of each record. ``values`` is the column ``_value``, and ``readable`` has the fields."""
         groups = defaultdict[tuple[str, ...], list[int]](list)
-        names = [name for name in _MAY_BE_BINARY if name in self.metadata]
+        names = [name for name in MAY_BE_BINARY if name in self.metadata]
         for index, record in enumerate(records):
             binary = names and [name for name in names if not _is_utf8(record.key if name == "_key" else values[index])]
             groups[tuple(binary)].append(index)

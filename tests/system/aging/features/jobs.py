@@ -413,6 +413,7 @@ class Jobs(Feature):
     async def read_with_cursor(self):
         """Process a page exactly once: a second consumer that read the same page must fail to commit it."""
         group, topic, cursor = "cursor-reader", self.topic, self.reader_cursor
+        erasure, last_erasure = self.erasure, (await self.api("GET", PATH)).get("last_erasure", 0)
         page = await self.api("GET", f"{PATH}/records", group=group, cursor=cursor, limit=self.random.choice([2, 5, 1000]))
         places = [(message["partition"], message["offset"]) for message in page["messages"]]
         self.note(" ", places, "truncated:", page["truncated"])
@@ -424,7 +425,11 @@ class Jobs(Feature):
         commit = {"topic": TOPIC, "group": group, "cursor": page["next_cursor"]} | ({"expected_cursor": cursor} if cursor else {})
         body = {"operations": [{"produce": {"topic": "results", "value": result}}, {"commit": commit}]}
         if self.topic is topic:
-            await self.api("POST", "/broker/transaction", body)
+            checked = {"operations": [*body["operations"], {"check": {"topic": TOPIC, "last_erasure": last_erasure}}]}
+            if self.erasure is not erasure:
+                with pytest.raises(Refused, match="erased"):
+                    await self.api("POST", "/broker/transaction", checked)
+            await self.api("POST", "/broker/transaction", checked if self.erasure is erasure else body)
             self.results.append(result)
             self.positions[group], self.reader_cursor = reached, page["next_cursor"]
         if cursor or self.topic is not topic:
