@@ -21,3 +21,7 @@ def test_values_are_decoded_and_failures_are_reported(cli, node):
     said = cli("consume", "fares", "--decode", "-n", "2")
     assert said.code == 1 and "offset 0 of partition 0" in said.err
     assert [list(document) for document in said.documents] == [["_error", "_value_b64"], ["cents"]]
+    with Client(node, token="dev") as client:
+        schema["fields"] = [{"name": "tip", "type": "long", "default": 0}]
+        client.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(schema)})
+    assert cli("consume", "fares", "--decode", "--from", "-1").documents == [{"tip": 0}], "the fare did not become a tip"

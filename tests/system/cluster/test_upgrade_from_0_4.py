@@ -13,6 +13,7 @@ import pytest
 
 from ayder import __version__
 from ayder.client import Client
+from tests.schemas.orders import record
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.waiting import wait_for
@@ -75,6 +76,11 @@ def has_the_values(cluster, name):
     return False
 
 
+def register(cluster, name, fields):
+    schema = record(*((field, "long") for field in fields))
+    assert cluster.call_until_done("PUT", f"/schemas/{name}", json.dumps({"type": "avro", "schema": schema}).encode()).json["ok"]
+
+
 def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_path, source):
     old = old_code(source)
     with Cluster(tmp_path, storage__tail_cache_bytes=0) as cluster:
@@ -83,6 +89,12 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_pa
             # No peer can send single records, so the upgraded member exits, and then copies a snapshot from release 0.4.0.
             restart(cluster, load, "n1", "")
             assert cluster.client("n1").request("POST", RAISE).json["nodes"] == ["n2", "n3"]
+            register(cluster, "fare", "ab")
+            cluster.call(
+                "POST", "/broker/topics", json.dumps({"name": "fares", "schema": {"name": "fare", "encoding": "binary"}}).encode()
+            )
+            cluster.call("POST", "/broker/topics/fares/produce", b"\2\4")
+            register(cluster, "fare", "ba")
             cluster.make_leader("n2", 30)
             damage(cluster, "n1", VALUES[1])
             wait_for(lambda: has_the_values(cluster, "n1") or not cluster.nodes["n1"].running, "it did not exit", 60)
@@ -99,6 +111,8 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_pa
 
             # Release 0.4.0 opens this release's files, installs its snapshot, and forgets the delay.
             restart(cluster, load, "n1", old)
+            register(cluster, "other", "a")  # it also rewrites the registry's index, and validates with a dated version
+            cluster.call("POST", "/broker/topics/fares/produce", b"\4\2")
             assert has_the_values(cluster, "n1") and "upgrade_to_4" not in json.loads(peers_file.read_bytes())
             cluster.make_leader("n2", 30)
             assert cluster.client("n2").get("/admin/checkup")["feature_level"]["raised_in_ms"] is None
@@ -110,6 +124,10 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_pa
 
             restart(cluster, load, "n1", "")
             assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 3
+            assert (
+                cluster.call("POST", "/broker/query", json.dumps({"query": "fares"}).encode()).json["rows"]
+                == [{"a": 1, "b": 2}] * 2
+            )
             wait_for(lambda: levels(cluster, cluster.names) == {4}, "the level did not reach every node", 30)
             damage(cluster, "n1", VALUES[1])
             wait_for(lambda: has_the_values(cluster, "n1"), "the damage was not repaired in place", 60)
