@@ -3,8 +3,9 @@
 Start with ``Client`` (blocking) or ``AsyncClient`` (Trio and asyncio). Their methods return resources such as ``Topic`` and
 ``Queue``.
 
-Each operation is written once, as a generator without I/O (``plans.py``). The retry policy turns it into HTTP requests, and a
-blocking or an async backend sends them. The package imports nothing from the server, so it could be distributed separately.
+Each operation is written once, as a *plan*: a generator that yields its requests and waits instead of performing them
+(``plans.py``). The retry policy turns it into HTTP requests, and a blocking or an async backend sends them. The package imports
+nothing from the server, so it could be distributed separately.
 """
 
 from ayder.client.client import AsyncClient, Client

@@ -1,7 +1,6 @@
 """The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs.
 
-A job is acknowledged by sending its *receipt*, the string that identifies its lease. Methods that return a ``Plan`` are
-generators that yield their requests and waits instead of performing them (``plans.py``).
+A job is acknowledged by sending its *receipt*, the string that identifies its lease.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The async backend, which runs *plans* under Trio or asyncio.
-
-A plan is a client operation written as a generator. It yields the requests and waits that it needs, which the backend performs.
-"""
+"""The async backend, which runs plans (``plans.py``) under Trio or asyncio."""
 
 from __future__ import annotations
 
@@ -57,7 +54,7 @@ class AsyncBackend:
         self._closed = StopSignal()
 
     async def run(self, plan: Plan[T]) -> T:
-        """Run a plan (a generator that yields requests and waits) and return its result."""
+        """Run a plan and return its result."""
         runner = PlanRunner(plan)
         while runner.advance():
             with runner:

@@ -1,8 +1,7 @@
 """The base class of context managers with background work: producers send batches, and locks and jobs renew their leases.
 
-The work runs in a thread for blocking code, and in a task group around the block for async code. In both cases it finishes
-before the ``with`` statement does. A subclass supplies three *plans*, which are generators that yield their requests and waits
-instead of performing them (``plans.py``). They run in this order:
+The work runs in a thread for blocking code, and in a task group around the block for async code. In both cases it finishes before
+the ``with`` statement does. A subclass supplies three plans, which run in this order:
 
 1. ``begin`` runs when the block is entered.
 2. ``work`` runs concurrently with the block. When the block exits, ``stopping`` and ``wakeup`` are set, and ``work`` returns.

@@ -1,7 +1,4 @@
-"""The KV store: reading, writing and watching the keys of a namespace, and locks.
-
-A ``Plan`` is a generator that yields I/O requests. ``@call`` and ``@pages`` run it with the blocking or the async client.
-"""
+"""The KV store: reading, writing and watching the keys of a namespace, and locks."""
 
 from __future__ import annotations
 

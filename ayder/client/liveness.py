@@ -10,7 +10,7 @@ A timeout cannot make that distinction, so while a request waits for its respons
 Any response makes a node responsive again. Only requests that are safe to repeat are ever abandoned, so a wrong verdict costs
 a retry and nothing else. A client that knows only one address sends no probes.
 
-``node`` is always an address. A ``Plan`` is a generator that yields the HTTP requests to send and receives their responses.
+``node`` is always an address.
 """
 
 from __future__ import annotations

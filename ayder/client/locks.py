@@ -1,7 +1,6 @@
 """A distributed lock: a key that its holder creates if it is absent, and renews before it expires.
 
-The node measures the TTL, so the lock does not depend on the client's clock. A ``Plan`` is a generator that yields its requests
-and waits, so that the same code serves blocking and async clients.
+The node measures the TTL, so the lock does not depend on the client's clock.
 """
 
 from __future__ import annotations

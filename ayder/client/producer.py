@@ -6,8 +6,6 @@ available, the caller sends them, so an accepted record never depends on a sende
 
 A record is *queued* in ``_Buffer.entries``, then *in flight* in ``_Buffer._batch``, and leaves both once it is *stored*. If a
 batch fails, the producer is *failed* for good: its records stay in the buffer, and later calls raise the same error.
-
-A ``Plan`` is a generator that yields its requests and waits, so that the same code serves blocking and async clients.
 """
 
 from __future__ import annotations

@@ -13,8 +13,6 @@ order. ``Reader.next_page`` goes through these stages:
 
 Responses are checked for signs that the topic was recreated, because the offsets would then refer to different records.
 A recreated topic has a new ID. A topic that is kept only in memory also has an *epoch*, which changes when it loses its records.
-
-Methods that return a ``Plan`` are generators: they yield requests and waits, which the blocking or the async client performs.
 """
 
 from __future__ import annotations

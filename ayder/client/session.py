@@ -1,7 +1,4 @@
-"""The state that a client shares with its resources (topics, queues and so on), and the base class of those resources.
-
-A ``Plan`` is a generator that yields I/O requests, which a blocking or async ``Backend`` carries out.
-"""
+"""The state that a client shares with its resources (topics, queues and so on), and the base class of those resources."""
 
 from __future__ import annotations
 

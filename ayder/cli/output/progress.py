@@ -28,9 +28,13 @@ def bytes_text(size: float) -> str:
     return f"{size:,.3g} TB"
 
 
+def counted(number: int, noun: str) -> str:
+    """Format a count, such as ``1 queue`` or ``2,500 queues``."""
+    return f"{amount(number)} {noun}{'' if number == 1 else 's'}"
+
+
 def records_text(number: int) -> str:
-    """Format a record count, such as ``1 record`` or ``2,500 records``."""
-    return f"{amount(number)} record{'' if number == 1 else 's'}"
+    return counted(number, "record")
 
 
 def say(text: str) -> None:

@@ -65,9 +65,9 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
     """
     data, deadline, limit = bytearray(beginning), None, _MAX_BYTES
     while deadline is None or (len(data) < limit and has_input(descriptor, deadline - time.monotonic())):
-        if not (chunk := _read_into(data, descriptor)):
+        if not (received := _read_into(data, descriptor)):
             return bytes(data), True
-        ends_first_line = deadline is None and b"\n" in chunk and not data.isspace()
+        ends_first_line = deadline is None and b"\n" in received and not data.isspace()
         if ends_first_line and not _may_be_utf16(bytes(data[:256])):
             deadline, limit = time.monotonic() + _READ_AHEAD_S, len(data) + _READ_AHEAD_BYTES
             # An array on one line is a single record if more lines follow. If the input ends, each element is a record.
@@ -108,11 +108,11 @@ def has_input(descriptor: int, timeout_s: float = 0.0) -> bool:
 
 
 def _read_into(data: bytearray, descriptor: int) -> bytes:
-    chunk = os.read(descriptor, _READ_BYTES)
-    data += chunk
+    received = os.read(descriptor, _READ_BYTES)
+    data += received
     if len(data) > _MAX_BYTES:
         raise InvalidFile(f"input that has to be read whole exceeds {_MAX_BYTES >> 20} MiB; use UTF-8 with one record per line")
-    return chunk
+    return received
 
 
 def records_of(text: bytes) -> list[bytes] | None:

@@ -33,13 +33,13 @@ def get(url: str, target: str, token: str = "", *, timeout_s: float) -> tuple[in
 
 
 def iter_chunks(url: str, target: str, token: str, *, timeout_s: float) -> Iterator[bytes]:
-    """Yield a response body in chunks. Raise ``NoResponse`` if the request fails or the download is interrupted."""
+    """Yield a response body in pieces. Raise ``NoResponse`` if the request fails or the download is interrupted."""
     try:
         with _request(url, target, token, timeout_s) as response:
             if response.status != 200:
                 raise NoResponse(_message(response.read()) or f"{url} responded with status {response.status}", response.status)
-            while chunk := response.read(_CHUNK_BYTES):
-                yield chunk
+            while piece := response.read(_CHUNK_BYTES):
+                yield piece
     except (OSError, http.client.HTTPException) as error:
         raise NoResponse(_describe(url, error)) from None
 

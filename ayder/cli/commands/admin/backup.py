@@ -64,9 +64,9 @@ def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
     failures = []
     for url in node.target.urls:
         try:
-            for chunk in iter_chunks(url, call.target, node.target.token, timeout_s=_READ_TIMEOUT_S):
-                file.write(chunk)
-                progress.add(0, len(chunk))
+            for piece in iter_chunks(url, call.target, node.target.token, timeout_s=_READ_TIMEOUT_S):
+                file.write(piece)
+                progress.add(0, len(piece))
             return
         except NoResponse as error:
             if 400 <= error.status < 500:

@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
-from ayder.cli.output.progress import amount, records_text
+from ayder.cli.output.progress import amount, counted, records_text
 from ayder.cli.parsing.values import lag_text
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.offsets import position_argument
@@ -77,7 +77,7 @@ def _remove(options: Options) -> int:
     response = Node(options).delete("broker", "groups", options.group)
     sentence = f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
     if queues := response.get("queues"):  # the number of deleted queues; a 0.2.0 server omits the field
-        sentence += f", with {amount(queues)} {'queue' if queues == 1 else 'queues'}"
+        sentence += f", with {counted(queues, 'queue')}"
         if options.group == "sqs":
             sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"
     report_result(options, response, sentence)

@@ -15,7 +15,7 @@ from base64 import b64decode
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.cli.output.progress import records_text, say
+from ayder.cli.output.progress import records_text, say, warn
 from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm
 from ayder.cli.remote.session import Node
 from ayder.client import AyderError
@@ -85,13 +85,13 @@ class KeyCheck:
             try:
                 self._partition_count = self._node.get("broker", "topics", self._topic)["partition_count"]
             except AyderError as error:
-                say(f"warning: cannot check that the copied keys are in the right partitions of {self._topic}: {error}")
+                warn(f"cannot check that the copied keys are in the right partitions of {self._topic}: {error}")
                 return True
         count = self._partition_count
         if partition_for_key(key, count) == partition % count:
             return False
-        say(
-            f"warning: {self._topic} has {count} partitions and maps some copied keys to other partitions than they came from, "
+        warn(
+            f"{self._topic} has {count} partitions and maps some copied keys to other partitions than they came from, "
             "so later records with these keys will not be ordered after the copies. To avoid that, copy into a new topic with "
             "--repartition"
         )

@@ -6,9 +6,8 @@ partition that does not exist, or beyond the end of one, is rejected. As an exce
 watermark (the offset of the next record to be produced) marks all records as processed, because some clients commit the offset
 that they will read next.
 
-A *rocket* topic keeps its records and offsets only in the leader's memory. They are valid for one *epoch*, which ends when that
-process stops leading. Such a commit returns immediately with ``durable`` set to false. One request cannot mix rocket topics with
-durable (*sealed*) ones.
+A commit for a rocket topic returns immediately with ``durable`` set to false. One request cannot mix rocket topics with sealed
+ones.
 
 Invariants: ``offset`` -1 (``next_offset`` 0) takes effect only with ``reset``, and then moves the group back to the start.
 Groups are identified by their full name, so two groups never share offsets. See guarantees G-1 to G-4.

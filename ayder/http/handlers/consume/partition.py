@@ -3,9 +3,6 @@
 This module determines the start offset, selects the format from the ``Accept`` header and adds the page metadata. A small
 page that is in memory is returned immediately. A read that waits or needs the disk returns a ``Work``: an async function that the
 server runs in a task, and cancels when the client disconnects. See guarantees C-1 to C-5.
-
-The *log start* is a partition's lowest retained offset. A *rocket* topic is held only in the leader's memory, and its offsets are
-valid for one *epoch*, which ends when that process stops leading.
 """
 
 from __future__ import annotations

@@ -5,9 +5,6 @@ shared with partition reads is in ``partition.py``.
 
 A cursor holds the next offset in every partition. It is opaque, so a client cannot advance it. If retention has deleted unread
 records, the read therefore continues after them and the response reports the gap in ``skipped``. See guarantees C-1 to C-5.
-
-A topic that is held only in memory has an *epoch*, which identifies the period in which its offsets are valid. A ``Work`` is an
-async function that the server runs in a task, for a read that must wait or use the disk.
 """
 
 from __future__ import annotations

@@ -3,9 +3,7 @@
 ``routes.py`` has the handlers. They parse the request (``options.py``, ``ndjson.py``), choose a partition (``submission.py``)
 and give the broker an object whose callbacks send the response (``responses.py``). These terms are used throughout:
 
-* A *sealed* topic stores its records in the replicated log. A *rocket* topic keeps them in the leader's memory (``rocket.py``).
 * A *batch of lines* has one value per line, and goes to one partition. In a *typed batch*, each line is a JSON object that
   may also give the record's key, headers and partition.
-* A *run* is the encoded form of consecutive records of one partition.
 * The *head* of a request is its path, query and headers.
 """

@@ -5,8 +5,6 @@ consists of one JSON string is stored as the string's content. A typical body (L
 string) is stored unchanged, and is split only to find the line ends. ``formats/record_files.py`` handles other text encodings,
 and JSON that does not have one value per line.
 
-A *typed record* is a JSON object that gives a record's value and, optionally, its key, headers and partition.
-
 Large bodies are parsed in a thread. The functions therefore report their estimated CPU time in microseconds (``spend``) and their
 memory in bytes (``allocate``) to a ``WorkMeter``, which pauses or stops them.
 """

@@ -1,9 +1,8 @@
 """JSON acknowledgements of produce requests: for one record, a batch for one partition, and a batch for several.
 
 The broker calls these objects through ``AppendWaiter``. It calls ``appended`` when the records are committed or, if the request
-allows an ``early`` response, ``written`` when they are on the leader's disk. In a *typed batch* each record may name its own
-partition, and a *run* is the batch's records for one partition. ``context.claims`` holds ready-made JSON fields that tell the
-client how durable its write is.
+allows an ``early`` response, ``written`` when they are on the leader's disk. ``context.claims`` holds ready-made JSON fields that
+tell the client how durable its write is.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The records are stored by the time the handler returns. The response is *held* u
 together with others (``RocketTopics.hold``). Its offset is valid only within the *epoch* that it names: the period for which
 this node stays the leader and so keeps the records.
 
-In this module, ``live`` is a topic's in-memory state, and a *run* is the encoded records for one partition. ``live.claims``
-holds the JSON fields that every response has: the epoch, and those that say that nothing is on disk, such as ``"durable":false``.
+In this module, ``live`` is a topic's in-memory state. ``live.claims`` holds the JSON fields that every response has: the epoch,
+and those that say that nothing is on disk, such as ``"durable":false``.
 
 These requests are counted under separate route templates, so that they do not distort the latency histograms of durable
 writes.
