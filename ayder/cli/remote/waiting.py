@@ -57,7 +57,7 @@ class _RetryReporter(logging.Handler):
         if record.levelno >= logging.WARNING:
             print(record.getMessage(), file=sys.stderr)
             return
-        _method, _path, pause, problem = record.args if isinstance(record.args, tuple) else (None,) * 4
+        _method, _path, pause, problem = record.args if isinstance(record.args, tuple) and len(record.args) == 4 else (None,) * 4
         if not isinstance(pause, float):
             return
         self._waited_s += pause

@@ -2,8 +2,6 @@
 
 A page is a sequence of frames. Each frame has a header, arrays with the end position of each record's value, key and headers,
 an array of timestamps, and then the keys, headers and values. ``records.py`` decodes the same format record by record.
-
-A *redriven copy* is a dead letter that was appended to its topic again for one queue only. Queries skip it.
 """
 
 from __future__ import annotations

@@ -133,7 +133,7 @@ class Pipeline:
                 if "topic" in error.details:  # an erasure
                     self._has_erased_references = any(copy.name == error.details["topic"] for copy in self._statement.references)
                     continue
-                logger.info("group %s was moved by another client; resuming from its position", self._options.group)
+                logger.info("resuming from the position of group %s: %s", self._options.group, error)
             except (Unavailable, OutcomeUnknown) as error:
                 if not (self._partitions and self._options.follow):  # `_partitions` is 0 until the first successful start
                     raise

@@ -5,8 +5,6 @@ Partitions are merged by timestamp, so that the output keeps the order of event 
 The pipeline must notice if retention deletes records that it has not read. A new group starts at the oldest retained record of
 each partition, and its first transaction commits all those start offsets except 0. From then on, every partition has a known
 next offset (0 if none is committed), and records were lost if the partition begins after it.
-
-A *redriven copy* is a dead letter that was appended to the topic again for one queue only. Like an erased record, it is skipped.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Runs blocking work in a thread, so that it does not block an event loop or delay Ctrl-C.
-
-The callers are *plans*: generators that yield their waits, so that blocking and async clients can share them (``plans.py``).
-"""
+"""Runs blocking work in a thread, so that it does not block an event loop or delay Ctrl-C."""
 
 from __future__ import annotations
 
