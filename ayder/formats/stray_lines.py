@@ -15,6 +15,7 @@ from ayder.model.work_meter import UNMETERED, WorkMeter
 
 _EXAMINED_BYTES: Final = 16 << 10
 _COMMENT: Final = re.compile(rb"(?:\xef\xbb\xbf)?[\s\]},]*+(?://|/\*|#|-- )")
+_BLOCK_COMMENT: Final = re.compile(rb"/\*(?<!\*/\*)")  # except in */*, which is common in access logs
 _JSON_AFTER_COMMENTS: Final = re.compile(
     rb"""(?: \s++ | \xef\xbb\xbf | (?://|\#|--\ )[^\n]*+ | /\*.*?\*/ )*+
          (?: \{\s*+["/\#] | \[\s*+["/\#{\[] | \[[-0-9.,\ ]*+\]?\r?$ )""",
@@ -36,7 +37,7 @@ def starts_like_json(text: bytes) -> bool:
 
 def may_have_comment(objects: bytes) -> bool:
     """Return whether text in which every line starts an object needs a closer look. This is much cheaper than parsing it."""
-    return not objects.endswith((b"}", b"}\r")) or (b"*" in objects and b"/*" in objects)
+    return not objects.endswith((b"}", b"}\r")) or (b"*" in objects and _BLOCK_COMMENT.search(objects) is not None)
 
 
 def has_comment(line: bytes) -> bool:
