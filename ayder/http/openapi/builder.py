@@ -68,6 +68,8 @@ def document(routes: Iterable[Route]) -> Schema:
             # openapi-typescript would make a field with a default required.
             if (default := field.pop("default", None)) is not None and "$ref" not in field:
                 field["description"] = f"{field.get('description', '')} Default: `{json.dumps(default)}`".lstrip()
+            if "prefixItems" in field.get("items", {}):  # a list of tuples; openapi-python-client rejects their `items: false`
+                del field["items"]["items"]
     body_schemas = iter(schemas)
     paths: dict[str, Schema] = {}
     for route, entry in described:
