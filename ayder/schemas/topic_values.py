@@ -131,7 +131,7 @@ class TopicValues:
         self._codec: Codec | None = None
         """The codec for the records of ``_period``."""
         self._by_id: dict[int, Codec | None] = {}
-        self._encode: Callable[[object], bytes] = _encode
+        self._encode: Callable[[object], bytes] = _to_json
 
     @property
     def has_schema(self) -> bool:
@@ -168,7 +168,7 @@ class TopicValues:
         except SpecRefused:
             return None
         for text in {candidate.result.text for candidate in codec.candidates}:
-            self._limit_size_for(text)
+            self._choose_encoder(text)
         return codec if versions.needs_writer else codec.candidates[0].codec
 
     async def _framed_codec(self, value: bytes) -> Codec | None:
@@ -186,15 +186,18 @@ class TopicValues:
                 framing="confluent",
                 apply_defaults=True,
             )
-            self._limit_size_for(registered.content.text)
+            self._choose_encoder(registered.content.text)
             self._by_id[number] = None
             with suppress(SpecRefused):
                 self._by_id[number] = await build_codec(decode, "schema", self._registry, _OPTIONS)
         return self._by_id.get(number)
 
-    def _limit_size_for(self, schema_text: str) -> None:
+    def _choose_encoder(self, schema_text: str) -> None:
+        """Switch to a slower JSON encoder if the values of this schema need it."""
         if max(map(len, _NAME_DELIMITERS.split(schema_text))) > _LONG_NAME_CHARACTERS:
             self._encode = _encode_within_limit
+        elif self._encode is _to_json and ('"float"' in schema_text or '"double"' in schema_text):
+            self._encode = _encode
 
 
 def _encode(value: object) -> bytes:

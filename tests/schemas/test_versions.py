@@ -202,3 +202,19 @@ async def test_a_continuous_query_copies_to_a_topic_with_the_same_schema():
         await put(client, "q", COPY)
         await until_read(client, "q")
         assert await exported(client, "out") == [value]
+
+
+async def test_an_export_keeps_numbers_that_json_lacks():
+    async with running() as client:
+        await create(client, record(("a", "double"), ("b", {"type": "array", "items": ["null", "float"]})))
+        await send(client, value := {"a": "NaN", "b": [None, "-Infinity"]})
+        assert await exported(client) == [value]
+
+
+async def test_a_registration_delays_no_job_while_log_time_is_paused():
+    async with running(storage__pause_expiry=True) as client:
+        await create(client, PRICED)
+        await send(client, ORDER)
+        for _ in range(2):
+            (job,) = (await client.post("/broker/queue/t/workers/receive"))["messages"]
+            await client.post("/broker/queue/t/workers/release", {"receipts": [job["receipt"]]})

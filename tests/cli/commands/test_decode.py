@@ -7,7 +7,7 @@ import json
 from ayder.client import Client
 
 
-def test_values_are_decoded_and_failures_are_reported(cli, node):
+def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
     schema = {"type": "record", "name": "Fare", "fields": [{"name": "cents", "type": "long"}]}
     with Client(node, token="dev") as client:
         client.topic("fares").create(1)
@@ -21,7 +21,6 @@ def test_values_are_decoded_and_failures_are_reported(cli, node):
     said = cli("consume", "fares", "--decode", "-n", "2")
     assert said.code == 1 and "offset 0 of partition 0" in said.err
     assert [list(document) for document in said.documents] == [["_error", "_value_b64"], ["cents"]]
-    with Client(node, token="dev") as client:
-        schema["fields"] = [{"name": "tip", "type": "long", "default": 0}]
-        client.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(schema)})
+    (tmp_path / "v2.avsc").write_text(json.dumps({**schema, "fields": [{"name": "tip", "type": "long", "default": 0}]}))
+    assert "another meaning" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
     assert cli("consume", "fares", "--decode", "--from", "-1").documents == [{"tip": 0}], "the fare did not become a tip"

@@ -47,15 +47,22 @@ def _body(options: Options) -> dict[str, Any]:
     return without_none(body)
 
 
+def _submit(options: Options, method: str, *suffix: str) -> Any:
+    response = Node(options).json(json_call(method, path_of("schemas", options.name, *suffix), _body(options)))
+    for warning in response.get("warnings", ()):
+        say(warning)
+    return response
+
+
 def _put(options: Options) -> None:
-    response = Node(options).json(json_call("PUT", path_of("schemas", options.name), _body(options)))
+    response = _submit(options, "PUT")
     known = "now" if response["created"] else "already"
     sentence = f"the schema is {known} registered as {options.name} version {response['version']}, id {response['id']}"
     report_result(options, response, sentence)
 
 
 def _check(options: Options) -> None:
-    response = Node(options).json(json_call("POST", path_of("schemas", options.name, "check"), _body(options)))
+    response = _submit(options, "POST", "check")
     if options.output == "json":
         print_json([response])
     if not response["compatible"]:
