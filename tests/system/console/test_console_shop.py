@@ -30,9 +30,10 @@ VIEWS = {
     "groups": "6 h", "groups/analytics": "Lost to retention\n42",
     "queues": "mailer", "queues/emails/mailer?state=dead": "mailbox", "queues/emails/mailer": "timed out",
     "schedules": "Europe/Berlin",
-    "query?q=orders+group+by+item+select+sum(total)+as+revenue": "5 rows from", "webhooks": "Outbound",
+    "query?q=orders+group+by+item+select+sum(total)+as+revenue": "5 rows from",
 }  # fmt: skip
 ADMIN_VIEWS = {
+    "webhooks": "No outbound webhooks",
     "streams": "running",
     "keys/flags": "free-shipping",
     "schemas/payment": "paid_at",
