@@ -65,7 +65,8 @@ class Schedules(Feature):
         status = await self.caught_up()
         assert await self.client.schedules() == ["reminder"]
         assert (status["value"], status["missed"]) == (self.value, 0)
-        assert bool(status["problem"]) == (status["next_at_ms"] > self.now + EVERY_MS), "it waits only after a clock change"
+        latest_ms = self.now + EVERY_MS + 1000  # registering a schema advances log time, although the clocks stand still
+        assert bool(status["problem"]) == (status["next_at_ms"] > latest_ms), "it waits only after a clock change"
         offset = self.first_offset + self.before_pause
         page = await self.api("GET", "/broker/topics/reminders/0/records", offset=offset, limit=10_000)
         times = [parse_time(record["headers"]["ayder-scheduled-at"]) for record in page["messages"]]
