@@ -61,6 +61,7 @@ function registration(nameOf, nameField, { type = "avro", schema = "", compatibi
   const element = form(parts, "Register", async () => {
     const done = await call("PUT", ["schemas", nameOf()], { body: body() });
     notify(done.created ? `Registered ${done.name} version ${done.version}.` : `Already registered as version ${done.version}.`);
+    for (const warning of done.warnings ?? []) notify(warning, "failed");
     if (location.hash === schemaUrl(done.name, done.version)) dispatchEvent(new Event("hashchange"));
     else location.hash = schemaUrl(done.name, done.version);
   });
@@ -73,7 +74,7 @@ function registration(nameOf, nameField, { type = "avro", schema = "", compatibi
       const [kind, verdict] = result.compatible
         ? ["done", "The schema is compatible."]
         : ["failed", "The schema is incompatible:"];
-      const reasons = (result.reasons ?? []).map((item) => h("li", {}, item));
+      const reasons = [...(result.reasons ?? []), ...(result.warnings ?? [])].map((item) => h("li", {}, item));
       outcome.replaceChildren(h(`div.notice.${kind}`, {}, verdict, reasons.length ? h("ul", {}, reasons) : null));
     },
     { where: outcome },

@@ -24,6 +24,7 @@ import trio
 from ayder.broker.group_lag import Lag
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
@@ -44,7 +45,7 @@ _INITIALIZING, _READY, _DEGRADED = 0, 1, 3
 """Values of the gauge ``ramforge_ha_state``. The prefix ``ramforge_`` marks legacy metric names."""
 _ITEMS_PER_SLICE: Final = 2000
 """Number of topics or partitions that a scrape processes before it lets other tasks run."""
-_KV_ITEMS_PER_SLICE: Final = 100
+_KV_ITEMS_AT_ONCE: Final = 100
 _KV_COUNT_S: Final = 0.5
 _HEALTHY: Final = b'{"ok":1}'
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
@@ -266,9 +267,11 @@ def _by_topic_name(context: Context, counts: dict[tuple[str, int], int]) -> Seri
 
 async def _add_kv_usage(context: Context, sample: Sample) -> None:
     """Add the number and size of clients' keys. After a start, counting a large store may take several scrapes."""
+    time_slice = TimeSlice()
     with suppress(KvDamaged), trio.move_on_after(_KV_COUNT_S):
-        while (usage := context.kv.store.user_usage(_KV_ITEMS_PER_SLICE)) is None:
-            await trio.lowlevel.checkpoint()
+        while (usage := context.kv.store.user_usage(_KV_ITEMS_AT_ONCE)) is None:
+            if time_slice.is_over:
+                await time_slice.next()
         sample.gauges["ayder_kv_user_keys"], sample.gauges["ayder_kv_user_bytes"] = usage
 
 
