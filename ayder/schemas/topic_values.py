@@ -169,7 +169,7 @@ class TopicValues:
             return None
         for text in {candidate.result.text for candidate in codec.candidates}:
             self._choose_encoder(text)
-        return codec if versions.needs_writer else codec.candidates[0].codec
+        return codec.candidates[0].codec if len(codec.candidates) == 1 else codec
 
     async def _framed_codec(self, value: bytes) -> Codec | None:
         """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
