@@ -300,21 +300,17 @@ class Distinct(Struct, gc=False):
     """
 
     key_of_text: TextKey
-    tables: list[dict[Any, None]] | None = None
+    tables: list[dict[Any, Any]] | None = None
+    """The values by key. A time is compared in its normal form, but stored as written, so that an erasure finds it."""
     count: int = 0
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         if value is MISSING or value is None or isinstance(value, dict | list) or value != value:  # the last test skips NaN
             return 0
-        return self._take(self.key_of(value))
+        return self._take(stored_form(value))
 
-    def key_of(self, value: Any) -> Any:
-        """Return the dict key for a value. Booleans are wrapped in a tuple, because in Python ``True`` equals ``1``."""
-        if type(value) is str:
-            return self.key_of_text(value)
-        return group_key(value) if type(value) in (bool, float) else value
-
-    def _take(self, key: Any) -> int:
+    def _take(self, value: Any) -> int:
+        key = self.key_of_text(value) if type(value) is str else value
         tables = self.tables
         if tables is None:
             tables = self.tables = [{}]
@@ -323,23 +319,22 @@ class Distinct(Struct, gc=False):
         table = tables[0] if len(tables) == 1 else tables[hash(key) % _TABLES]
         if key in table:
             return 0
-        table[key] = None
+        table[key] = value
         self.count += 1
-        return _ENTRY_BYTES + held_bytes(key)
+        return _ENTRY_BYTES + held_bytes(key) + (0 if key is value else held_bytes(value))
 
     def merge(self, other: Distinct) -> None:
         if other.count > self.count:
             self.tables, self.count, other.tables, other.count = other.tables, other.count, self.tables, self.count
         for table in other.tables or ():
-            for key in table:
-                self._take(key)
+            self.load(table.values())
 
     def dump(self) -> Any:
-        return tuple([key for table in self.tables or () for key in table])
+        return tuple([value for table in self.tables or () for value in table.values()])
 
     def load(self, state: Any) -> None:
-        for key in state:
-            self._take(key)
+        for value in state:
+            self._take(value)
 
     def result(self) -> int:
         return self.count
@@ -351,10 +346,15 @@ class Distinct(Struct, gc=False):
             yield
 
 
-def _spread(table: dict[Any, None]) -> list[dict[Any, None]]:
-    tables: list[dict[Any, None]] = [{} for _ in range(_TABLES)]
-    for key in table:
-        tables[hash(key) % _TABLES][key] = None
+def stored_form(value: Any) -> Any:
+    """Return a value as ``Distinct`` stores it. Booleans are wrapped in a tuple, because in Python ``True`` equals ``1``."""
+    return group_key(value) if type(value) in (bool, float) else value
+
+
+def _spread(table: dict[Any, Any]) -> list[dict[Any, Any]]:
+    tables: list[dict[Any, Any]] = [{} for _ in range(_TABLES)]
+    for key, value in table.items():
+        tables[hash(key) % _TABLES][key] = value
     return tables
 
 

@@ -47,18 +47,19 @@ class DistinctSketch(msgspec.Struct, gc=False):
     """
 
     key_of_text: TextKey
-    exact: dict[Any, None] | None = None
-    """The values themselves, until they are too many or too long."""
+    exact: dict[Any, Any] | None = None
+    """The values as written, by key, until they are too many or too long."""
     exact_bytes: int = 0
     registers: bytearray | None = None
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        key = value if type(value) is bytes else group_key(value, self.key_of_text)
-        if key is None or key != key:  # NaN differs from itself
+        stored = value if type(value) in (str, bytes) else group_key(value)
+        if stored is None or stored != stored:  # NaN differs from itself
             return 0
-        return self._take(key)
+        return self._take(stored)
 
-    def _take(self, key: Any) -> int:
+    def _take(self, value: Any) -> int:
+        key = self.key_of_text(value) if type(value) is str else value
         if self.registers is not None:
             _register(self.registers, _canonical(key))
             return 0
@@ -67,7 +68,7 @@ class DistinctSketch(msgspec.Struct, gc=False):
         elif key in self.exact:
             return 0
         before = self.exact_bytes
-        self.exact[key] = None
+        self.exact[key] = value
         self.exact_bytes += _EXACT_VALUE_BYTES + len(_canonical(key))
         if len(self.exact) <= MAX_EXACT_VALUES and self.exact_bytes <= _MAX_EXACT_BYTES:
             return self.exact_bytes - before
@@ -81,22 +82,21 @@ class DistinctSketch(msgspec.Struct, gc=False):
 
     def merge(self, other: DistinctSketch) -> None:
         if other.registers is None:
-            for key in other.exact or ():
-                self._take(key)
+            self.load(other.dump())
         elif self.registers is None:
             self._use_registers(other.registers)
         else:
             self.registers = bytearray(map(max, self.registers, other.registers))
 
     def dump(self) -> Any:
-        return tuple(self.exact or ()) if self.registers is None else bytes(self.registers)
+        return tuple((self.exact or {}).values()) if self.registers is None else bytes(self.registers)
 
     def load(self, state: Any) -> None:
         if isinstance(state, bytes):
             self.registers = bytearray(state)
         else:
-            for key in state:
-                self._take(key)
+            for value in state:
+                self._take(value)
 
     def result(self) -> int:
         if self.registers is None:

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 import attrs
 
-from ayder.streams.aggregates import Accumulator, Distinct, Percentile, accumulator_factory
+from ayder.streams.aggregates import Accumulator, Distinct, Percentile, accumulator_factory, stored_form
 from ayder.streams.continuous.steps import StateLimits, StepTooLarge
 from ayder.streams.grouping import Group, Grouping
 from ayder.streams.measured_values import finite_or_none, number_of
@@ -63,7 +63,7 @@ class _SpillingDistinct(Distinct, gc=False):
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         grown = Distinct.add(self, value, time_ms, arrival)
         if grown and self.inline is not None:
-            self.inline.append(self.key_of(value))
+            self.inline.append(stored_form(value))
         return grown
 
     def merge(self, other: Any) -> None:
