@@ -57,7 +57,7 @@ async def test_an_invalid_value_is_named_in_an_error_or_a_warning() -> None:
                     headers[name.lower().encode()] = b"n!"
                 if name in ("start_event", "Last-Event-ID"):
                     headers[b"accept"] = b"text/event-stream"
-                if path.startswith("/kv") and name in ("since", "wait_ms", "start_event", "Last-Event-ID"):
+                if path.startswith("/kv") and name in ("since", "limit", "wait_ms", "start_event", "Last-Event-ID"):
                     query += "&watch=1"
                 if name in ("decimal", "missing"):
                     query += "&format=csv"
