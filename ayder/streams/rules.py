@@ -1,8 +1,8 @@
 """Versions of the query semantics (the *rules*): how field paths resolve, how times are parsed, and how values compare.
 
 A continuous query keeps the version that it was created with, so that its results stay consistent across upgrades. All other
-queries use the newest version. Each rule is implemented in the module that applies it, and
-``docs/reference/stream-rules.md`` lists what each version changed.
+queries use the newest version. Each rule is implemented in the module that applies it, and ``docs/reference/stream-rules.md``
+lists what each version changed.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 The window remembers the result of each recent idempotent produce request, so that a retry gets the same result. A *batch* is a
 request that may have several runs under one idempotency key.
 
-A cluster uses this form once its feature level is 2 or more. Keys that were added before then
-stay in the previous form, an ``IdempotencyWindow``, until they expire.
+A cluster uses this form once its feature level is 2 or more. Keys that were added before then stay in the previous form, an
+``IdempotencyWindow``, until they expire.
 
 Each key is a fixed-size *row* (``_RECORD``), and rows are stored in arrival order in *pages* of up to 256. The newest page is
 *open*. A full one is an immutable ``bytes`` object that checkpoints share, so neither taking nor writing a checkpoint does any
