@@ -52,6 +52,8 @@ class Lineage:
         if any(node.get("class") == "STAR" for node in nodes([query, selected])):
             named = [*self.copied, *(item["alias"] for item in selected), *_replaced(selected)]
             self._passed |= self._columns.keys() - set(map(str.lower, named))
+        # An item of the select list can refer to a copy by its alias.
+        self._passed |= {field.lower() for column, field in self.copied.items() if column.lower() in self._passed}
         # DuckDB numbers repeated names, and a field with an empty name becomes the column ``_``.
         self._passed |= {re.sub(r"(_\d+)+$|^_$", "", name) for name in self._passed}
 
