@@ -66,7 +66,9 @@ async def from_json(schema: TopicSchema, writer: Registered, payload: bytes, *, 
     return await in_worker(lambda: plain_encoder(schema, writer, is_decoded=is_decoded)(payload))
 
 
-def plain_encoder(schema: TopicSchema, writer: Registered, *, is_decoded: bool = True) -> Callable[[bytes], bytes]:
+def plain_encoder(
+    schema: TopicSchema, writer: Registered, *, is_decoded: bool = True, rejects_ambiguous: bool = False
+) -> Callable[[bytes], bytes]:
     """Return a function that converts JSON, as an export has it, to the topic's encoding and framing, or raises ``Undecodable``.
 
     Unless ``is_decoded`` is set, a payload that is already valid in a topic's JSON encoding is kept. That matters for Avro's
@@ -79,7 +81,7 @@ def plain_encoder(schema: TopicSchema, writer: Registered, *, is_decoded: bool =
         header += encode_message_indexes(codec.message_indexes())
         convert = codec.to_binary if schema.encoding == "binary" else partial(_validated, codec)
     else:
-        avro = AvroEncoder(content.text, is_decoded=is_decoded)
+        avro = AvroEncoder(content.text, is_decoded=is_decoded, rejects_ambiguous=rejects_ambiguous)
         convert = avro.to_binary if schema.encoding == "binary" else avro.to_json
         if schema.encoding != "binary" and not is_decoded:
             convert = partial(_validated, codec_of(content, Decode(encoding="json", apply_defaults=True)), otherwise=convert)

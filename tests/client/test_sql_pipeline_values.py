@@ -181,6 +181,8 @@ def test_a_new_schema_version_changes_the_types_or_stops_the_pipeline(pipe, ayde
         ("select a from s union all select b from s", "", "ab"),
         ("select x from s, unnest([a]) t(x)", "", "a"),
         ("select x from s t(x)", "", "abc"),
+        ("select a as x, x as y, b as z, z + 1 from s", "ab", "a"),
+        ("select a as x, [x] from s", "a", "a"),
         ("select s from s", "", "abc"),
         ("select * rename (a as x) from s", "", "abc"),
     ],
@@ -198,6 +200,20 @@ def test_declared_decimals_and_text_are_exact(pipe):
     types = {"d": "decimal(20, 18)", "s": "VARCHAR"}
     assert pipe.run("select d + d as d, s from SRC", types=types, dead_letter=pipe.dead.name) == (4, 1, 3)
     assert [record.value for record in pipe.into.read()] == [b'{"d":2.000000000000000002,"s":"0.10000000000000000001"}']
+
+
+@pytest.mark.slow
+def test_a_record_in_a_union_does_not_become_one_of_another_type(pipe, ayder):
+    kinds = {"Created": "long", "Deleted": "long", "Named": "string"}
+    register(pipe, {"e": [{"type": "record", "name": name, "fields": [{"name": "id", "type": kinds[name]}]} for name in kinds]})
+    ayder.api("PUT", f"/broker/topics/{pipe.name}/schema", {"name": pipe.name, "encoding": "binary"})
+    pipe.into.create(1, schema={"name": pipe.name, "encoding": "binary"})
+    deleted, named = b"\x02\x02", b"\x04\x02a"
+    pipe.send(deleted, named)
+    pipe.run(dead_letter=pipe.dead.name)
+    assert [record.value for record in pipe.dead.read()] == [deleted]
+    pipe.run("select {'Deleted': {'id': 1}} as e from SRC where _offset = 0", group="explicit")
+    assert [record.value for record in pipe.into.read()] == [named, deleted]
 
 
 @pytest.mark.slow

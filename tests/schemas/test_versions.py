@@ -218,3 +218,34 @@ async def test_a_registration_delays_no_job_while_log_time_is_paused():
         for _ in range(2):
             (job,) = (await client.post("/broker/queue/t/workers/receive"))["messages"]
             await client.post("/broker/queue/t/workers/release", {"receipts": [job["receipt"]]})
+
+
+def enum(*symbols):
+    return {"type": "enum", "name": "E", "symbols": symbols, "default": "X"}
+
+
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [
+        (["int64 a = 1;", "int32 a = 1;"], "M.a: int64 is read as int32"),
+        (["int32 a = 1;", "uint64 a = 1;"], "M.a: int32 is read as uint64"),
+        (["int32 a = 1;", "int32 b = 1; int32 a = 2;"], "M.a: the field's number was 1"),
+        (["int32 a = 1;", "", "int32 b = 1;"], "M.b: number 1 belonged to the removed field 'a'"),
+        (["int32 a = 1;", "int64 b = 1;", "", "int64 b = 1; bool c = 2;"], None),
+        ([{}, {"type": "float"}], "$.a: int is read as float"),
+        ([{"type": enum("X", "Y")}, {"type": enum("X")}], "$.a: 'Y' is read as 'X'"),
+        ([{}, {"name": "b", "aliases": ["a"]}, {"name": "c", "aliases": ["b"]}], "'a' are not read without that alias"),
+        ([{}, {"name": "b", "aliases": ["a"]}, {"name": "c", "aliases": ["a", "b"], "type": ["null", "long"]}], None),
+    ],
+)
+async def test_a_compatible_version_that_changes_stored_values_gets_a_warning(versions, expected):
+    warnings = []
+    async with running() as client:
+        for version in versions:
+            if isinstance(version, str):
+                response = await register(client, "s", f'syntax = "proto3"; message M {{ {version} }}', kind="proto")
+            else:
+                schema = {"type": "record", "name": "R", "fields": [{"name": "a", "type": "int", **version}]}
+                response = await register(client, "s", json.dumps(schema))
+            warnings += response.get("warnings", [])
+    assert [warning.endswith(expected) for warning in warnings] == ([True] if expected else [])

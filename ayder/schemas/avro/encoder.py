@@ -57,6 +57,10 @@ def encode_avro(schema_text: str, payload: bytes) -> bytes:
     return AvroEncoder(schema_text).to_binary(payload)
 
 
+class _AmbiguousUnion(Undecodable):
+    """A decoded value does not say which of a union's records it is."""
+
+
 class _Encoded(NamedTuple):
     """A value in both of Avro's encodings."""
 
@@ -71,11 +75,15 @@ class AvroEncoder:
     are Latin-1 instead of Base64, and logical types are written as their underlying type.
     """
 
-    def __init__(self, schema_text: str, *, is_decoded: bool = False) -> None:
-        """With ``is_decoded``, payloads come from a decoder, so a union prefers the branch that decodes to the same JSON."""
+    def __init__(self, schema_text: str, *, is_decoded: bool = False, rejects_ambiguous: bool = False) -> None:
+        """With ``is_decoded``, payloads come from a decoder, so a union prefers the branch that decodes to the same JSON.
+
+        With ``rejects_ambiguous`` too, it is an error if two of its records do.
+        """
         self._schema = checked_schema(schema_text)
         self._definitions = definitions(self._schema)
         self._is_decoded = is_decoded
+        self._rejects_ambiguous = rejects_ambiguous
         self._steps = 0
         self._changes = 0
         """Number of values so far that would decode to something else. Unions use it to choose a branch."""
@@ -151,12 +159,14 @@ class AvroEncoder:
             try:
                 inner = self._encode(branches[index], candidate, path, is_default=is_default)
             except Undecodable as error:
-                if self._steps > _MAX_STEPS:
+                if self._steps > _MAX_STEPS or isinstance(error, _AmbiguousUnion):
                     raise
                 if branch_name(branches[index]) != "null":
                     errors.append(error)
                 continue
             if self._changes == changes_before or candidate is not value:
+                if self._rejects_ambiguous and not is_default and candidate is value and isinstance(value, dict):
+                    self._require_one_record_type(branches[index:], value, path)
                 return self._in_branch(branches, index, inner)
             inexact = inexact or self._in_branch(branches, index, inner)
         if inexact is not None:
@@ -165,6 +175,24 @@ class AvroEncoder:
         if len(errors) == 1:
             raise errors[0]
         raise Undecodable("the value matches no branch of the union", path)
+
+    def _require_one_record_type(self, branches: list[Any], value: dict[str, Any], path: str) -> None:
+        """Reject a value of the first branch if a later record decodes to it too: ``Deleted`` must not become ``Created``."""
+        changes_before = self._changes
+        self._steps += len(branches) - 1
+        for branch in branches[1:]:
+            rival, fits = resolved(branch, self._definitions), False
+            if kind_of(rival) == "record" and len(rival["fields"]) == len(value):
+                try:
+                    self._encode(rival, value, path, is_default=False)
+                    fits = self._changes == changes_before
+                except Undecodable:
+                    if self._steps > _MAX_STEPS:
+                        raise
+                self._changes = changes_before
+            if fits:
+                names = f"{branch_name(branches[0])} and {branch_name(branch)}"
+                raise _AmbiguousUnion(f'the value fits both {names}; write it as {{"TYPE": value}}', path)
 
     def _in_branch(self, branches: list[Any], index: int, inner: _Encoded) -> _Encoded:
         rivals = _KINDS_BY_JSON_TYPE.get(type(inner.json), ()) + (("float", "double") if inner.json in _NOT_FINITE else ())
