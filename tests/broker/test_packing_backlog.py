@@ -85,7 +85,7 @@ async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(virtu
     async with living(tmp_path, storage__pack_after_ms=1000) as client:
         with monkeypatch.context() as patched:
             limit_free_space(client, patched, lambda: 1000)
-            for _ in range(5):
+            for _ in range(8):
                 await write(client, 3, 40_000)
                 clocks.pass_ms(10_000)
                 await trio.sleep(10)
@@ -93,6 +93,22 @@ async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(virtu
             assert backlog_bytes > 400_000 and is_behind and "not enough free disk space" in warning
         await trio.sleep(10)
         assert (await report())[1:] == (0, [])
+
+
+@pytest.mark.slow
+async def test_one_burst_after_a_quiet_period_is_not_reported(virtual_time, tmp_path, clocks):
+    async with living(tmp_path, storage__pack_after_ms=1000) as client:
+        await trio.sleep(45)
+        for _ in range(5):
+            await put(client, b"state", b"1")  # the segments now wait one round for an export
+            await write(client, 3, 40_000)
+        clocks.pass_ms(10_000)
+        sizes = []
+        for _ in range(10):
+            await trio.sleep(1)
+            sizes.append(client.node.cleaner.packer.backlog.size_bytes)
+            assert (await client.get("/ready"))["warnings"] == []
+        assert max(sizes) > 400_000 and sizes[-1] < 100_000
 
 
 async def test_packing_exports_the_kv_store_only_for_twice_its_size_including_the_history(virtual_time, tmp_path, clocks):

@@ -49,6 +49,11 @@ class Backlog:
             self._samples.append(size_bytes)
 
     @property
+    def min_recent_bytes(self) -> int:
+        """The smallest size in the last few intervals. A burst that is soon packed does not raise it."""
+        return min([self.size_bytes, *self._samples])
+
+    @property
     def keeps_growing(self) -> bool:
         """Whether the backlog is larger than a few intervals ago, and has not shrunk from one sample to the next."""
         samples = self._samples
