@@ -49,9 +49,9 @@ def count_again(counts, view, segment, log_starts):
     return count_retained(segment, log_starts)
 
 
-def release_as_nack(records, first, count):
+def release_as_nack(records, first, count, until_ms=0):
     for offset in range(first, first + count):
-        records.release(offset, 0)
+        records.release(offset, until_ms)
 
 
 def fault(name, target, replacement, symptom, *features):

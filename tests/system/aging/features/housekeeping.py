@@ -47,6 +47,7 @@ class Housekeeping(Feature):
         while (await self.app.metrics())["ayder_log_first_index"] < last_index - 1:
             await self.app.pass_time(1)
             await trio.sleep(12)
+        await trio.sleep(12)  # garbage collection also advances the first index, up to one round before packing does
         assert (await self.app.metrics())["ayder_log_packed_bytes"]
         await self.wait_for_metric("ayder_packing_backlog_bytes", lambda size: size < BULK_BYTES)
         assert not (await self.app.metrics())["ayder_packing_behind"]

@@ -95,6 +95,8 @@ class Queue:
     finished: set[Entry] = field(default_factory=set)
     exhausted: set[Entry] = field(default_factory=set)
     """Records whose last attempt has failed, and whose dead letters have not been seen yet."""
+    abandoned: set[Entry] = field(default_factory=set)
+    """Records whose last lease has expired. The node dead-letters them in the background."""
 
     def _is_hidden(self, entry, now):
         return max(entry.due_at, self.hidden_until.get(entry, 0)) > now
@@ -130,10 +132,14 @@ class Queue:
         for entry in self._unfinished():
             if self.attempts[entry] == MAX_ATTEMPTS and not self._is_hidden(entry, now):
                 self.fail(entry, now)
+                self.abandoned.add(entry)
+
+    def missing_dead_letters(self):
+        return {one for one in self.exhausted if not one.is_erased and one in self.topic.entries}
 
     def assert_nothing_due(self, now):
         waiting = [one for one in self._unfinished() if not one.is_erased and not self._is_hidden(one, now)]
         due = [one for one in waiting if not self._blockers(one, now)]
         assert not due, f"{self.group} did not deliver {due}"
-        lost = [one for one in self.exhausted if not one.is_erased and one in self.topic.entries]
+        lost = self.missing_dead_letters()
         assert not lost, f"{self.group} wrote no dead letter for {lost}"

@@ -5,6 +5,7 @@ import json
 from collections import Counter
 
 import pytest
+import trio
 
 from ayder.client import Conflict, Invalid, Message, NotFound, Refused
 from tests.system.aging.application import HALF_HOUR_MS, HOUR_MS, Feature
@@ -18,6 +19,8 @@ QUEUES = {"unordered": "none", "by-key": "key", "by-partition": "partition"}
 KEYS = ("ann", "bob", "cy", "dee", "")
 DELAY_S = 1800
 """Duration of every lease and delay: shorter than one step of log time, and too long for the client to renew a lease."""
+SWEEP_S = 15
+"""Time within which a queue that no worker polls must dead-letter a record whose last lease has expired."""
 
 
 class HandlerError(Exception):
@@ -197,7 +200,7 @@ class Jobs(Feature):
         is_drained = await self.run_worker(queue, is_reliable)
         await self.assert_no_owners(queue)
         if is_drained:
-            await self.collect_dead_letters()
+            await self.read_dead_letters()
             queue.assert_nothing_due(self.now)
 
     async def run_handlers(self):
@@ -364,6 +367,16 @@ class Jobs(Feature):
         await self.expect_appended([entry])
 
     async def collect_dead_letters(self):
+        """Also wait for the dead letters that are written in the background, so that none appears during the caller's step."""
+        deadline = trio.current_time() + SWEEP_S
+        await self.read_dead_letters()
+        for queue in self.queues:
+            while missing := queue.missing_dead_letters() & queue.abandoned:
+                assert trio.current_time() < deadline, f"{queue.group} wrote no dead letter for the abandoned {missing}"
+                await trio.sleep(1)
+                await self.read_dead_letters()
+
+    async def read_dead_letters(self):
         """Read the new dead letters. Each must be the only one of a record that has failed its last attempt."""
         page = await self.api("GET", f"/broker/topics/{DEAD}/records", cursor=self.dead_cursor, limit=10_000)
         self.dead_cursor = page["next_cursor"]

@@ -148,13 +148,19 @@ class Members(Feature):
 
     async def replace_a_member(self):
         nodes, name = self.app.nodes, await self.stop_a_member()
+        await self.wait_for_heartbeats()
         await self.api("POST", "/ha/membership/remove", {"node_id": name})
         nodes.lose_disk(name)
         await nodes.start_one(name)
         await self.api("POST", "/ha/membership/add", {"node_id": name})
         await nodes.settle()
+        await self.wait_for_heartbeats()
         await self.api("POST", "/ha/membership/promote", {"node_id": name})
         await self.app.check_state_hashes()
+
+    async def wait_for_heartbeats(self):
+        """The leader learns of a repair from the member's next response. Until then, it refuses changes that need the member."""
+        await trio.sleep(2 * self.app.nodes.settings["raft.heartbeat_interval_ms"] / 1000)
 
 
 class Restores(Feature):
