@@ -6,7 +6,8 @@ The release's tree is extracted from the history, and its tests run twice:
 * ``nodes``: the package stays, but ``ayder.client.testing`` starts nodes of this checkout, so the old client meets new nodes.
 
 A test that fails must be listed with a reason in ``differences.toml``, and a listed test must fail. Tests that only fail because
-they use internals are left out, by the rule in ``outcome_plugin.py``.
+they use internals are left out, by the rule in ``outcome_plugin.py``. To keep such tests running, ``differences.toml`` can
+adapt their doubles and set-up to the new internals.
 """
 
 import argparse
@@ -41,13 +42,24 @@ MAX_INTERNAL_SHARE = 0.05
 """If more tests than this are left out, a shared fixture has broken and the run proves little."""
 
 
-def run_suite(suite, arguments):
+def adapt(tree, adaptations):
+    """Replace text in the release's tests. Exit unless each text occurs exactly once in its file."""
+    for adaptation in adaptations:
+        path, old = tree / adaptation["file"], adaptation["old"]
+        source = path.read_text(encoding="utf-8")
+        if source.count(old) != 1:
+            sys.exit(f"cannot adapt {adaptation['file']}: {old!r} occurs {source.count(old)} times")
+        path.write_text(source.replace(old, adaptation["new"]), encoding="utf-8")
+
+
+def run_suite(suite, arguments, adaptations):
     """Run a suite, or what ``arguments`` select, and return the worst outcome and the report of each test."""
     with tempfile.TemporaryDirectory(prefix="ayder-previous-") as directory:
         tree = released_source(RELEASE, Path(directory), paths=(".",))
         if suite == "code":
             shutil.rmtree(tree / "ayder")
             shutil.copytree(ROOT / "ayder", tree / "ayder")
+            adapt(tree, adaptations)
         shutil.copy(HERE / "outcome_plugin.py", tree)
         paths = arguments or [str(path) for pattern in SUITES[suite] for path in sorted(tree.glob(pattern))]
         command = [sys.executable, "-m", "pytest", "-q", "-p", "outcome_plugin", "--tb=short", "--continue-on-collection-errors"]
@@ -87,7 +99,7 @@ def main():
     counts, problems = Counter(), []
     for suite in [options.suite] if options.suite else SUITES:
         listed = {test: entry["reason"] for entry in differences.get(suite, ()) for test in entry["tests"]}
-        outcomes = run_suite(suite, arguments)
+        outcomes = run_suite(suite, arguments, differences.get("adaptations", ()))
         counts.update(outcome for outcome, _ in outcomes.values())
         problems += [f"{suite}: {text}" for text in complaints(outcomes, listed, is_complete=not arguments)]
     summary = ", ".join(f"{count} {outcome}" for outcome, count in counts.most_common())

@@ -4,7 +4,7 @@ import pytest
 
 import ayder.client
 from ayder.broker import log_cleaner
-from tests.system.previous_release.__main__ import complaints
+from tests.system.previous_release.__main__ import adapt, complaints
 from tests.system.previous_release.outcome_plugin import is_internal
 
 
@@ -32,3 +32,13 @@ def test_unlisted_failures_and_outdated_entries_are_reported():
     outcomes = {"new": ("failed", ""), "known": ("failed", ""), "fixed": ("passed", ""), "fine": ("passed", "")}
     reported = complaints(outcomes, {"known", "fixed", "gone"}, is_complete=True)
     assert [text.split()[0] for text in reported] == ["new", "fixed", "gone"]
+
+
+def test_an_adaptation_must_match_exactly_once(tmp_path):
+    path = tmp_path / "double.py"
+    path.write_text("once twice twice")
+    for old in ("never", "twice"):
+        with pytest.raises(SystemExit, match="cannot adapt"):
+            adapt(tmp_path, [{"file": path.name, "old": old, "new": "changed"}])
+    adapt(tmp_path, [{"file": path.name, "old": "once", "new": "changed"}])
+    assert path.read_text() == "changed twice twice"
