@@ -239,6 +239,13 @@ def test_a_late_field_does_not_replace_the_key_in_a_filter(pipe):
 
 
 @pytest.mark.slow
+def test_a_reference_record_that_cannot_be_checked_is_not_rounded(pipe, ayder):
+    ayder.topic(f"{pipe.name}_rates").send(b'{"n":1,"rate":1.000000000000000001,"other":1e99999999999999999999}')
+    pipe.send({"n": 1})
+    with pytest.raises(Invalid, match=r"_rates.*cannot be checked"):
+        pipe.run("select rate from SRC join SRC_rates using (n)")
+
+
 def test_an_inexact_value_of_a_reference_topic_is_not_passed_on(pipe, ayder):
     ayder.topic(f"{pipe.name}_rates").send(b'{"n":1,"rate":1.000000000000000001}')
     pipe.send({"n": 1})

@@ -105,8 +105,11 @@ class Statement:
             rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
             while values := [value for (value,) in rows.fetchmany(10_000)]:
                 for index in to_inspect(types, values):
-                    with suppress(Misfit):
+                    try:
                         inexact |= Inspection(types.fields, values[index]).inexact
+                    except Misfit as misfit:
+                        text = f"a record of topic {copy.name!r} cannot be checked for values that SQL would change: {misfit}"
+                        raise Invalid(text, code="invalid_sql") from None
         return inexact
 
     def bind(self, types: ColumnTypes) -> Plan[None]:
