@@ -35,7 +35,7 @@ from ayder.model.runs import DIGEST_BYTES, TIMESTAMPS, Run, encode_run
 BUFFER_RECORDS: Final = 256
 BUFFER_BYTES: Final = 64 << 10
 _COMPACT_AT: Final = 1024
-"""The buffer list is compacted once this many dropped buffers have accumulated at its front."""
+"""The buffer list is compacted once this many dropped buffers have accumulated at its start."""
 _RELEASED_KEYS: Final = 1024
 """Maximum number of idempotency keys that one sweep frees per partition."""
 

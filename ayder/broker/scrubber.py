@@ -48,7 +48,7 @@ class Scrubber:
 
     def __attrs_post_init__(self) -> None:
         self._listed_damage: Mapping[str, Damage] = {}
-        """What was known when the files were listed. A later finding may be about a newer file with the same name."""
+        """The known damage when the files were listed. A later finding may be about a newer file with the same name."""
         self.bytes_read = 0
         self.last_pass_ms = 0
         """Unix time in milliseconds at which the last complete pass ended, or 0 if none has."""

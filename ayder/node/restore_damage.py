@@ -61,8 +61,8 @@ def remove_damage(
             found = survey(segment, log_starts, view)
             damaged += found.lost
             report.append(f"rewrote a damaged segment: {problems[0]}")
-            is_packed, mended = segment.trailer.packed, found.with_copies(found.placeholders())
-            write_body = partial(mended.write_body, is_packed=is_packed, mask=Mask(image.erasures), packing=Packing())
+            is_packed, fixed = segment.trailer.packed, found.with_copies(found.placeholders())
+            write_body = partial(fixed.write_body, is_packed=is_packed, mask=Mask(image.erasures), packing=Packing())
             rewritten.append(path := f"{log}/{segment.name}")
             write_segment(
                 REAL_FILES, path + TEMPORARY_SUFFIX, [segment], found.ends, write_body, is_packed=is_packed, preallocate=0

@@ -37,7 +37,7 @@ class Findings:
     report: list[str] = attrs.field(factory=list)
     damages: list[str] = attrs.field(factory=list)
     segment_damages: list[str] = attrs.field(factory=list)
-    """Those ``damages`` of a backup that are within one sealed segment, which a restore may be able to remove."""
+    """The ``damages`` of a backup that are within one sealed segment, which a restore may be able to remove."""
 
 
 def verify(path: str) -> Findings:

@@ -52,7 +52,7 @@ _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
 """Pause, in seconds, after scanning ``_PAUSE_BYTES``. Hashing keys holds the GIL, so the event loop needs these pauses."""
 _Described = tuple[BackupPart, FilePieces]
-"""What a snapshot manifest says about one file: its name, size and checksum, and the pieces that hold its contents."""
+"""One file in a snapshot manifest: its name, size and checksum, and the pieces that hold its contents."""
 
 
 class ErasurePass:

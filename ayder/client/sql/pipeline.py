@@ -97,7 +97,7 @@ class Pipeline:
         self._needs_encoding = False
         """Whether the output topic rejects JSON."""
         self._interval = (policy.now(), self._totals)
-        """When the share of dead letters was last judged, and the totals at that time."""
+        """When the share of dead letters was last checked, and the totals at that time."""
         self._options = options
         self._blobs = [name for name in MAY_BE_BINARY if options.types.get(name, "").upper() == "BLOB"]
         self._declared = {name: kind for name, kind in options.types.items() if name not in self._blobs}
