@@ -48,6 +48,7 @@ async function settle(action, receipt, reason) {
 
 /** @param {{receipt: string, value_b64: string}} message */
 async function run({ receipt, value_b64 }) {
+  console.error("job started");
   const job = new AbortController();
   const extending = keepLease(receipt, job);
   try {

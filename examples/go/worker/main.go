@@ -68,6 +68,7 @@ func (q queue) keepLease(ctx context.Context, j job) {
 }
 
 func (q queue) run(j job) {
+	log.Print("job started")
 	ctx, cancel := context.WithCancel(context.Background())
 	go func() {
 		q.keepLease(ctx, j)

@@ -110,6 +110,11 @@ def output(process, text=b""):
     return printed
 
 
+def wait_until_working(worker):
+    """Only the worker can tell: the queue shows a job as leased while the response is still on its way."""
+    assert any(b"job started" in line for line in worker.stderr)
+
+
 def test_every_record_is_stored_once_and_processed_despite_a_failover(cluster, start, topic):
     values = [b"%d \x00\xff" % number for number in range(100)]
     leader_first = ",".join(reversed(urls(cluster)))
@@ -156,10 +161,11 @@ def test_a_permanent_error_ends_the_programs(start, topic):
 
 
 def test_a_stopped_worker_finishes_its_job_and_takes_no_other(cluster, start, topic):
-    output(start("producer", topic), b"tea\nmilk")
-    worker = start("worker", topic, "g", WORK_MS="4000")
-    wait_for(lambda: first_job(cluster, topic).get("state") == "leased")
+    output(start("producer", topic), b"tea")
+    worker = start("worker", topic, "g", WORK_MS="2000")
+    wait_until_working(worker)
     worker.terminate()
+    output(start("producer", topic), b"milk")
     assert output(worker) == b"tea\n"
     jobs = call(cluster, "GET", f"/broker/queue/{topic}/g/jobs")["jobs"]
     assert [(job["preview"], job["attempt"]) for job in jobs] == [("milk", 0)]
@@ -168,7 +174,7 @@ def test_a_stopped_worker_finishes_its_job_and_takes_no_other(cluster, start, to
 def test_a_lease_is_extended_through_a_failover_and_losing_it_cancels_the_job(cluster, start, topic):
     output(start("producer", topic), b"tea")
     worker = start("worker", topic, "g", LEASE_MS="1500", WORK_MS="3600000")
-    wait_for(lambda: first_job(cluster, topic).get("state") == "leased")
+    wait_until_working(worker)
     cluster.kill(cluster.wait_leader())
     remaining = []
 
