@@ -60,15 +60,13 @@ _SMALL_RUN_RECORDS = 100
 _TIME_BYTES = 8
 
 
+@attrs.define(eq=False, repr=False)
 class Slice:
     """Records ``first`` to ``last - 1`` of a run."""
 
-    __slots__ = ("cached", "first", "last")
-
-    def __init__(self, cached: CachedRun, first: int, last: int) -> None:
-        self.cached = cached
-        self.first = first
-        self.last = last
+    cached: CachedRun
+    first: int
+    last: int
 
     @property
     def weight(self) -> int:
@@ -126,15 +124,13 @@ class Read(NamedTuple):
     max_bytes: int
 
 
+@attrs.define(eq=False, repr=False)
 class HeldRuns:
     """The runs that one read request has found so far, kept in case the caches evict them."""
 
-    __slots__ = ("_runs", "loads")
-
-    def __init__(self) -> None:
-        self._runs: dict[int, list[CachedRun]] = {}
-        self.loads = 0
-        """Number of disk reads whose results are held."""
+    _runs: dict[int, list[CachedRun]] = attrs.Factory(dict)
+    loads: int = 0
+    """Number of disk reads whose results are held."""
 
     def add(self, uid: int, runs: list[CachedRun]) -> None:
         """Hold batches of records of the partition ``uid``. They may overlap those that are already held."""

@@ -18,6 +18,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.broker.queues.delays import requested_delivery
@@ -38,17 +39,17 @@ _REPEAT_MS: Final = 10_000
 """Minimum time between two searches for the same clock correction. They are repeated only below feature level 4."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class DelaySearch(ABC):
     """Searches ranges of the records that a queue has read, one page at a time."""
 
-    def __init__(
-        self, state: StateMachine, driver: Driver, fetcher: Fetcher, queue: Queue, shared: Mapping[int, SharedPartition]
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._fetcher = fetcher
-        self._queue = queue
-        self._shared = shared
+    _state: StateMachine
+    _driver: Driver
+    _fetcher: Fetcher
+    _queue: Queue
+    _shared: Mapping[int, SharedPartition]
+
+    def __attrs_post_init__(self) -> None:
         self._lock = trio.Lock()
         self._unsearched: dict[int, range] = {}
         """The offsets that remain to be searched, by partition uid."""
@@ -114,10 +115,8 @@ class DelaySearch(ABC):
 class ErasedDelays(DelaySearch):
     """Ends the delays of the records that an ordered queue had read before they were erased."""
 
-    def __init__(
-        self, state: StateMachine, driver: Driver, fetcher: Fetcher, queue: Queue, shared: Mapping[int, SharedPartition]
-    ) -> None:
-        super().__init__(state, driver, fetcher, queue, shared)
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
         self._erasure_index = 0
         self._leased: set[tuple[int, int]] = set()
         """Erased records that a worker holds and may still nack with a delay, as (partition uid, offset)."""

@@ -149,14 +149,12 @@ class Settlement(OpWaiter, Protocol):
         """The acknowledgements as queue operations, one for each lease."""
 
 
+@attrs.define(eq=False, repr=False)
 class AckAndReceiveWaiter:
     """Splits the outcomes of a combined request between its acknowledgements and its leases. Implements ``OpWaiter``."""
 
-    __slots__ = ("_batch", "_settlement")
-
-    def __init__(self, settlement: Settlement, batch: LeasedBatch) -> None:
-        self._settlement = settlement
-        self._batch = batch
+    _settlement: Settlement
+    _batch: LeasedBatch
 
     def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
         count = len(self._settlement.ops)

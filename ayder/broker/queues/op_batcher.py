@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
+import attrs
+
 from ayder.broker.pending_block import PendingBlock
 from ayder.broker.proposals import Proposals
 from ayder.broker.proposer import Proposer
@@ -63,21 +65,19 @@ class SingleRecordWaiter(Protocol):
         """Called once for each operation that was not applied or whose outcome is unknown. The error code says which."""
 
 
+@attrs.define(eq=False, repr=False)
 class _MergedOp:
     """An operation on consecutive records that grows by one record for each worker that joins it."""
 
-    __slots__ = ("at", "first", "lease", "ms", "number", "partition", "waiters")
-
-    def __init__(self, number: int, at: int, partition: int, first: int, lease: int, ms: int) -> None:
-        self.number = number
-        """Index of the operation's outcome in the command's result."""
-        self.at = at
-        """Byte position of the operation in the command's body."""
-        self.partition = partition
-        self.first = first
-        self.lease = lease
-        self.ms = ms
-        self.waiters: list[SingleRecordWaiter] = []
+    number: int
+    """Index of the operation's outcome in the command's result."""
+    at: int
+    """Byte position of the operation in the command's body."""
+    partition: int
+    first: int
+    lease: int
+    ms: int
+    waiters: list[SingleRecordWaiter] = attrs.Factory(list)
 
 
 class _Command:
@@ -138,17 +138,15 @@ class _Command:
             self.callbacks.fail(waiter.failed, error)
 
 
+@attrs.define(eq=False, repr=False)
 class OpBatcher:
     """Batches one queue's operations into log commands."""
 
-    __slots__ = ("_block", "_open", "_proposals", "_proposer", "_queue_id")
-
-    def __init__(self, proposals: Proposals, proposer: Proposer, queue_id: int) -> None:
-        self._proposals = proposals
-        self._proposer = proposer
-        self._queue_id = queue_id
-        self._open: _Command | None = None
-        self._block: PendingBlock | None = None
+    _proposals: Proposals
+    _proposer: Proposer
+    _queue_id: int
+    _open: _Command | None = None
+    _block: PendingBlock | None = None
 
     def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> bool:
         """Submit operations, and return whether they started a new command. If this raises ``AyderError``, none was submitted."""

@@ -22,6 +22,8 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Final
 
+import attrs
+
 from ayder.broker.queues.delays import Delivery
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.queues import Queue
@@ -89,29 +91,25 @@ def _end(ends: Sequence[int], number: int) -> int:
     return ends[number] if number < len(ends) else 0
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class SharedPartition:
     """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
 
     Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
     """
 
-    def __init__(
-        self,
-        records: InFlightRecords,
-        partition: int,
-        on_available: Callable[[], None],
-        others: CrossPartitionOrder | None = None,
-    ) -> None:
-        self.records = records
+    records: InFlightRecords
+    _partition: int
+    _on_available: Callable[[], None]
+    _others: CrossPartitionOrder | None = None
+
+    def __attrs_post_init__(self) -> None:
         self.examined = 0
         """Total number of records that were examined for redelivery but were not available."""
-        self._others = others
-        self.next_unread = records.frontier
+        self.next_unread = self.records.frontier
         """The first offset that has not been offered to any worker."""
         self.prefetched_to = 0
         """The highest offset at which a prefetch has been considered."""
-        self._partition = partition
-        self._on_available = on_available
         self._heap: list[tuple[int, int, int, bool]] = []
         """Record ranges by due time: (due log time, first offset, count, requeue).
 
@@ -130,8 +128,8 @@ class SharedPartition:
         """Maps an offset to the offset of the next record with the same key."""
         self._scanned_to = 0
         """Offset at which the initial scan of the in-flight records continues."""
-        self.is_complete = not records.row_groups
-        records.watcher = self
+        self.is_complete = not self.records.row_groups
+        self.records.watcher = self
 
     def scan_more(self) -> None:
         """Continue the initial scan of the in-flight records, and set ``is_complete`` when it is done.
