@@ -89,8 +89,7 @@ class GroupLag:
         for start in range(0, len(uids), _UIDS_AT_ONCE):
             for topic_id in map(topic_of, uids[start : start + _UIDS_AT_ONCE]):
                 counts[topic_id] = counts.get(topic_id, 0) + 1
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         return counts
 
     def unprocessed(self, group: str, partition: Partition, committed_offset: int) -> int:
@@ -126,15 +125,13 @@ class GroupLag:
         pending, places, time_slice = [lag for lag in lags if lag.oldest], set[Place](), TimeSlice()
         for lag in pending:
             places.update(lag.oldest)
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         times = await append_times(self._store.find_run, places)
         now_ms = self._driver.clock_ms()
         for lag in pending:
             lag.ms = max(lag.ms, now_ms - min(times.get(place, now_ms) for place in lag.oldest))
             lag.oldest = []
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], Lag], Lag | None]:
         """Return the lag of up to ``limit`` (group, topic) pairs, and the total for all others or ``None`` if there are none."""
@@ -178,8 +175,7 @@ class GroupLag:
             topic = self._state.catalogue.by_id.get(topic_id)
             if topic is not None:
                 lags[topic.name] = self.measure(group, topic, self._live_partitions(topic))
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         return lags
 
     def _live_partitions(self, topic: Topic) -> Sequence[Partition]:

@@ -110,8 +110,7 @@ class KeySearch:
             if page.start_offset > result.next_offset or page.is_empty:
                 break  # retention deleted the next records; the next read reports the gap
             result.next_offset, result.high_watermark = self._add_matches(page, result.slices), page.high_watermark
-            if self._time_slice.is_over:
-                await self._time_slice.next()
+            await self._time_slice.next_if_over()
         return result
 
     async def in_topic(self, partitions: Sequence[Partition], position: TopicPosition) -> TopicPage:

@@ -14,7 +14,7 @@ SLICE_S: Final = 0.002
 
 
 class TimeSlice:
-    """A time budget for a loop on the event loop. Run ``if time_slice.is_over: await time_slice.next()`` for each item."""
+    """A time budget for a loop on the event loop. Run ``await time_slice.next_if_over()`` for each item."""
 
     __slots__ = ("_ends",)
 
@@ -29,3 +29,7 @@ class TimeSlice:
         """Let other tasks run, then begin a new slice."""
         await trio.lowlevel.checkpoint()
         self._ends = time.perf_counter() + SLICE_S
+
+    async def next_if_over(self) -> None:
+        if self.is_over:
+            await self.next()

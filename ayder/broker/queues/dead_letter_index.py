@@ -125,8 +125,7 @@ class DeadLetterIndex:
         for partition, index in zip(dead.partitions, indexes, strict=False):
             for offsets in self._pending(queue, dead, partition, index.by_queue.get((topic.name, queue.group)), 0):
                 total += len(offsets)
-                if time_slice.is_over:
-                    await time_slice.next()
+                await time_slice.next_if_over()
         return total
 
     async def page(self, queue: Queue, topic: Topic, dead: Topic, start: Position, limit: int) -> list[Position]:
@@ -140,8 +139,7 @@ class DeadLetterIndex:
                 positions += [Position(number, offset) for offset in offsets[: limit - len(positions)]]
                 if len(positions) == limit:
                     return positions
-                if time_slice.is_over:
-                    await time_slice.next()
+                await time_slice.next_if_over()
         return positions
 
     async def locate(
@@ -160,8 +158,7 @@ class DeadLetterIndex:
                 for offset, original in letters.copies_of(originals):
                     if all(reader.in_flight[uid].unfinished_among([offset]) for reader in readers):
                         located[Position(number, offset)] = original
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         return located
 
     def _readers(self, queue: Queue, dead: Topic, *, include_acknowledged: bool = False) -> list[Queue]:
@@ -202,7 +199,6 @@ class DeadLetterIndex:
                 page = await self._fetcher.fetch(partition, index.read_to, _PAGE_RECORDS, _PAGE_BYTES)
                 index.add(page)
                 budget -= page.count
-                if time_slice.is_over:
-                    await time_slice.next()
+                await time_slice.next_if_over()
             indexes.append(index)
         return indexes

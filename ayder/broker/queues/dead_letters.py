@@ -249,8 +249,7 @@ class DeadLetterWriter:
             count = len(target.partitions)
             number = partition_for_key(letter.key, count) if letter.key else letter.partition % count
             records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
-            if time_slice.is_over:  # hashing a long key takes half a millisecond
-                await time_slice.next()
+            await time_slice.next_if_over()  # hashing a long key takes half a millisecond
         return records
 
     async def move_to_origin(self, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
@@ -278,8 +277,7 @@ class DeadLetterWriter:
             else:
                 number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
             records.append((number, Record(letter.value, letter.key, headers, letter.timestamp_ms)))
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         count = await self.count_accepted(queue, chosen, target)
         return await self._move(queue, chosen[:count], QueueOpKind.ACK, target, records[:count]) if count else 0
 

@@ -134,8 +134,7 @@ class QueueMonitor:
             time_slice = TimeSlice()
             for _ in range(min(_QUEUES_PER_INTERVAL, self._rotation_length())):
                 self._examine_next()
-                if time_slice.is_over:
-                    await time_slice.next()
+                await time_slice.next_if_over()
 
     def problems(self, queue: Queue, stats: QueueStats | None = None) -> list[Problem]:
         """Return a queue's problems. Those that depend on the ages of its records need ``stats``."""

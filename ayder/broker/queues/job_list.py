@@ -149,8 +149,7 @@ class UnfinishedJobs:
                     counts.update(state_name(state, self._now_ms) for state in states)
                 else:
                     counts[DELAYED] += len(rows.offsets)
-                if self._time_slice.is_over:
-                    await self._time_slice.next()
+                await self._time_slice.next_if_over()
         return dict(counts)
 
     async def _search(self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState]) -> int | None:
@@ -171,8 +170,7 @@ class UnfinishedJobs:
                 offset = await self._search_unread(partition, offset, limit, matches)
             else:
                 offset = self._search_row_group(rows, offset, limit, matches)
-            if self._time_slice.is_over:
-                await self._time_slice.next()
+            await self._time_slice.next_if_over()
 
     def _may_match(self, rows: RowGroup) -> bool:
         if self._wanted == WAITING:

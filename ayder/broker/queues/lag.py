@@ -137,8 +137,7 @@ class QueueLag:
         time_slice, parts = TimeSlice(), list[_PartitionLag]()
         for queue in queues:
             parts += await self._unfinished_partitions(queue, time_slice)
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         if unscanned := [part for part in parts if part.needs_scan()]:
             await trio.to_thread.run_sync(_Scanner(self._store, self._correction_ms).scan_all, unscanned)
         places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
@@ -152,8 +151,7 @@ class QueueLag:
             ages[part.queue] = QueueAges(oldest_ms, max(lag_ms, now_ms - first_due_ms))
             if part.scan is not None:
                 self._scans.setdefault(part.queue.queue_id, {})[part.uid] = part.scan
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         for deleted in self._scans.keys() - self._state.queues.by_id.keys():
             del self._scans[deleted]
         return ages
@@ -189,8 +187,7 @@ async def _note_due_records(part: _PartitionLag, now_ms: int, time_slice: TimeSl
         if rows.has_expired(now_ms):
             while passed_over:
                 keys.update(passed_over.pop().keys or ())
-                if time_slice.is_over:
-                    await time_slice.next()
+                await time_slice.next_if_over()
             has_due = False
             for offset, until_ms, key in zip(rows.offsets, rows.until, rows.keys or repeat(0), strict=False):
                 if until_ms <= now_ms and not (key and key in keys):
@@ -202,8 +199,7 @@ async def _note_due_records(part: _PartitionLag, now_ms: int, time_slice: TimeSl
                 return
         elif rows.keys is not None:
             passed_over.append(rows)  # its keys matter only if a later row group has due records
-        if time_slice.is_over:
-            await time_slice.next()
+        await time_slice.next_if_over()
 
 
 class _Scanner:

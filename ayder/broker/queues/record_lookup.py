@@ -35,6 +35,5 @@ async def look_up(
             if record.offset < first + count and not is_erased:
                 results[record.offset] = convert(record, time_ms)
         at += min(count, max(1, page.next_offset - first))
-        if time_slice.is_over:
-            await time_slice.next()
+        await time_slice.next_if_over()
     return results

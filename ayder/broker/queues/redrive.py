@@ -194,8 +194,7 @@ class _Redrive:
                 if self._skipped >= _MAX_SKIPPED:
                     return False
                 await self._read_page(number)
-                if self._time_slice.is_over:
-                    await self._time_slice.next()
+                await self._time_slice.next_if_over()
         return True
 
     async def _read_page(self, number: int) -> None:

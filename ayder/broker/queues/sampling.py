@@ -79,8 +79,7 @@ class QueueSampler:
             leases = _estimate_lease_starts(queue, last, now_ms)
             sampled = SampledQueue(stats, now_ms - min(leases.values(), default=now_ms))
             self._measured[queue.queue_id] = _Measured(sampled, now_ms, leases)
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
 
     async def _total(self, queues: list[Queue]) -> SampledQueue:
         """Return the sums of the counts and the greatest ages. Paused queues do not contribute to the lag."""
@@ -93,8 +92,7 @@ class QueueSampler:
                 oldest_ms = max(oldest_ms, stats.oldest_ms or 0)
                 if not queue.is_paused:
                     lag_ms, lease_ms = max(lag_ms, stats.lag_ms), max(lease_ms, measured.sampled.lease_ms)
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         return SampledQueue(QueueStats(ready, in_flight, delayed, self._dead, self._removed, oldest_ms, lag_ms=lag_ms), lease_ms)
 
 

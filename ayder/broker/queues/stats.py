@@ -60,8 +60,7 @@ async def queue_stats(state: StateMachine, lag: QueueLag, queues: Sequence[Queue
         stats[queue] = QueueStats(
             ready, leased, size - leased, queue.dead, queue.removed, ages.oldest_ms, queue.is_paused, ages.lag_ms
         )
-        if time_slice.is_over:
-            await time_slice.next()
+        await time_slice.next_if_over()
     return stats
 
 
@@ -75,8 +74,7 @@ async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[t
         for due in _due_offsets(list(records.row_groups), now_ms, in_order=queue.settings.order == BY_PARTITION):
             count += len(due)
             first.update((partition_of(uid), offset) for offset in due[: limit - len(first)])
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
     return count, first
 
 

@@ -89,6 +89,5 @@ class QueueSweeper:
                             unfinished.append(queue)
                     except AyderError as error:  # such as a full disk or a lost election, which have their own warnings
                         logger.debug("cannot sweep a queue; will retry", extra={"group": queue.group, "reason": error.message})
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         return unfinished

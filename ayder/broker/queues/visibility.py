@@ -135,8 +135,7 @@ class VisibilityCounter:
                 counts.visible -= leased + delayed
                 counts.leased += leased
                 counts.delayed += delayed
-                if time_slice.is_over:
-                    await time_slice.next()
+                await time_slice.next_if_over()
         counts.visible = max(0, counts.visible)
         return counts
 
@@ -157,6 +156,5 @@ class VisibilityCounter:
             if unread.read_to == start:  # otherwise a concurrent count has read the page
                 unread.add(page, queue.group, self._now_ms())
             budget -= page_bytes(page)
-            if time_slice.is_over:
-                await time_slice.next()
+            await time_slice.next_if_over()
         return unread
