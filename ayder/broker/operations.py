@@ -17,7 +17,7 @@ from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.kv.backend import KvDamaged
 from ayder.model.commands import QUEUE_OPS, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, ReceiptRange, encode_op
 from ayder.model.records import partition_uid
 
 ANY: Final = -2
@@ -26,9 +26,6 @@ NOTHING: Final = -1
 """Expected offset that matches only if the group has not committed one."""
 _SETTLED: Final = "settled"
 """Marks the conflict identifier of a queue's acks and nacks. They conflict with a commit for the group, not with each other."""
-
-_Ranges = tuple[tuple[int, int, int, int], ...]
-"""Ranges of consecutive records under one lease, as (partition, first offset, count, lease)."""
 
 
 class TransactionView:
@@ -251,20 +248,20 @@ class Settle:
     queue: Queue
     kind: QueueOpKind
     """``ACK`` or ``NACK``."""
-    ranges: _Ranges
+    ranges: tuple[ReceiptRange, ...]
     delay_ms: int = 0
     """Delay before nacked records are redelivered."""
-    exhausted: _Ranges = ()
+    exhausted: tuple[ReceiptRange, ...] = ()
     """Record ranges that are nacked on their last attempt. The transaction appends a dead letter for each record."""
     into: tuple[int, ...] = ()
     """Uids of the dead-letter partitions, which must still exist."""
-    erased: _Ranges = ()
+    erased: tuple[ReceiptRange, ...] = ()
     """Ranges of erased records that are nacked on their last attempt. They are acknowledged, and get no dead letters."""
     notes: tuple[QueueOp, ...] = ()
     """The operations that store the reason for a nack."""
 
     @property
-    def held(self) -> _Ranges:
+    def held(self) -> tuple[ReceiptRange, ...]:
         """All ranges whose leases must still be held."""
         return self.ranges + self.exhausted + self.erased
 

@@ -26,6 +26,7 @@ from ayder.broker.rocket_memory import BUFFER_OVERHEAD_BYTES, VALUE_OVERHEAD_BYT
 from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.key_limits import KeyLimits
 from ayder.broker.state.key_window import KEY_BYTES, RUN_BYTES, CompactWindow
+from ayder.broker.state.machine import key_reused_error
 from ayder.broker.state.partition import Partition, Seen
 from ayder.model.commands import Retention
 from ayder.model.errors import AyderError, ErrorCode
@@ -218,15 +219,13 @@ class RocketPartition(Partition):
         if self._key_charge and self.window.release(now_ms, _RELEASED_KEYS):
             self._settle_key_charge()
         if self.ttl_ms and self.log_start_offset < self.next_offset:
-            self._trim_to(self.offset_at_time(now_ms - self.ttl_ms))
+            self.delete_before(self.offset_at_time(now_ms - self.ttl_ms))
         if self.max_bytes and self.retained_bytes > self.max_bytes:
             self._keep_within(self.max_bytes)
 
     def delete_before(self, offset: int) -> tuple[int, int]:
         """Drop the records before ``offset`` and return their count and their size in bytes (values and keys)."""
-        return self._trim_to(min(offset, self.next_offset))
-
-    def _trim_to(self, offset: int) -> tuple[int, int]:
+        offset = min(offset, self.next_offset)
         if offset <= self.log_start_offset:
             return 0, 0
         return self._drop(offset, self._bytes_until(offset))
@@ -283,8 +282,7 @@ class RocketPartition(Partition):
         buffer = self.find(offset)
         assert buffer is not None, offset
         at = offset - buffer.base_offset
-        times = buffer.run.timestamps(at, at + 1) if buffer.stamped else None
-        return buffer.last_ms if times is None else times[0] - buffer.correction_ms
+        return buffer.log_times_of(at, at + 1)[0]
 
     def offset_at_time(self, time_ms: int) -> int:
         """Return the first offset that arrived at or after log time ``time_ms``, or ``next_offset`` if there is none."""
@@ -446,10 +444,6 @@ class RocketTopic:
         for partition in self.partitions:
             partition.end()
 
-    def correct_timestamps(self, correction_ms: int) -> None:
-        for partition in self.partitions:
-            partition.correct_timestamps(correction_ms)
-
     def set_retention(self, retention_of: Callable[[int], Retention]) -> None:
         """Set the policy of each partition, by number; it is enforced at the next append or ``expire``."""
         for number, partition in enumerate(self.partitions):
@@ -459,11 +453,6 @@ class RocketTopic:
 
 def _duplicate_result(first: Seen, digest: bytes, runs: Sequence[tuple[int, bytes]]) -> AppendResult:
     if first.digest != digest or len(first.parts) != len(runs):
-        raise AyderError(
-            ErrorCode.IDEMPOTENCY_KEY_REUSED,
-            "this idempotency key was already used with a different body; nothing was written, and the original write "
-            "is unchanged",
-            offset=first.base_offset,
-        )
+        raise key_reused_error(first)
     parts = zip((number for number, _ in runs), first.parts, strict=True)
     return AppendResult(tuple((number, base, count) for number, (base, count) in parts), True)

@@ -132,7 +132,8 @@ class RocketTopics:
     def _follow_state(self, live: RocketTopic, topic: Topic) -> None:
         live.grow(len(topic.partitions))
         live.set_retention(lambda number: self._state.catalogue.effective_retention(topic, number))
-        live.correct_timestamps(self._state.timestamps.correction_ms)
+        for partition in live.partitions:
+            partition.correct_timestamps(self._state.timestamps.correction_ms)
 
     def committed(self) -> ConsumerGroups:
         """Return the offsets committed in memory-only topics, after discarding those of earlier terms and deleted topics."""

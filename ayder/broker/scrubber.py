@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 
 import attrs
 import trio
@@ -102,7 +102,7 @@ class Scrubber:
     async def _verify(self, file: Scrub) -> None:
         steps = file.steps()
         try:
-            while (read := await trio.to_thread.run_sync(_step, steps)) is not None:
+            while (read := await trio.to_thread.run_sync(lambda: next(steps, None))) is not None:
                 self.bytes_read += read
                 await self._pause(read)
         except CorruptLog as damage:
@@ -125,7 +125,3 @@ class Scrubber:
             if not self._busy():
                 return
             await trio.sleep(_BUSY_PAUSE_S)
-
-
-def _step(steps: Iterator[int]) -> int | None:
-    return next(steps, None)

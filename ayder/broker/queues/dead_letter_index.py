@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -63,7 +64,7 @@ class _Letters:
 class _PartitionIndex:
     """The dead letters of one partition before the offset ``read_to``, by original topic and group."""
 
-    by_queue: dict[tuple[str, str], _Letters] = attrs.Factory(dict)
+    by_queue: defaultdict[tuple[str, str], _Letters] = attrs.Factory(lambda: defaultdict(_Letters))
     log_start: int = 0
     read_to: int = 0
 
@@ -71,9 +72,7 @@ class _PartitionIndex:
         for letter in leased_records(page, 0):
             origin = letter.origin
             if letter.offset >= self.read_to and TOPIC in origin and GROUP in origin:  # two requests may read the same page
-                letters = self.by_queue.get((origin[TOPIC], origin[GROUP]))
-                if letters is None:
-                    letters = self.by_queue[origin[TOPIC], origin[GROUP]] = _Letters()
+                letters = self.by_queue[origin[TOPIC], origin[GROUP]]
                 letters.offsets.append(letter.offset)
                 letters.original_partitions.append(letter.number(PARTITION) & 0xFFFFFFFF)
                 letters.original_offsets.append(letter.number(OFFSET))

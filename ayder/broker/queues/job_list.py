@@ -249,9 +249,7 @@ async def dead_job(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic
         return None
 
     def if_own(letter: LeasedRecord, timestamp_ms: int) -> ListedJob | None:
-        is_newer = dead.created_index > topic.created_index  # otherwise it may hold jobs of a deleted topic with the same name
-        is_own = is_newer or letter.number(dead_letters.TOPIC_CREATED) == topic.created_index
-        return _dead_job(letter, timestamp_ms) if is_own else None
+        return _dead_job(letter, timestamp_ms) if letter.came_from(topic, dead) else None
 
     for number, offset in await index.locate(queue, topic, dead, {position}, include_acknowledged=False):
         if job := (await look_up(fetcher, dead.partitions[number], [offset], if_own)).get(offset):

@@ -194,7 +194,7 @@ def has_headers(page: Page) -> bool:
 
 def page_bytes(page: Page) -> int:
     """Return the size in bytes of the values, keys and headers in ``page``."""
-    return sum(piece.cached.run.weight_until(piece.last) - piece.cached.run.weight_until(piece.first) for piece in page.slices)
+    return sum(piece.weight for piece in page.slices)
 
 
 def deliveries(page: Page, correction_ms: int, records: InFlightRecords | None = None) -> Iterator[Delivery]:

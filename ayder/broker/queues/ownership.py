@@ -40,7 +40,7 @@ class Ownership:
         self._assigning: dict[int, str] = {}
         """The next owner of each partition whose assignment has been proposed but not applied."""
         assigned = {number: owner for number, owner in self._owners().items() if owner}
-        self._assignor = PartitionAssignor(assigned, self._driver.clock_ms())
+        self.assignor = PartitionAssignor(assigned, self._driver.clock_ms())
 
     def _owners(self) -> dict[int, str]:
         return {partition_of(uid): records.owner for uid, records in self._queue.in_flight.items()} | self._assigning
@@ -50,18 +50,14 @@ class Ownership:
 
     def may_read(self, worker: str, number: int) -> bool:
         is_owner = self._partition(number).records.owner == worker
-        return is_owner and number not in self._assigning and self._assignor.may_read(worker, number)
-
-    def next_change_ms(self) -> int | None:
-        """Return the log time at which the next worker becomes inactive unless it sends another request."""
-        return self._assignor.next_change_ms()
+        return is_owner and number not in self._assigning and self.assignor.may_read(worker, number)
 
     async def claim(self, worker: str, lease_ms: int) -> None:
         """Count ``worker`` as active and assign it its share of the partitions. Raises ``AyderError``."""
         while True:  # more partitions may become free while an assignment is being committed
             now_ms = self._driver.clock_ms()
-            self._assignor.mark_active(worker, now_ms + max(lease_ms, _MIN_ACTIVE_MS))
-            numbers = self._assignor.claims(worker, self._owners(), now_ms, self._is_busy)
+            self.assignor.mark_active(worker, now_ms + max(lease_ms, _MIN_ACTIVE_MS))
+            numbers = self.assignor.claims(worker, self._owners(), now_ms, self._is_busy)
             if not numbers:
                 return
             await self._assign(numbers, worker)
@@ -69,7 +65,7 @@ class Ownership:
 
     def forget(self, worker: str) -> None:
         """Count ``worker`` as inactive, so that others take its partitions as soon as it holds no leases on them."""
-        self._assignor.forget(worker)
+        self.assignor.forget(worker)
         self._wake()
 
     async def resign(self, worker: str) -> None:

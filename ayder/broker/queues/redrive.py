@@ -35,7 +35,7 @@ from ayder.broker.queues.dead_letters import (
 )
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.last_attempts import submit_and_wait
-from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.in_flight import FINISHED
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
@@ -208,7 +208,8 @@ class _Redrive:
         page = await self._fetcher.fetch(partition, start, min(self._page_records, end - start), _BATCH_BYTES)
         self._read_to[number] = min(page.next_offset, end)
         unread = list[tuple[int, bool]]()
-        for letter, log_time_ms in zip(leased_records(page, 0), _log_times(page), strict=True):
+        log_times = [time_ms for piece in page.slices for time_ms in piece.cached.log_times_of(piece.first, piece.last)]
+        for letter, log_time_ms in zip(leased_records(page, 0), log_times, strict=True):
             if letter.offset >= end or records.refusal(letter.offset, 0) == FINISHED:
                 continue
             self._result.looked_at += 1
@@ -323,7 +324,3 @@ class _Redrive:
                         letters[letter.partition, letter.offset] = letter
                 at = page.next_offset
         return letters
-
-
-def _log_times(page: Page) -> list[int]:
-    return [time_ms for piece in page.slices for time_ms in piece.cached.log_times_of(piece.first, piece.last)]

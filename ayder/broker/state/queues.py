@@ -28,7 +28,7 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused, RowGroup
+from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
@@ -354,7 +354,8 @@ class QueuesSnapshot:
             for uid, counters, row_groups, controls in in_flight:
                 head = ARRAY.head(4 if controls is None else 7)
                 yield _encode(uid) + head + b"".join(map(_encode, counters)) + ARRAY.head(len(row_groups))
-                yield from map(_encode_row_group, row_groups)
+                for rows in row_groups:
+                    yield _encode([column.tobytes() for column in rows.columns()])
                 if controls is not None:
                     cancelled, expedited, failures = controls
                     yield from map(_encode, (sorted(cancelled), sorted(expedited), failures))
@@ -373,10 +374,6 @@ def _copy_of_controls(records: InFlightRecords) -> tuple[list[int], list[int], o
     if records.cancelled or records.expedited or records.failures:
         return list(records.cancelled), list(records.expedited), records.failures.copy()
     return None
-
-
-def _encode_row_group(rows: RowGroup) -> bytes:
-    return _encode([column.tobytes() for column in rows.columns()])
 
 
 def _queue_deleted() -> AyderError:
@@ -478,16 +475,15 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
 def _settle_each(queue: Queue, records: InFlightRecords | None, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
     """Acknowledge consecutive records that each have their own lease, and return the receipts that were rejected."""
     _, partition, first, count, lease, *_ = op
-    if records is not None and queue.settings.order != BY_PARTITION:
+    if records is None:
+        return tuple(_rejections(None, first, count, lease))
+    if queue.settings.order != BY_PARTITION:
         stale = records.finish_each(first, count, lease)
         return tuple([(offset, records.refusal(offset, lease + offset - first)) for offset in stale])
     rejected = list[Refused]()
     for nth in range(count):
         single = QueueOp(op.kind, partition, first + nth, 1, lease + nth, 0)
-        if records is None:
-            rejected.append((single.first, ENDED))
-        else:
-            rejected += _settle(queue, records, single, now_ms)
+        rejected += _settle(queue, records, single, now_ms)
     return tuple(rejected)
 
 
