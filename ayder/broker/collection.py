@@ -56,11 +56,9 @@ def _log_damage(segment_ids: Sequence[int], damage: CorruptLog) -> None:
 
 @attrs.frozen(slots=False)
 class SegmentCollector:
-    """Deletes, rewrites and merges the segments of one log store to free the space of deleted records."""
-
     store: LogStore
     starts: LogStarts
-    """The log start offsets of each topic's partitions, by topic id. A topic that is missing has been deleted."""
+    """A topic that is missing has been deleted."""
     live_ratio: float
     """A segment is rewritten when less than this fraction of it would remain."""
     supervisor: Supervisor = attrs.field(factory=Supervisor)

@@ -60,8 +60,6 @@ class Lag:
 
 @attrs.define(eq=False, repr=False, slots=False)
 class GroupLag:
-    """Computes lag by consumer group and topic."""
-
     _state: StateMachine
     _driver: Driver
     _store: LogStore

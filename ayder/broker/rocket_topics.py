@@ -243,7 +243,6 @@ class RocketTopics:
             self._end_all()
 
     def partitions(self) -> Iterator[RocketPartition]:
-        """Yield the partitions of all memory-only topics that are in use."""
         for live in self._live.values():
             yield from live.partitions
 

@@ -178,7 +178,6 @@ class TransactionQueue:
             self._fail(self._next(), error)
 
     def expire(self, now_ns: int) -> None:
-        """Fail the transactions whose deadline has passed."""
         late = [transaction for transaction in self._waiting if transaction.waiter.deadline_ns <= now_ns]
         if not late:
             return

@@ -90,8 +90,6 @@ class _PartitionIndex:
 
 
 class DeadLetterIndex:
-    """Counts, lists and locates the pending dead letters of any queue."""
-
     def __init__(self, state: StateMachine, fetcher: Fetcher) -> None:
         self._state = state
         self._fetcher = fetcher

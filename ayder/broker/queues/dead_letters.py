@@ -200,8 +200,6 @@ def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]
 
 @attrs.define(eq=False)
 class DeadLetterWriter:
-    """Moves leased records between a queue's topic and its dead-letter topic."""
-
     _settings: TopicsConfig
     _state: StateMachine
     _store: LogStore

@@ -1,7 +1,4 @@
-"""The options and the result of a queue's receive request, and helpers for pages of records.
-
-A receive scans the partitions for due records, reads them, and proposes log operations that lease them to the worker.
-"""
+"""The options and the result of a queue's receive request, and helpers for pages of records."""
 
 from __future__ import annotations
 
@@ -40,8 +37,6 @@ class Incomplete(enum.IntEnum):
 
 @attrs.frozen(slots=True)
 class ReceiveOptions:
-    """The parameters of a worker's receive request."""
-
     limit: int
     max_bytes: int
     lease_ms: int

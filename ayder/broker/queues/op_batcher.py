@@ -140,8 +140,6 @@ class _Command:
 
 @attrs.define(eq=False, repr=False)
 class OpBatcher:
-    """Batches one queue's operations into log commands."""
-
     _proposals: Proposals
     _proposer: Proposer
     _queue_id: int

@@ -83,8 +83,6 @@ _PLAIN: Final = RedriveOptions()
 
 @attrs.define(slots=True)
 class RedriveResult:
-    """The result of one redrive request."""
-
     redriven: int = 0
     """Number of dead letters that were moved or discarded."""
     looked_at: int = 0

@@ -151,7 +151,6 @@ class SharedPartition:
             self._scanned_to = last + 1
 
     def _rebuild_heap(self) -> None:
-        """Rebuild the heap with one entry for each row group of in-flight records."""
         self._heap = sorted(
             (min(rows.until), rows.offsets[0], rows.offsets[-1] - rows.offsets[0] + 1, True) for rows in self.records.row_groups
         )

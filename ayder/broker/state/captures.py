@@ -45,7 +45,6 @@ class Captures(Generic[S]):
         self._open: list[weakref.ref[Capture[S]]] = []
 
     def begin(self) -> Capture[S]:
-        """Start a copy-on-write view of the partitions' current state."""
         self.newest += 1
         capture: Capture[S] = Capture(self.newest)
         self._open = [reference for reference in self._open if (known := reference()) is not None and not known.is_complete]

@@ -30,7 +30,6 @@ class Guarded(NamedTuple):
 def evaluate_conditions(
     conditions: Sequence[Condition], catalogue: TopicCatalogue, groups: ConsumerGroups, queues: QueueTable
 ) -> Guarded:
-    """Evaluate the conditions in order and return the first failure, if any."""
     for number, condition in enumerate(conditions):
         if isinstance(condition, LeasesHeld):
             rejected = queues.refusals(condition.queue_id, condition.ranges)
