@@ -40,7 +40,13 @@ class Action(NamedTuple):
 
     summary: str
     run: Callable[[Options], int | None]
-    add_arguments: Callable[[argparse.ArgumentParser], None] = lambda parser: None
+    arguments: Sequence[Callable[[argparse.ArgumentParser], object]] = ()
+    """Functions that each add one or more arguments to its parser, such as those that ``argument`` returns."""
+
+
+def argument(*flags: str, **settings: Any) -> Callable[[argparse.ArgumentParser], object]:
+    """Define an argument that subcommands can share. The parameters are those of ``ArgumentParser.add_argument``."""
+    return lambda parser: parser.add_argument(*flags, **settings)
 
 
 def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
@@ -106,7 +112,7 @@ def _resolve_synonym(word: str, actions: dict[str, Action]) -> str:
 
 def _only_action(name: str, module: ModuleType) -> Action:
     summary = next(commands[name] for commands in CLIENT_COMMANDS.values() if name in commands)
-    return Action(summary, module.run, module.add_arguments)
+    return Action(summary, module.run, [module.add_arguments])
 
 
 def flags_of(command: str) -> list[str]:
@@ -146,7 +152,8 @@ def _parser(command: str, action: Action, document: str, *, is_client: bool) -> 
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,  # A new flag could make an abbreviation ambiguous and break scripts.
     )
-    action.add_arguments(parser)
+    for add in action.arguments:
+        add(parser)
     if is_client:
         _add_common_flags(parser)
     return parser

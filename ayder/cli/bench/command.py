@@ -5,7 +5,6 @@ Each run uses its own topic or namespace, compares the stored data with the ackn
 
 from __future__ import annotations
 
-import argparse
 import math
 import secrets
 from base64 import b64decode
@@ -26,7 +25,7 @@ from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.listing import paginate, print_json
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
-from ayder.cli.runner import Action, Options, value_of
+from ayder.cli.runner import Action, Options, argument, value_of
 
 _BINARY = "application/octet-stream"
 _FILL_BATCH = 1000
@@ -206,81 +205,65 @@ def _report(options: Options, result: dict[str, Any]) -> int:
     return REFUSED if any(result["checked"].get(name) for name in _FAILED_CHECKS) else DONE
 
 
-def _common_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "-c",
-        "--connections",
-        metavar="N",
-        type=int,
-        default=64,
-        help="number of connections, each with one request in flight (default: 64)",
-    )
-    parser.add_argument(
-        "-d", "--duration", metavar="TIME", type=value_of(duration_ms), default=10_000, help="length of the run (default: 10s)"
-    )
-    parser.add_argument(
-        "--rate",
-        metavar="N",
-        type=float,
-        help="send at this fixed rate, in requests per second, and measure latency from each request's scheduled time",
-    )
-    parser.add_argument("--size", metavar="BYTES", type=int, default=64, help="size of each value (default: 64)")
-    parser.add_argument("--save", metavar="FILE", help="save the result as JSON, for `ayder bench compare`")
-    parser.add_argument("--plot", metavar="FILE.svg", help="plot latency percentiles and throughput over time")
-
-
-def _produce_flags(parser: argparse.ArgumentParser) -> None:
-    _common_flags(parser)
-    parser.add_argument("--batch", metavar="N", type=int, default=1, help="records per request (default: 1)")
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
-    parser.add_argument(
-        "--request",
-        choices=STYLES,
-        default=MINIMAL,
-        help="minimal (the default) is the best case; app is typical, with library headers, trace ids and a record key",
-    )
-    parser.add_argument(
-        "--ack", choices=("leader", "majority", "all"), help="replicas that must store each write (default: the node's setting)"
-    )
-
-
-def _consume_flags(parser: argparse.ArgumentParser) -> None:
-    _common_flags(parser)
-    parser.add_argument("--batch", metavar="N", type=int, default=1000, help="records per page (default: 1000)")
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
-    parser.add_argument(
-        "--records", metavar="N", type=int, default=1_000_000, help="number of records to write before reading (default: 1000000)"
-    )
-
-
-def _queue_flags(parser: argparse.ArgumentParser) -> None:
-    _common_flags(parser)
-    parser.add_argument("--batch", metavar="N", type=int, default=1, help="records per receive request (default: 1)")
-    parser.add_argument("--together", action="store_true", help="acknowledge and receive in one request")
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
-    parser.add_argument(
-        "--records", metavar="N", type=int, default=1_000_000, help="number of records to put in the queue (default: 1000000)"
-    )
-
-
-def _keys_flags(parser: argparse.ArgumentParser) -> None:
-    _common_flags(parser)
-    parser.add_argument("--keys", metavar="N", type=int, default=1000, help="number of distinct keys (default: 1000)")
-    parser.add_argument(
-        "--reads", metavar="PERCENT", type=float, default=0.0, help="percentage of requests that are reads (default: 0)"
-    )
-
-
-def _compare_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("first", metavar="FIRST.json")
-    parser.add_argument("second", metavar="SECOND.json")
-    parser.add_argument("--plot", metavar="FILE.svg", help="plot both runs")
-
+_CONNECTIONS = argument(
+    "-c",
+    "--connections",
+    metavar="N",
+    type=int,
+    default=64,
+    help="number of connections, each with one request in flight (default: 64)",
+)
+_DURATION = argument(
+    "-d", "--duration", metavar="TIME", type=value_of(duration_ms), default=10_000, help="length of the run (default: 10s)"
+)
+_RATE = argument(
+    "--rate",
+    metavar="N",
+    type=float,
+    help="send at this fixed rate, in requests per second, and measure latency from each request's scheduled time",
+)
+_SIZE = argument("--size", metavar="BYTES", type=int, default=64, help="size of each value (default: 64)")
+_SAVE = argument("--save", metavar="FILE", help="save the result as JSON, for `ayder bench compare`")
+_PLOT = argument("--plot", metavar="FILE.svg", help="plot latency percentiles and throughput over time")
+_COMMON = [_CONNECTIONS, _DURATION, _RATE, _SIZE, _SAVE, _PLOT]
+_BATCH = argument("--batch", metavar="N", type=int, default=1, help="records per request (default: 1)")
+_PARTITIONS = argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
+_REQUEST = argument(
+    "--request",
+    choices=STYLES,
+    default=MINIMAL,
+    help="minimal (the default) is the best case; app is typical, with library headers, trace ids and a record key",
+)
+_ACK = argument(
+    "--ack", choices=("leader", "majority", "all"), help="replicas that must store each write (default: the node's setting)"
+)
+_PAGE = argument("--batch", metavar="N", type=int, default=1000, help="records per page (default: 1000)")
+_RECORDS = argument(
+    "--records", metavar="N", type=int, default=1_000_000, help="number of records to write before reading (default: 1000000)"
+)
+_RECEIVE_BATCH = argument("--batch", metavar="N", type=int, default=1, help="records per receive request (default: 1)")
+_TOGETHER = argument("--together", action="store_true", help="acknowledge and receive in one request")
+_QUEUED_RECORDS = argument(
+    "--records", metavar="N", type=int, default=1_000_000, help="number of records to put in the queue (default: 1000000)"
+)
+_KEYS = argument("--keys", metavar="N", type=int, default=1000, help="number of distinct keys (default: 1000)")
+_READS = argument(
+    "--reads", metavar="PERCENT", type=float, default=0.0, help="percentage of requests that are reads (default: 0)"
+)
+_FIRST = argument("first", metavar="FIRST.json")
+_SECOND = argument("second", metavar="SECOND.json")
+_PLOT_BOTH = argument("--plot", metavar="FILE.svg", help="plot both runs")
 
 ACTIONS = {
-    "produce": Action("measure producing, then verify the stored records", _produce, _produce_flags),
-    "consume": Action("fill a topic, then measure reading it in pages", _consume, _consume_flags),
-    "queue": Action("fill a topic, then measure receiving and acknowledging its records", _queue, _queue_flags),
-    "kv": Action("measure KV writes and reads", _keys, _keys_flags),
-    "compare": Action("compare two saved results", _compare, _compare_flags),
+    "produce": Action(
+        "measure producing, then verify the stored records", _produce, [*_COMMON, _BATCH, _PARTITIONS, _REQUEST, _ACK]
+    ),
+    "consume": Action("fill a topic, then measure reading it in pages", _consume, [*_COMMON, _PAGE, _PARTITIONS, _RECORDS]),
+    "queue": Action(
+        "fill a topic, then measure receiving and acknowledging its records",
+        _queue,
+        [*_COMMON, _RECEIVE_BATCH, _TOGETHER, _PARTITIONS, _QUEUED_RECORDS],
+    ),
+    "kv": Action("measure KV writes and reads", _keys, [*_COMMON, _KEYS, _READS]),
+    "compare": Action("compare two saved results", _compare, [_FIRST, _SECOND, _PLOT_BOTH]),
 }

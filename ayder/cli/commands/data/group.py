@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from typing import Any
 
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
@@ -12,7 +11,7 @@ from ayder.cli.remote.listing import paginate, print_json, print_lines, print_ta
 from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
-from ayder.cli.runner import Action, Options
+from ayder.cli.runner import Action, Options, argument
 
 _GROUPS = path_of("broker", "groups")
 _BEHIND_S = 60
@@ -84,31 +83,22 @@ def _remove(options: Options) -> int:
     return DONE if response["deleted"] else REFUSED
 
 
-def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
-    parser.add_argument("-l", "--long", action="store_true", help="show a table with topics and lag")
-
-
-def _group(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("group", metavar="GROUP")
-
-
-def _seek_flags(parser: argparse.ArgumentParser) -> None:
-    _group(parser)
-    parser.add_argument("topic", metavar="TOPIC")
-    parser.add_argument(
-        "place",
-        metavar="POSITION",
-        type=position_argument,
-        help="new position: an offset, earliest, latest, -10 (the last 10 records of each partition), @2h (two hours ago) or "
-        "@2026-12-01T08:00Z",
-    )
-    parser.add_argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
-
+_PREFIX = argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
+_LONG = argument("-l", "--long", action="store_true", help="show a table with topics and lag")
+_GROUP = argument("group", metavar="GROUP")
+_TOPIC = argument("topic", metavar="TOPIC")
+_POSITION = argument(
+    "place",
+    metavar="POSITION",
+    type=position_argument,
+    help="new position: an offset, earliest, latest, -10 (the last 10 records of each partition), @2h (two hours ago) or "
+    "@2026-12-01T08:00Z",
+)
+_PARTITION = argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
 
 ACTIONS = {
-    "ls": Action("list consumer groups", _list, _list_flags),
-    "show": Action("show a group's offsets and lag", _show, _group),
-    "seek": Action("move a group to another position in a topic", _seek, _seek_flags),
-    "rm": Action("delete a group, its offsets and its queues", _remove, _group),
+    "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
+    "show": Action("show a group's offsets and lag", _show, [_GROUP]),
+    "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
+    "rm": Action("delete a group, its offsets and its queues", _remove, [_GROUP]),
 }

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 from base64 import b64decode
@@ -18,7 +17,7 @@ from ayder.cli.parsing.values import duration_ms, rfc3339
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import STANDARD_INPUT, Call, path_of
-from ayder.cli.runner import Action, Options, value_of
+from ayder.cli.runner import Action, Options, argument, value_of
 
 
 def _get(options: Options) -> None:
@@ -81,40 +80,27 @@ def _expiry(item: dict[str, Any]) -> str | None:
     return rfc3339(item["expires_at_ms"] / 1000) if "expires_at_ms" in item else None
 
 
-def _key(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("key", metavar="NAMESPACE/KEY", help="namespace and key, such as app/theme; the key may contain slashes")
-
-
-def _put_flags(parser: argparse.ArgumentParser) -> None:
-    _key(parser)
-    parser.add_argument("value", metavar="VALUE", nargs="?", help="value to store (default: read standard input)")
-    parser.add_argument(
-        "--cas", metavar="VERSION", type=int, help="write only if the key has this version; 0 means that it must not exist"
-    )
-    parser.add_argument("--ttl", metavar="TIME", type=value_of(duration_ms), help="expire the key after this time, such as 30s")
-
-
-def _remove_flags(parser: argparse.ArgumentParser) -> None:
-    _key(parser)
-    parser.add_argument("--cas", metavar="VERSION", type=int, help="delete only if the key has this version")
-
-
-def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "prefix",
-        metavar="NAMESPACE[/PREFIX]",
-        nargs="?",
-        default="",
-        help="namespace, and optionally a key prefix; omit to list the namespaces",
-    )
-    parser.add_argument("-l", "--long", action="store_true", help="show a table with version, size and expiry")
-
+_KEY = argument("key", metavar="NAMESPACE/KEY", help="namespace and key, such as app/theme; the key may contain slashes")
+_VALUE = argument("value", metavar="VALUE", nargs="?", help="value to store (default: read standard input)")
+_PUT_CAS = argument(
+    "--cas", metavar="VERSION", type=int, help="write only if the key has this version; 0 means that it must not exist"
+)
+_TTL = argument("--ttl", metavar="TIME", type=value_of(duration_ms), help="expire the key after this time, such as 30s")
+_REMOVE_CAS = argument("--cas", metavar="VERSION", type=int, help="delete only if the key has this version")
+_PREFIX = argument(
+    "prefix",
+    metavar="NAMESPACE[/PREFIX]",
+    nargs="?",
+    default="",
+    help="namespace, and optionally a key prefix; omit to list the namespaces",
+)
+_LONG = argument("-l", "--long", action="store_true", help="show a table with version, size and expiry")
 
 ACTIONS = {
-    "get": Action("print the value of a key", _get, _key),
-    "put": Action("store a value", _put, _put_flags),
-    "rm": Action("delete a key", _remove, _remove_flags),
-    "ls": Action("list keys or namespaces", _list, _list_flags),
-    "watch": Action("print changes as they happen, or run a program for each", kv_watch.run, kv_watch.add_arguments),
-    "lock": Action("run a program while holding a lock", kv_lock.run, kv_lock.add_arguments),
+    "get": Action("print the value of a key", _get, [_KEY]),
+    "put": Action("store a value", _put, [_KEY, _VALUE, _PUT_CAS, _TTL]),
+    "rm": Action("delete a key", _remove, [_KEY, _REMOVE_CAS]),
+    "ls": Action("list keys or namespaces", _list, [_PREFIX, _LONG]),
+    "watch": Action("print changes as they happen, or run a program for each", kv_watch.run, [kv_watch.add_arguments]),
+    "lock": Action("run a program while holding a lock", kv_lock.run, [kv_lock.add_arguments]),
 }

@@ -11,7 +11,7 @@ from ayder.cli.parsing.values import duration_ms, duration_text, rfc3339
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
-from ayder.cli.runner import Action, Options, value_of
+from ayder.cli.runner import Action, Options, argument, value_of
 from ayder.client.records import text_or_base64
 from ayder.formats.printable import printable
 
@@ -115,12 +115,7 @@ def _header(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _name(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the schedule")
-
-
 def _put_flags(parser: argparse.ArgumentParser) -> None:
-    _name(parser)
     parser.add_argument("topic", metavar="TOPIC", help="topic to produce to")
     parser.add_argument("value", metavar="VALUE", help="value of each record")
     timing = parser.add_mutually_exclusive_group(required=True)
@@ -148,12 +143,14 @@ def _put_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="partition (default: chosen by the key, or by NAME)")
 
 
+_NAME = argument("name", metavar="NAME", help="name of the schedule")
+
 ACTIONS = {
-    "put": Action("create or replace a schedule", _put, _put_flags),
+    "put": Action("create or replace a schedule", _put, [_NAME, _put_flags]),
     "ls": Action("list schedules, and say which cannot fire", _list),
-    "show": Action("show a schedule and its progress", _show, _name),
-    "pause": Action("stop a schedule from firing", _pause, _name),
-    "resume": Action("continue a paused schedule with its next occurrence", _resume, _name),
-    "run": Action("produce a schedule's record now, in addition to its occurrences", _run, _name),
-    "rm": Action("delete a schedule", _remove, _name),
+    "show": Action("show a schedule and its progress", _show, [_NAME]),
+    "pause": Action("stop a schedule from firing", _pause, [_NAME]),
+    "resume": Action("continue a paused schedule with its next occurrence", _resume, [_NAME]),
+    "run": Action("produce a schedule's record now, in addition to its occurrences", _run, [_NAME]),
+    "rm": Action("delete a schedule", _remove, [_NAME]),
 }

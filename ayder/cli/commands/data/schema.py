@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from pathlib import PurePath
 from typing import Any, Final
 
@@ -12,7 +11,7 @@ from ayder.cli.parsing.files import read_text
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
-from ayder.cli.runner import Action, Options
+from ayder.cli.runner import Action, Options, argument
 
 _TYPES: Final = {".avsc": "avro", ".avro": "avro", ".json": "avro", ".proto": "proto"}
 
@@ -76,37 +75,23 @@ def _remove(options: Options) -> None:
     report_result(options, response, f"{options.name} deleted")
 
 
-def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="show a table with latest version, id and compatibility")
-
-
-def _name(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="SCHEMA")
-
-
-def _show_flags(parser: argparse.ArgumentParser) -> None:
-    _name(parser)
-    parser.add_argument("--version", metavar="N", type=int, help="version to show (default: the latest)")
-
-
-def _file_flags(parser: argparse.ArgumentParser) -> None:
-    _name(parser)
-    parser.add_argument("file", metavar="FILE", help="schema file, or - for standard input")
-    parser.add_argument(
-        "--type", choices=("avro", "proto"), help="schema type (default: inferred from the extension, .avsc or .proto)"
-    )
-    parser.add_argument("--message", metavar="NAME", help="message to use if the .proto file defines several")
-    parser.add_argument(
-        "--compatibility",
-        choices=("backward", "forward", "full", "none"),
-        help="compatibility rule that new versions must satisfy",
-    )
-
+_LONG = argument("-l", "--long", action="store_true", help="show a table with latest version, id and compatibility")
+_NAME = argument("name", metavar="SCHEMA")
+_VERSION = argument("--version", metavar="N", type=int, help="version to show (default: the latest)")
+_FILE = argument("file", metavar="FILE", help="schema file, or - for standard input")
+_TYPE = argument("--type", choices=("avro", "proto"), help="schema type (default: inferred from the extension, .avsc or .proto)")
+_MESSAGE = argument("--message", metavar="NAME", help="message to use if the .proto file defines several")
+_COMPATIBILITY = argument(
+    "--compatibility",
+    choices=("backward", "forward", "full", "none"),
+    help="compatibility rule that new versions must satisfy",
+)
+_DEFINITION = [_NAME, _FILE, _TYPE, _MESSAGE, _COMPATIBILITY]
 
 ACTIONS = {
-    "ls": Action("list schemas", _list, _list_flags),
-    "show": Action("print the text of a schema", _show, _show_flags),
-    "put": Action("register a schema or a new version of it", _put, _file_flags),
-    "check": Action("check whether a new version is compatible, without registering it", _check, _file_flags),
-    "rm": Action("delete a schema and all its versions", _remove, _name),
+    "ls": Action("list schemas", _list, [_LONG]),
+    "show": Action("print the text of a schema", _show, [_NAME, _VERSION]),
+    "put": Action("register a schema or a new version of it", _put, _DEFINITION),
+    "check": Action("check whether a new version is compatible, without registering it", _check, _DEFINITION),
+    "rm": Action("delete a schema and all its versions", _remove, [_NAME]),
 }

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 from typing import Any
 
@@ -13,7 +12,7 @@ from ayder.cli.parsing.files import read_request
 from ayder.cli.remote.listing import print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
-from ayder.cli.runner import Action, Options, value_of
+from ayder.cli.runner import Action, Options, argument, value_of
 from ayder.formats.durations import duration_ms
 from ayder.formats.printable import printable
 from ayder.streams.one_line.join import ANY_TIME_MS, is_join
@@ -106,47 +105,35 @@ def _control(summary: str, method: str, *names: str) -> Action:
             raise CommandExit(REFUSED, f"{options.name}: {response['warnings'][0]}")
         report_result(options, response, f"{options.name}: {response.get('state', 'deleted')}")
 
-    return Action(summary, run, _resume_flags if "resume" in names else _name)
+    return Action(summary, run, [_NAME, _SKIP_LOST] if "resume" in names else [_NAME])
 
 
-def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="show a table with state, lag and any problem")
-
-
-def _name(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="STREAM")
-
-
-def _definition_flags(parser: argparse.ArgumentParser) -> None:
-    _name(parser)
-    parser.add_argument(
-        "query",
-        metavar="QUERY",
-        nargs="+",
-        help="a query in the syntax of `ayder query`, or a JSON file with the definition (- for standard input)",
-    )
-    parser.add_argument(
-        "--into", metavar="TOPIC", help="write result rows to this topic (default: the query's name, or none with --table)"
-    )
-    parser.add_argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
-    parser.add_argument(
-        "--idle",
-        metavar="TIME",
-        type=value_of(duration_ms),
-        help="stop waiting for a partition that gets no records for this long (default: 10s; 0: never)",
-    )
-
-
-def _resume_flags(parser: argparse.ArgumentParser) -> None:
-    _name(parser)
-    parser.add_argument("--skip-lost", action="store_true", help="skip records that were deleted before the query read them")
-
+_LONG = argument("-l", "--long", action="store_true", help="show a table with state, lag and any problem")
+_NAME = argument("name", metavar="STREAM")
+_QUERY = argument(
+    "query",
+    metavar="QUERY",
+    nargs="+",
+    help="a query in the syntax of `ayder query`, or a JSON file with the definition (- for standard input)",
+)
+_INTO = argument(
+    "--into", metavar="TOPIC", help="write result rows to this topic (default: the query's name, or none with --table)"
+)
+_TABLE = argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
+_IDLE = argument(
+    "--idle",
+    metavar="TIME",
+    type=value_of(duration_ms),
+    help="stop waiting for a partition that gets no records for this long (default: 10s; 0: never)",
+)
+_DEFINITION = [_NAME, _QUERY, _INTO, _TABLE, _IDLE]
+_SKIP_LOST = argument("--skip-lost", action="store_true", help="skip records that were deleted before the query read them")
 
 ACTIONS = {
-    "ls": Action("list continuous queries", _list, _list_flags),
-    "show": Action("show a continuous query's state and progress", _show, _name),
-    "put": Action("create a continuous query", _put, _definition_flags),
-    "try": Action("print what a continuous query would write, without creating it", _try, _definition_flags),
+    "ls": Action("list continuous queries", _list, [_LONG]),
+    "show": Action("show a continuous query's state and progress", _show, [_NAME]),
+    "put": Action("create a continuous query", _put, _DEFINITION),
+    "try": Action("print what a continuous query would write, without creating it", _try, _DEFINITION),
     "pause": _control("pause a continuous query", "POST", "pause"),
     "resume": _control("resume a paused or failed continuous query", "POST", "resume"),
     "rm": _control("delete a continuous query, but keep its output", "DELETE"),

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 
 from ayder.cli.exit_codes import UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.remote.targets import Context, Contexts, read_token, server_urls
-from ayder.cli.runner import Action, Options
+from ayder.cli.runner import Action, Options, argument
 
 IS_LOCAL = True
 
@@ -64,29 +63,20 @@ def _remove(options: Options) -> None:
     contexts.save()
 
 
-def _name(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME")
-
-
-def _use_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "name", metavar="NAME", nargs="?", help="context to use; omit to clear the current context and use the local node"
-    )
-
-
-def _set_flags(parser: argparse.ArgumentParser) -> None:
-    _name(parser)
-    parser.add_argument("-s", "--server", metavar="URL[,URL]", help="node URLs; changing them clears the saved token")
-    parser.add_argument(
-        "--token-file",
-        metavar="FILE",
-        help="file from which each command reads the token; - saves a token read from standard input",
-    )
-
+_NAME = argument("name", metavar="NAME")
+_OPTIONAL_NAME = argument(
+    "name", metavar="NAME", nargs="?", help="context to use; omit to clear the current context and use the local node"
+)
+_SERVER = argument("-s", "--server", metavar="URL[,URL]", help="node URLs; changing them clears the saved token")
+_TOKEN_FILE = argument(
+    "--token-file",
+    metavar="FILE",
+    help="file from which each command reads the token; - saves a token read from standard input",
+)
 
 ACTIONS = {
     "ls": Action("list contexts; * marks the current one", _list),
-    "use": Action("select the current context", _use, _use_flags),
-    "set": Action("create or update a context", _set, _set_flags),
-    "rm": Action("delete a context", _remove, _name),
+    "use": Action("select the current context", _use, [_OPTIONAL_NAME]),
+    "set": Action("create or update a context", _set, [_NAME, _SERVER, _TOKEN_FILE]),
+    "rm": Action("delete a context", _remove, [_NAME]),
 }
