@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ayder import __version__
-from ayder.cli.registry import CLIENT_COMMANDS, CLIENT_FLAGS, NODE_COMMANDS, move_flags_after_command
+from ayder.cli.registry import CLIENT_COMMANDS, CLIENT_FLAGS, CLIENT_SUMMARIES, NODE_COMMANDS, move_flags_after_command
 
 _HELP_HEADER: Final = """\
 ayder: an HTTP-native durable event log and message bus.
@@ -41,7 +41,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(overview(), end="")
         return 0
     if name in ("--version", "version"):
-        print(version())
+        print(f"ayder {__version__}")
         return 0
     if name.partition("=")[0] in CLIENT_FLAGS:
         print("ayder: no command given, as in `ayder -s URL topic ls`; `ayder --help` lists all commands", file=sys.stderr)
@@ -54,7 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         from ayder.cli.commands.local import completion  # noqa: PLC0415  (each command imports what it needs)
 
         return completion.complete(arguments[1:])
-    if not any(name in commands for commands in CLIENT_COMMANDS.values()):
+    if name not in CLIENT_SUMMARIES:
         return _unknown(name)
     from ayder.cli import runner  # noqa: PLC0415
 
@@ -70,11 +70,6 @@ def _leave_ascii_locale() -> None:
         os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])  # noqa: S606  (this same program)
 
 
-def version() -> str:
-    """Return the text of ``ayder --version``."""
-    return f"ayder {__version__}"
-
-
 def overview() -> str:
     """Return the text of ``ayder --help``."""
     lines = [_HELP_HEADER]
@@ -86,8 +81,7 @@ def overview() -> str:
 def _unknown(name: str) -> int:
     from difflib import get_close_matches  # noqa: PLC0415
 
-    known = [*NODE_COMMANDS, *(name for commands in CLIENT_COMMANDS.values() for name in commands)]
-    near = get_close_matches(name, known, n=1)
+    near = get_close_matches(name, [*NODE_COMMANDS, *CLIENT_SUMMARIES], n=1)
     hint = f"did you mean `ayder {near[0]}`?" if near else "`ayder --help` lists all commands"
     print(f"ayder: unknown command {name!r}; {hint}", file=sys.stderr)
     return 2

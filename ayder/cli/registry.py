@@ -44,6 +44,7 @@ CLIENT_COMMANDS: Final = {
         "completion": "print a shell completion script",
     },
 }
+CLIENT_SUMMARIES: Final = {name: summary for commands in CLIENT_COMMANDS.values() for name, summary in commands.items()}
 NODE_COMMANDS: Final = {
     "serve": "run a node until it receives SIGTERM or Ctrl-C",
     "cluster": "run a cluster on this machine, for development and testing",

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from ayder.cli.exit_codes import DONE, INTERRUPTED, USAGE_ERROR, CommandExit, UsageError, outcome_of
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import discard_output, flush_or_discard, prepare_streams
-from ayder.cli.registry import CLIENT_COMMANDS, SYNONYMS, module_of, move_flags_after_command
+from ayder.cli.registry import CLIENT_SUMMARIES, SYNONYMS, module_of, move_flags_after_command
 
 Options = argparse.Namespace
 """A command's parsed arguments, plus ``closing``, an ``ExitStack`` that is closed when the command finishes."""
@@ -111,8 +111,7 @@ def _resolve_synonym(word: str, actions: dict[str, Action]) -> str:
 
 
 def _only_action(name: str, module: ModuleType) -> Action:
-    summary = next(commands[name] for commands in CLIENT_COMMANDS.values() if name in commands)
-    return Action(summary, module.run, [module.add_arguments])
+    return Action(CLIENT_SUMMARIES[name], module.run, [module.add_arguments])
 
 
 def flags_of(command: str) -> list[str]:

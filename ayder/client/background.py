@@ -176,25 +176,15 @@ class SharedContext(Resource[W], Generic[W, C]):
         self._push(self._new_block().__enter__())
         return self
 
-    def __exit__(
-        self: SharedContext[Blocks, Any],
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self._pop().__exit__(kind, error, trace)
+    def __exit__(self: SharedContext[Blocks, Any], *exc_info: object) -> None:
+        self._pop().__exit__(*exc_info)
 
     async def __aenter__(self: SA) -> SA:  # noqa: PYI019 - in async code only
         self._push(await self._new_block().__aenter__())
         return self
 
-    def __aexit__(
-        self: SharedContext[Awaits, Any],
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> Awaitable[bool]:
-        ended: Awaitable[bool] = self._pop().__aexit__(kind, error, trace)
+    def __aexit__(self: SharedContext[Awaits, Any], *exc_info: object) -> Awaitable[bool]:
+        ended: Awaitable[bool] = self._pop().__aexit__(*exc_info)
         return ended
 
     if not TYPE_CHECKING:

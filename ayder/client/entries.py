@@ -28,11 +28,6 @@ class Entry(JsonValue):
     """The version. Pass it to ``put`` or ``delete`` to change the key only if it still has this version."""
     expires_at: datetime | None = None
 
-    @property
-    def text(self) -> str:
-        """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
-        return self.value.decode()
-
 
 @dataclass(frozen=True, slots=True)
 class Change:

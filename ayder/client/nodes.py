@@ -89,7 +89,7 @@ class Nodes:
         if leader == by:
             self.failed(by, now)
             return
-        self._back_off(by, now, REDIRECT_PAUSE_S)
+        self.back_off(by, now, REDIRECT_PAUSE_S)
         if by.startswith("https:") and not leader.startswith("https:"):  # following would send the token unencrypted
             self._forward_until = now + FORWARD_S
             return
@@ -99,12 +99,8 @@ class Nodes:
 
     def replace(self, gone: str, successor: str, now: float) -> None:
         """Back off from the silent node ``gone``, and try ``successor`` next, which reports that the leader has changed."""
-        self._back_off(gone, now, GONE_PAUSE_S)
+        self.back_off(gone, now, GONE_PAUSE_S)
         self._leader = successor
-
-    def busy(self, node: str, now: float, seconds: float) -> None:
-        """Record that a node asked the client to wait (``Retry-After``)."""
-        self._back_off(node, now, seconds)
 
     def unreachable(self, node: str, now: float) -> None:
         """Record that no connection to a node could be made."""
@@ -133,9 +129,9 @@ class Nodes:
             pause = min(FIRST_PAUSE_S * 2 ** min(failures - 2, 10), MAX_PAUSE_S)
         else:
             pause = 0.0
-        self._back_off(node, now, pause)
+        self.back_off(node, now, pause)
 
-    def _back_off(self, node: str, now: float, seconds: float) -> None:
+    def back_off(self, node: str, now: float, seconds: float) -> None:
         if node in self._free_at:
             self._free_at[node] = max(self._free_at.get(node, 0.0), now + seconds * (1 + 0.2 * self._jitter()))
 

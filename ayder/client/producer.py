@@ -119,8 +119,7 @@ class _Block(BackgroundContext[W]):
     def begin(self) -> Plan[None]:
         if self.backend.is_async:
             self._buffer.senders.add(self)  # registered here, because ``send`` may be called before ``work`` starts
-        return
-        yield  # makes this method a generator
+        yield from ()  # makes this method a generator
 
     def work(self) -> Plan[bool]:
         try:

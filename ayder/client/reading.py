@@ -228,7 +228,7 @@ class Reader(Follower, Generic[R]):
         size = max(MIN_PAGE_BYTES, MAX_BUFFERED_BYTES // len(self._partitions))
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
         reply = yield from self._following.execute(
-            Call("GET", f"/broker/{path}", _unchanged, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
+            Call("GET", f"/broker/{path}", lambda reply: reply, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
         )
         self._require_identity(reply.headers.get("ayder-topic-id", ""), reply.headers.get("ayder-epoch", ""))
         if options.group:
@@ -362,7 +362,7 @@ class Reader(Follower, Generic[R]):
     def _all_records(self, parameters: Mapping[str, object], wait_s: float = 0.0) -> Call[Reply]:
         headers = {**_BINARY, "last-event-id": self._cursor} if self._cursor else _BINARY
         path = f"/broker/topics/{quote(self._topic, safe='')}/records"
-        return Call("GET", path, _unchanged, parameters, headers=headers, changes=False, wait_s=wait_s)
+        return Call("GET", path, lambda reply: reply, parameters, headers=headers, changes=False, wait_s=wait_s)
 
     def _ends(self) -> Plan[dict[int, int]]:
         """Fetch the end offsets of all partitions in one request."""
@@ -373,7 +373,3 @@ class Reader(Follower, Generic[R]):
         ends = {partition["partition"]: partition["high_watermark"] for partition in fields["partitions"]}
         self._require_identity(fields.get("topic_id", ""), fields.get("epoch", ""))
         return ends
-
-
-def _unchanged(reply: Reply) -> Reply:
-    return reply

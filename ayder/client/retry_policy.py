@@ -200,7 +200,7 @@ class RetryPolicy:
             self._nodes.redirected(node, leader, now)
             self._liveness.redirected(address(leader), reply.headers)
         elif reply.status in (429, 503):
-            self._nodes.busy(node, now, _retry_after_seconds(reply.headers.get("retry-after", "")))
+            self._nodes.back_off(node, now, _retry_after_seconds(reply.headers.get("retry-after", "")))
         elif reply.status in _UNKNOWN_OUTCOME_STATUSES:
             self._nodes.failed(node, now)
         else:

@@ -24,9 +24,15 @@ T = TypeVar("T")
 
 
 class JsonValue:
-    """Provides ``json()`` for a class that has a ``value`` in bytes."""
+    """Provides ``text`` and ``json()`` for a class that has a ``value`` in bytes."""
 
     __slots__ = ()
+
+    @property
+    def text(self: Any) -> str:
+        """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
+        value: bytes = self.value
+        return value.decode()
 
     @overload
     def json(self, into: type[T]) -> T: ...

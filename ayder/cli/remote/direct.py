@@ -9,6 +9,7 @@ from __future__ import annotations
 import http.client
 import json
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -25,32 +26,31 @@ class NoResponse(Exception):
 
 def get(url: str, target: str, token: str = "", *, timeout_s: float) -> tuple[int, bytes]:
     """Send a GET request and return its status and body. Raise ``NoResponse`` if the connection fails."""
-    try:
-        with _request(url, target, token, timeout_s) as response:
-            return response.status, response.read()
-    except (OSError, http.client.HTTPException) as error:
-        raise NoResponse(_describe(url, error)) from None
+    with _request(url, target, token, timeout_s) as response:
+        return response.status, response.read()
 
 
 def iter_chunks(url: str, target: str, token: str, *, timeout_s: float) -> Iterator[bytes]:
     """Yield a response body in pieces. Raise ``NoResponse`` if the request fails or the download is interrupted."""
-    try:
-        with _request(url, target, token, timeout_s) as response:
-            if response.status != 200:
-                raise NoResponse(_message(response.read()) or f"{url} responded with status {response.status}", response.status)
-            while piece := response.read(_CHUNK_BYTES):
-                yield piece
-    except (OSError, http.client.HTTPException) as error:
-        raise NoResponse(_describe(url, error)) from None
+    with _request(url, target, token, timeout_s) as response:
+        if response.status != 200:
+            raise NoResponse(_message(response.read()) or f"{url} responded with status {response.status}", response.status)
+        while piece := response.read(_CHUNK_BYTES):
+            yield piece
 
 
-def _request(url: str, target: str, token: str, timeout_s: float) -> http.client.HTTPResponse:
+@contextmanager
+def _request(url: str, target: str, token: str, timeout_s: float) -> Iterator[http.client.HTTPResponse]:
     parts = urlsplit(url)
     kind = http.client.HTTPConnection if parts.scheme == "http" else http.client.HTTPSConnection
-    connection = kind(parts.hostname or "", parts.port, timeout=timeout_s)
     authorization = {"Authorization": f"Bearer {token}"} if token else {}
-    connection.request("GET", target, headers={**authorization, "Connection": "close"})
-    return connection.getresponse()
+    try:
+        connection = kind(parts.hostname or "", parts.port, timeout=timeout_s)
+        connection.request("GET", target, headers={**authorization, "Connection": "close"})
+        with connection.getresponse() as response:
+            yield response
+    except (OSError, http.client.HTTPException) as error:
+        raise NoResponse(f"{url}: {getattr(error, 'strerror', None) or str(error) or type(error).__name__}") from None
 
 
 def _message(body: bytes) -> str:
@@ -58,7 +58,3 @@ def _message(body: bytes) -> str:
         return str(json.loads(body)["message"])
     except (ValueError, KeyError, TypeError):
         return ""
-
-
-def _describe(url: str, error: Exception) -> str:
-    return f"{url}: {getattr(error, 'strerror', None) or str(error) or type(error).__name__}"

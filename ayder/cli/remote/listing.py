@@ -48,6 +48,11 @@ def report_result(options: Options, response: Any, sentence: str) -> None:
         say(sentence)
 
 
+def report_warnings(response: Any) -> None:
+    for warning in response.get("warnings", ()):
+        say(warning)
+
+
 def print_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table with aligned columns."""
     print("\n".join(table(heads, rows)))

@@ -6,7 +6,6 @@ an array of timestamps, and then the keys, headers and values. ``records.py`` de
 
 from __future__ import annotations
 
-import struct
 from functools import cached_property
 from itertools import accumulate
 from typing import Final, NamedTuple
@@ -14,9 +13,8 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-_FRAME: Final = struct.Struct("<IIQqIBBHIII")
-_KEYS, _HEADERS, _TIMES = 1, 2, 4
-"""The flags in a frame's header that say which optional arrays the frame has."""
+from ayder.client.records import FRAME, HAS_HEADERS, HAS_KEYS, HAS_TIMES
+
 _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
 _ONLY_FOR: Final = b"\x0eayder-only-for"
 """The encoded name of the header that marks a redriven copy."""
@@ -76,8 +74,8 @@ class PageColumns:
         self.count = self._first_rows[-1]
 
     def _add_frame(self, page: bytes, at: int) -> int:
-        length, _, base, time_ms, count, flags, gap, _, values_start, keys_start, headers_start = _FRAME.unpack_from(page, at)
-        end, at = at + 4 + length, at + _FRAME.size
+        length, _, base, time_ms, count, flags, gap, _, values_start, keys_start, headers_start = FRAME.unpack_from(page, at)
+        end, at = at + 4 + length, at + FRAME.size
 
         def take(size: int) -> bytes:
             nonlocal at
@@ -85,9 +83,9 @@ class PageColumns:
             return page[at - size : at]
 
         value_ends = take(4 * count)
-        key_ends = take(4 * count) if flags & _KEYS else bytes(4 * count)
-        header_ends = take(4 * count) if flags & _HEADERS else bytes(4 * count)
-        self._times.append(take(8 * count) if flags & _TIMES else b"\xff" * (8 * count))  # -1 means the frame's timestamp
+        key_ends = take(4 * count) if flags & HAS_KEYS else bytes(4 * count)
+        header_ends = take(4 * count) if flags & HAS_HEADERS else bytes(4 * count)
+        self._times.append(take(8 * count) if flags & HAS_TIMES else b"\xff" * (8 * count))  # -1 means the frame's timestamp
         self._keys.add(key_ends, take(int.from_bytes(key_ends[-4:], "little") - keys_start), keys_start)
         self._headers.add(header_ends, take(int.from_bytes(header_ends[-4:], "little") - headers_start), headers_start)
         self._values.add(value_ends, page[at:end], values_start)

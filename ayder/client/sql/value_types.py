@@ -117,7 +117,7 @@ class TypeInference:
             return []
         rejected, inspected = [], 0
         for index, value in enumerate(values):
-            if not thorough and self._fits(value):
+            if not thorough and self.decode([value]) is not None:
                 continue
             try:
                 document = decode_any(value)
@@ -132,13 +132,6 @@ class TypeInference:
                 self._compile()
         self._compile()
         return rejected
-
-    def _fits(self, value: bytes) -> bool:
-        try:
-            self._decoder.decode(value)
-        except REJECTED:
-            return False
-        return True
 
 
 def without_repeated_fields(values: list[bytes]) -> list[bytes]:

@@ -136,17 +136,17 @@ def run(options: Options) -> None:
         else:
             sender.send_input()
     except (InvalidCsv, InvalidFile, MissingKey) as error:
-        sender.stop()
-        raise UsageError(f"{error}; {sender.stored() if sender.has_stored else 'nothing was stored'}") from None
+        sender.progress.clear()
+        raise UsageError(f"{error}; {sender.stored() if sender.progress.count else 'nothing was stored'}") from None
     except (AyderError, CommandExit, OSError) as error:
-        sender.stop()
-        if sender.has_stored:
+        sender.progress.clear()
+        if sender.progress.count:
             can_resume = options.once and not isinstance(error, Refused | CommandExit)
             hint = "; run the command again to resume" if can_resume else ""
             say(f"{sender.stored()}{hint}")
         raise
     except KeyboardInterrupt:
-        sender.stop()
+        sender.progress.clear()
         if options.once:
             say(f"{sender.stored()}; run the command again to resume")
         raise
@@ -160,7 +160,7 @@ class _Sender:
         self._node = Node(options)
         self._options = options
         self._form = form
-        self._progress = Progress("records", quiet=options.quiet)
+        self.progress = Progress("records", quiet=options.quiet)
         self._journal: Journal | None = None
         self._key_check = KeyCheck(self._node, options.topic)
         self._calls = 0
@@ -312,39 +312,30 @@ class _Sender:
 
     def _count(self, response: dict[str, Any], count: int, size: int) -> None:
         if (warning := response.get("warning")) and warning != self._last.get("warning"):
-            self._progress.clear()
+            self.progress.clear()
             warn(warning)
         self._last = response
         self._duplicates += count if response.get("duplicate") else 0
-        self._progress.add(count, size)
+        self.progress.add(count, size)
         if self._options.output == "json":
             try:
                 print(json.dumps(response, separators=(",", ":")), flush=True)
             except BrokenPipeError:  # The reader of the responses has exited, but the rest of the input must still be stored.
                 discard_output(sys.stdout)
 
-    @property
-    def has_stored(self) -> bool:
-        """Whether any request has succeeded."""
-        return self._progress.count > 0
-
-    def stop(self) -> None:
-        """Clear the progress line after a failure or an interruption."""
-        self._progress.clear()
-
     def stored(self) -> str:
         """Describe how many records were stored, for use in an error message."""
-        return f"{records_text(self._progress.count)} stored so far"
+        return f"{records_text(self.progress.count)} stored so far"
 
     def end(self) -> None:
         """Print a summary of what was stored."""
-        count = self._progress.count
+        count = self.progress.count
         text = f"{records_text(count)} to {self._options.topic}"
         if count == 1 and "offset" in self._last:
             text += f", partition {self._last['partition']}, offset {self._last['offset']}"
         if self._duplicates and self._options.once:  # Without --once, duplicates are only this run's own retries.
             text += f"; {'it was' if count == 1 else f'{amount(self._duplicates)} of them were'} already stored"
-        self._progress.end(text)
+        self.progress.end(text)
 
 
 def _form(options: Options) -> RecordForm:

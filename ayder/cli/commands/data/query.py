@@ -25,7 +25,7 @@ import msgspec
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.output.progress import records_text, say
 from ayder.cli.parsing.files import read_request
-from ayder.cli.remote.listing import print_table
+from ayder.cli.remote.listing import print_table, report_warnings
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of
 from ayder.cli.runner import Options
@@ -250,8 +250,7 @@ def _show(response: dict[str, Any], options: Options, body: dict[str, Any]) -> N
 def _warn(response: dict[str, Any], options: Options) -> None:
     """Print a response's warnings. With ``--quiet``, still say if records were left out of the result."""
     if not options.quiet:
-        for warning in response.get("warnings", []):
-            say(warning)
+        report_warnings(response)
         return
     stats = response.get("stats", {})
     skipped = sum(count for name, count in stats.items() if name.endswith(("undecodable", "late", "without_key", "without_time")))

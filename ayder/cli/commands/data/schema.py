@@ -8,7 +8,7 @@ from typing import Any, Final
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.parsing.files import read_text
-from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
+from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result, report_warnings
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, argument
@@ -48,8 +48,7 @@ def _body(options: Options) -> dict[str, Any]:
 
 def _submit(options: Options, method: str, *suffix: str) -> Any:
     response = Node(options).json(json_call(method, path_of("schemas", options.name, *suffix), _body(options)))
-    for warning in response.get("warnings", ()):
-        say(warning)
+    report_warnings(response)
     return response
 
 

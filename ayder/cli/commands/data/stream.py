@@ -9,7 +9,7 @@ from ayder.cli.commands.data.query import translate
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.files import read_request
-from ayder.cli.remote.listing import print_json, print_lines, print_table, report_result
+from ayder.cli.remote.listing import print_json, print_lines, print_table, report_result, report_warnings
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, argument, value_of
@@ -47,25 +47,20 @@ def _show(options: Options) -> None:
         dropped.append(f"{amount(response['without_number'])} values skipped by numeric measures")
     print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
     print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(source.values()) for source in response["inputs"]])
-    _warn(response)
+    report_warnings(response)
 
 
 def _put(options: Options) -> None:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
     report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
-    _warn(response)
-
-
-def _warn(response: Any) -> None:
-    for warning in response.get("warnings", ()):
-        say(warning)
+    report_warnings(response)
 
 
 def _try(options: Options) -> None:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
     rows = response["rows"] or response.get("table", [])
     print_json([response] if options.output == "json" else [row["value"] for row in rows])
-    _warn(response)
+    report_warnings(response)
     if not rows:
         say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
     if response["truncated"]:

@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 from ayder.cli.commands.local import manual
 from ayder.cli.exit_codes import DONE, CommandExit
-from ayder.cli.registry import CLIENT_COMMANDS, NODE_COMMANDS, module_of
+from ayder.cli.registry import CLIENT_SUMMARIES, NODE_COMMANDS, module_of
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.targets import Contexts, find_target
 from ayder.cli.runner import Action, Options, flags_of
@@ -112,11 +112,11 @@ def complete(words: Sequence[str]) -> int:
 
 def _candidates(before: list[str], last: str) -> Iterable[str]:
     if not before:
-        return [*(name for commands in CLIENT_COMMANDS.values() for name in commands), *NODE_COMMANDS]
+        return [*CLIENT_SUMMARIES, *NODE_COMMANDS]
     command, rest = before[0], before[1:]
     if command in NODE_COMMANDS:
         return _server_candidates(command, rest, last)
-    if not any(command in commands for commands in CLIENT_COMMANDS.values()):
+    if command not in CLIENT_SUMMARIES:
         return []
     has_actions = any(name.startswith(f"{command} ") for name in _ARGUMENTS)
     if has_actions and not rest:

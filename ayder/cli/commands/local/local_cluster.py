@@ -122,12 +122,11 @@ class LocalCluster:
                             watchers.start_soon(self._watch, node)
                     nursery.cancel_scope.cancel()
             finally:  # children are left only after an error
-                self._signal_all(signal.SIGTERM)
-                with trio.move_on_after(STOP_TIMEOUT_S, shield=True):
-                    await self._wait_all()
-                self._signal_all(signal.SIGKILL)
-                with trio.move_on_after(STOP_TIMEOUT_S, shield=True):
-                    await self._wait_all()
+                for number in (signal.SIGTERM, signal.SIGKILL):
+                    self._signal_all(number)
+                    with trio.move_on_after(STOP_TIMEOUT_S, shield=True):
+                        for process in self.processes.values():
+                            await process.wait()
         return 1 if self.failed or not self.stop_requested else 0
 
     @property
@@ -207,10 +206,6 @@ class LocalCluster:
     def _signal_all(self, number: int) -> None:
         for node_id in self.running:
             self.processes[node_id].send_signal(number)
-
-    async def _wait_all(self) -> None:
-        for process in self.processes.values():
-            await process.wait()
 
 
 async def _start(node: LocalNode) -> trio.Process:

@@ -68,7 +68,10 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
 def _restore_archive(options: argparse.Namespace, config: Config, incarnation: int) -> list[str]:
     from ayder.node import point_in_time  # noqa: PLC0415  (slow, and only needed here)
 
-    until_ms = None if options.until is None else _time(options.until)
+    try:
+        until_ms = None if options.until is None else parse_time(options.until)
+    except ValueError as error:
+        raise ConfigError([f"flag --until {options.until!r}: expected a time such as 2026-01-31T12:00:00Z: {error}"]) from None
     progress = Progress(quiet=False)
     try:
         restored = point_in_time.restore_from_archive(
@@ -85,10 +88,3 @@ def _restore_archive(options: argparse.Namespace, config: Config, incarnation: i
     finally:
         progress.clear()
     return restored.report
-
-
-def _time(text: str) -> int:
-    try:
-        return parse_time(text)
-    except ValueError as error:
-        raise ConfigError([f"flag --until {text!r}: expected a time such as 2026-01-31T12:00:00Z: {error}"]) from None
