@@ -7,12 +7,10 @@ import sys
 
 
 def variable(name: str) -> str:
-    """Return the stripped value of an environment variable, or an empty string if it is not set."""
     return os.environ.get(name, "").strip()
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Return the environment for a child process, with the variables in ``more`` added."""
     return {**os.environ, **more}
 
 

@@ -48,12 +48,10 @@ def path_of(*names: str | int | bytes) -> str:
 
 
 def without_none(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields whose values are not ``None``, such as the options that the user gave."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
 def json_call(method: str, path: str, document: Any, query: dict[str, Any] | None = None) -> Call:
-    """Build a request with ``document`` as its JSON body."""
     return Call(method, path, query or {}, _encode(document), {"Content-Type": JSON})
 
 

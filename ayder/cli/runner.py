@@ -194,7 +194,6 @@ class CommandParser(argparse.ArgumentParser):
     takes_program = False
 
     def error(self, message: str) -> NoReturn:
-        """Raise ``UsageError`` with a simplified version of argparse's message."""
         for theirs, ours in _ERROR_REWRITES.items():
             message = re.sub(theirs, ours, message)
         end = "" if message.endswith("?") else "."

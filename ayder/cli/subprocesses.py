@@ -43,7 +43,6 @@ _WATCHDOG: Final = (
 
 
 def add_grace_argument(parser: argparse.ArgumentParser) -> None:
-    """Add ``--grace`` to a command that uses a ``Supervisor``."""
     parser.add_argument(
         "--grace",
         metavar="TIME",

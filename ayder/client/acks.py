@@ -1,7 +1,4 @@
-"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs.
-
-A job is acknowledged by sending its *receipt*, the string that identifies its lease.
-"""
+"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs."""
 
 from __future__ import annotations
 

@@ -54,7 +54,6 @@ class AsyncBackend:
         self._closed = StopSignal()
 
     async def run(self, plan: Plan[T]) -> T:
-        """Run a plan and return its result."""
         runner = PlanRunner(plan)
         while runner.advance():
             with runner:
@@ -120,11 +119,9 @@ class AsyncBackend:
         return False
 
     async def checkpoint(self) -> None:
-        """Let other tasks run."""
         await anyio.lowlevel.checkpoint()
 
     def iterate(self, items: Pages[T]) -> _AsyncItems[T]:
-        """Return an async iterator over the items of all pages."""
         return _AsyncItems(self, items, self._closed)
 
     async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
@@ -134,7 +131,6 @@ class AsyncBackend:
         return task
 
     def event(self) -> TaskEvent:
-        """Return an event that wakes a plan in another task."""
         return TaskEvent()
 
     def lock(self) -> nullcontext[None]:
@@ -227,7 +223,6 @@ class BackgroundTask:
         self._group = group
 
     async def start(self, plan: Plan[bool]) -> None:
-        """Enter the task group and start the plan."""
         await self._group.__aenter__()
         self._group.start_soon(self._work, plan)
 

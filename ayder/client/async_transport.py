@@ -75,7 +75,6 @@ class AsyncTransport:
             slots.release()
 
     async def close(self) -> None:
-        """Close the idle connections now, and the others when their requests complete."""
         self._pool.close()
         await anyio.lowlevel.cancel_shielded_checkpoint()
 

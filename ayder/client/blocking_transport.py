@@ -1,7 +1,4 @@
-"""The HTTP transport of the blocking client. It waits for sockets in the calling thread.
-
-While a node is silent, the transport can call ``is_gone``, which sends probe requests to find out whether to stop waiting for it.
-"""
+"""The HTTP transport of the blocking client. It waits for sockets in the calling thread."""
 
 from __future__ import annotations
 
@@ -69,7 +66,6 @@ class BlockingTransport:
         return reply
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when their requests complete."""
         self._pool.close()
 
     def _connect(self, origin: str, timeout: float, is_gone: _Check) -> Connection:

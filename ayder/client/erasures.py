@@ -89,7 +89,6 @@ def erase_call(
 
 
 def progress_call(number: int, timeout: float | None = None) -> Call[Mapping[str, Any]]:
-    """Return the request ``GET /broker/erase/{id}``."""
     return Call("GET", f"/broker/erase/{number}", json_of, changes=False, timeout=timeout)
 
 

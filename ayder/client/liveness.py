@@ -63,7 +63,6 @@ class Liveness:
         self._states: dict[str, _State] = {}
 
     def responded(self, node: str, headers: Mapping[str, str]) -> None:
-        """Record a response from ``node``."""
         state = self._state(node)
         state.node_id, state.term = headers.get("ayder-node", ""), _term(headers)
         state.check_at, state.is_gone, state.suspected_at = self._now() + RESPONSIVE_S, False, -math.inf

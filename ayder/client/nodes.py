@@ -103,7 +103,6 @@ class Nodes:
         self._leader = successor
 
     def unreachable(self, node: str, now: float) -> None:
-        """Record that no connection to a node could be made."""
         if node in self.given:
             # Count this as at least the second failure, because ``failed`` does not back off after the first.
             self._failures[node] = max(1, self._failures.get(node, 0))

@@ -12,7 +12,6 @@ order. ``Reader.next_page`` goes through these stages:
    that partition. Any other reader polls the end offsets.
 
 Responses are checked for signs that the topic was recreated, because the offsets would then refer to different records.
-A recreated topic has a new ID. A topic that is kept only in memory also has an *epoch*, which changes when it loses its records.
 """
 
 from __future__ import annotations

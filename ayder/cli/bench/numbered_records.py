@@ -83,7 +83,6 @@ class RecordTally:
         self._next[request] = max(expected, first + count)
 
     def lost(self, acknowledged: set[int]) -> int:
-        """Return the number of acknowledged records that are missing."""
         return sum(self._batch - self._next.get(request, 0) for request in acknowledged)
 
     def torn(self) -> int:

@@ -16,7 +16,6 @@ Point = tuple[float, float]
 
 
 def svg(names: Sequence[str], results: Sequence[dict[str, Any]]) -> str:
-    """Return an SVG image that plots the latency and throughput of the benchmark runs."""
     curves = [[(share, ms) for share, ms in result["curve"]] for result in results]
     rates = [[(second + 0.5, float(count)) for second, count in enumerate(_whole_seconds(result))] for result in results]
     legend = "".join(

@@ -53,7 +53,6 @@ def _ms(seconds: float) -> float:
 
 
 def lines_of(result: dict[str, Any]) -> list[str]:
-    """Format throughput, latency, failures and the verification counts as lines of text."""
     unit = "requests" if result["kind"] == "kv" else "records"
     latency = " · ".join(f"{name} {value:g} ms" for name, value in result["latency_ms"].items() if name != "mean")
     rate = f"{amount(result['records_per_s'])} {unit}/s · {bytes_text(result['bytes_per_s'])}/s"
@@ -83,7 +82,6 @@ def write_file(path: str, text: str) -> None:
 
 
 def read_result(path: str) -> dict[str, Any]:
-    """Return the benchmark result in a file written by ``save``."""
     result = read_json(path)
     if not isinstance(result, dict) or result.get("ayder_bench") != VERSION:
         raise UsageError(f"{path} is not a result saved by `ayder bench --save`")

@@ -43,7 +43,6 @@ def say(text: str) -> None:
 
 
 def warn(text: str) -> None:
-    """Print a warning to standard error."""
     say(f"warning: {text}")
 
 
@@ -61,7 +60,6 @@ class Progress:
         self._width = 0
 
     def add(self, count: int, size: int) -> None:
-        """Add ``count`` items and ``size`` bytes, and update the progress line if it is due."""
         self.count += count
         self.size += size
         if self._shows and (now := time.monotonic()) >= self._next:
@@ -80,7 +78,6 @@ class Progress:
             print(summary, file=sys.stderr)
 
     def clear(self) -> None:
-        """Erase the progress line."""
         if self._width:
             print(f"\r{'':<{self._width}}\r", end="", file=sys.stderr, flush=True)
             self._width = 0

@@ -27,7 +27,6 @@ Printer = Callable[[Sequence[Record]], bytes]
 
 
 def values_in_lines(records: Sequence[Record]) -> bytes:
-    """Return the records' values, each followed by a line feed."""
     return b"".join([value for record in records for value in (record.value, b"\n")])
 
 

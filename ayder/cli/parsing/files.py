@@ -15,7 +15,6 @@ from ayder.cli.exit_codes import UsageError
 
 
 def read_bytes(path: str) -> bytes:
-    """Return the contents of a file."""
     try:
         if path == "-":
             return sys.stdin.buffer.read()
@@ -41,7 +40,6 @@ def read_request(path: str) -> Any:
 
 
 def read_json(path: str, *, fraction: Callable[[str], object] = float) -> Any:
-    """Parse a file that contains one JSON value."""
     try:
         return json.loads(read_text(path), parse_float=fraction, parse_constant=_reject_constant)
     except ValueError as error:

@@ -19,7 +19,6 @@ def split_key(text: str) -> tuple[str, str]:
 
 
 def key_path(text: str) -> str:
-    """Return the API path for ``NAMESPACE/KEY``."""
     namespace, key = split_key(text)
     if not key:
         raise UsageError(f"{text!r} has no key; expected NAMESPACE/KEY, such as app/theme")

@@ -15,7 +15,6 @@ def samples(text: str) -> dict[tuple[str, str], float]:
 
 
 def labels_of(labels: str) -> dict[str, str]:
-    """Parse the labels of a sample into a dictionary."""
     return {
         name: re.sub(r"\\(.)", lambda match: "\n" if match[1] == "n" else match[1], value)
         for name, value in _LABEL.findall(labels)

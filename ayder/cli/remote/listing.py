@@ -54,7 +54,6 @@ def report_warnings(response: Any) -> None:
 
 
 def print_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table with aligned columns."""
     print("\n".join(table(heads, rows)))
 
 

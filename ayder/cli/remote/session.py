@@ -65,17 +65,13 @@ class Node:
         )
 
     def json(self, call: Call, timeout_s: float | None = None) -> Any:
-        """Send a request and return the parsed JSON response."""
         return json.loads(self.ask(call, timeout_s).body)
 
     def get(self, *segments: str | int, **query: Any) -> Any:
-        """Send a GET request to the path that consists of ``segments``, and return the parsed JSON response."""
         return self.json(Call("GET", path_of(*segments), query))
 
     def delete(self, *segments: str) -> Any:
-        """Send a DELETE request to the path that consists of ``segments``, and return the parsed JSON response."""
         return self.json(Call("DELETE", path_of(*segments)))
 
     def print_call(self, call: Call) -> None:
-        """Print a request as a curl command."""
         print(as_curl(call, self.target.urls[0], may_use_dev=self.target.token == DEV_TOKEN))

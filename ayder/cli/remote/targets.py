@@ -51,7 +51,6 @@ class Contexts:
             raise UsageError(f"{self.path} cannot be read: {error}") from None
 
     def named(self, name: str) -> Context:
-        """Return the named context, or raise ``UsageError``."""
         if name not in self.all:
             raise UsageError(
                 f"there is no context {name!r}; list contexts with `ayder context ls`, or create one with `ayder context set`"
@@ -59,7 +58,6 @@ class Contexts:
         return self.all[name]
 
     def save(self) -> None:
-        """Write the contexts file atomically."""
         os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)
         fields = {name: {key: value for key, value in context._asdict().items() if value} for name, context in self.all.items()}
         temporary = f"{self.path}.{os.getpid()}"

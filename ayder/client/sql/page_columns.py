@@ -113,7 +113,6 @@ class PageColumns:
 
     @cached_property
     def values(self) -> list[bytes]:
-        """The stored values."""
         if self.lines is not None:
             return self.lines.split(b"\n")
         values: list[bytes] = self._binary(self._values).to_pylist()
@@ -125,11 +124,9 @@ class PageColumns:
 
     @property
     def is_ascii(self) -> bool:
-        """Whether all the values are ASCII."""
         return all(map(bytes.isascii, self._values.data))
 
     def offsets(self) -> pa.Array:
-        """Return the records' offsets."""
         row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))  # 1, 2, 3, ...
         shifts = [frame.base_offset - first - 1 for frame, first in zip(self._frames, self._first_rows, strict=False)]
         return pc.add(row_numbers, self._per_record(shifts))

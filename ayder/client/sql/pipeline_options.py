@@ -37,5 +37,4 @@ class PipelineOptions:
             raise ValueError("the dead-letter topic must differ from the output topic")
 
     def is_stopped(self) -> bool:
-        """Return whether the caller has asked the pipeline to end."""
         return self.stop is not None and self.stop.is_set()

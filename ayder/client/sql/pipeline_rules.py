@@ -80,7 +80,6 @@ def all_tables_of(parser: Parser, query: Any, seen: set[tuple[str, str]]) -> Ite
 
 
 def name_of(table: Node) -> str:
-    """Return the name of a table or table function."""
     return str(table.get("table_name") or table["function"]["function_name"])
 
 

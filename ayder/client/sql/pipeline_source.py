@@ -52,7 +52,6 @@ class Batch(NamedTuple):
     """Why each record's value cannot be decoded, or empty."""
 
     def part(self, start: int, stop: int | None) -> Batch:
-        """Return a slice of the batch."""
         return Batch(self.records[start:stop], self.values[start:stop], self.errors[start:stop])
 
 
@@ -83,12 +82,10 @@ class Source:
 
     @property
     def partitions(self) -> int:
-        """The number of partitions."""
         return len(self._info["partitions"])
 
     @property
     def has_schema(self) -> bool:
-        """Whether the topic validates its values."""
         return "schema" in self._info
 
     def _get(self, path: str) -> Plan[Any]:

@@ -30,7 +30,6 @@ class Worker:
         return self._executor.submit(work)
 
     def result_of(self, future: Future[T]) -> Plan[T]:
-        """Wait for the result of ``start``."""
         return future.result() if self._may_block else (yield from self._poll(future))
 
     def _poll(self, future: Future[T]) -> Plan[T]:

@@ -26,7 +26,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Download the backup to the given file or to standard output."""
     node = Node(options)
     call = Call("GET", path_of("admin", "backup"))
     if options.curl:

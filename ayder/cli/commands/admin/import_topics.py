@@ -232,7 +232,6 @@ class _Checkpoint:
         return None
 
     def save(self) -> None:
-        """Write the progress to the KV store."""
         self.is_changed = False
         self._stored.save({"first": self.first, "end": self.end, "open": self.is_open, "shifts": self._shifts, "last": self.last})
 

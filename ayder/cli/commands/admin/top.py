@@ -44,7 +44,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Refresh the display until Ctrl-C or until ``--count`` is reached."""
     node = Node(options)
     before, shown = _sample(node), 0
     while shown != options.count:

@@ -81,7 +81,6 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Print the requested records."""
     try:
         text_of = formatter(options.output, options.format)
     except ValueError as error:

@@ -37,7 +37,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Start an erasure or look one up, and wait for it to finish if ``--wait`` is given."""
     node = Node(options)
     response = node.json(_request(options))
     while options.wait and not response["done"]:

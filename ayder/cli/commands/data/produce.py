@@ -119,7 +119,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Send all records and print a summary to standard error."""
     if not 1 <= options.batch <= 10_000:
         raise UsageError("--batch must be between 1 and 10000")
     form = _form(options)
@@ -324,11 +323,9 @@ class _Sender:
                 discard_output(sys.stdout)
 
     def stored(self) -> str:
-        """Describe how many records were stored, for use in an error message."""
         return f"{records_text(self.progress.count)} stored so far"
 
     def end(self) -> None:
-        """Print a summary of what was stored."""
         count = self.progress.count
         text = f"{records_text(count)} to {self._options.topic}"
         if count == 1 and "offset" in self._last:

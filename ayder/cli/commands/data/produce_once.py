@@ -158,7 +158,6 @@ class Journal:
         self._state = _State(self._count, self._hash.hexdigest(), batch=last_batch)
 
     def save(self) -> None:
-        """Write the progress to the KV store."""
         self._checkpoint.save(self._state._asdict())
         self._saved = self._state
 
@@ -182,7 +181,6 @@ def _joined(lines: list[bytes]) -> bytes:
 
 
 def changed_input(where: str, *, is_csv: bool = False) -> CommandExit:
-    """Return the error for a rerun whose input differs from what is already stored."""
     if is_csv:
         return CommandExit(
             REFUSED,

@@ -22,7 +22,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Print records until Ctrl-C."""
     options.start = Position("tail", options.lines) if options.lines > 0 else Position("latest")
     options.end = options.count = options.group = None
     options.follow = True

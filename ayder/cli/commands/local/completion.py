@@ -95,7 +95,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Print the completion script for the chosen shell."""
     print(_SCRIPTS[options.shell], end="")
 
 

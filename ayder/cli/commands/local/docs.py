@@ -43,7 +43,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Print a page (through a pager on a terminal), search results or the list of pages."""
     if options.search and (options.page or options.directory):
         raise UsageError("--search covers the whole manual and cannot be combined with a page or --directory")
     if options.search:

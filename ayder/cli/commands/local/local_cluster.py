@@ -79,7 +79,6 @@ def serve_flags(member: MemberConfig, members: Sequence[MemberConfig], data_dir:
 
 
 def local_nodes(members: Sequence[MemberConfig], data_dir: str, more_flags: Sequence[str] = ()) -> list[LocalNode]:
-    """Return a ``LocalNode`` for each member, with ``more_flags`` appended to every command."""
     serve = (*module_command("ayder"), "serve")
     return [
         LocalNode(
@@ -131,7 +130,6 @@ class LocalCluster:
 
     @property
     def running(self) -> list[str]:
-        """The ids of the nodes whose process is running."""
         return [node_id for node_id, process in self.processes.items() if process.returncode is None]
 
     async def _forward(self, signals: AsyncIterator[int], nursery: trio.Nursery) -> None:

@@ -1,7 +1,4 @@
-"""``ayder restore``: create a data directory from a backup, or from an archive at a point in time.
-
-The restore code is imported lazily, so that other commands start quickly.
-"""
+"""``ayder restore``: create a data directory from a backup, or from an archive at a point in time."""
 
 from __future__ import annotations
 

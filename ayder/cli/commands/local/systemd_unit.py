@@ -40,7 +40,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> None:
-    """Print the unit."""
     data = os.path.abspath(options.data)
     command = [*_program(), "serve", "--data", data]
     command += ["--config", os.path.abspath(options.config)] if options.config else []
