@@ -32,7 +32,7 @@ class Node:
         self._reports_retries = is_terminal() and not options.quiet
         self._limit = options.timeout
         try:
-            self._timeout_s = duration_ms(options.timeout) / 1000
+            self.timeout_s = duration_ms(options.timeout) / 1000
         except ValueError as error:
             raise UsageError(f"--timeout: {error}") from None
 
@@ -40,7 +40,7 @@ class Node:
     def client(self) -> Client:
         """The client, created on first use and closed when the command finishes."""
         try:
-            client = Client(self.target.urls, token=self.target.token, timeout=self._timeout_s)
+            client = Client(self.target.urls, token=self.target.token, timeout=self.timeout_s)
         except ValueError as error:
             raise UsageError(str(error)) from None
         if self._reports_retries:

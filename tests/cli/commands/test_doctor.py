@@ -166,3 +166,8 @@ def test_frontends_are_suggested_for_a_node_that_is_cpu_bound(share, workers, co
     results = list(findings({"cpu": {"busiest_share": share, "workers": workers, "count": count}}))
     assert len(results) == bool(advice)
     assert all(advice in result.mend and "--workers auto" in result.mend for result in results)
+
+
+def test_an_invalid_timeout_is_a_usage_error(node: str, cli: Cli) -> None:
+    said = cli("doctor", "-s", node, "--timeout", "soon")
+    assert said.code == 2 and "--timeout" in said.err

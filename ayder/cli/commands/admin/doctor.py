@@ -19,10 +19,9 @@ from typing import Any, Final
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, Finding, findings
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
-from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.listing import print_json
-from ayder.cli.remote.targets import find_target
+from ayder.cli.remote.session import Node
 from ayder.cli.runner import Options
 
 _ENDPOINTS: Final = {
@@ -91,12 +90,12 @@ def _inspect_machine(options: Options) -> dict[str, Any]:
 
 def _inspect_node(options: Options) -> dict[str, Any]:
     """Collect data from a running node. Raise ``CommandExit`` if it is unreachable or rejects the token."""
-    target = find_target(options.server, options.context, options.token_file)
-    url, timeout_s = target.urls[0], duration_ms(options.timeout) / 1000
+    node = Node(options)
+    url, timeout_s = node.target.urls[0], node.timeout_s
     try:
         data = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
         for name, path in _ENDPOINTS.items():
-            status, body = get(url, path, target.token, timeout_s=timeout_s)
+            status, body = get(url, path, node.target.token, timeout_s=timeout_s)
             response = json.loads(body)
             if status in (401, 403) and name != "streams":  # /streams needs the consume scope, so it is optional
                 raise CommandExit(REFUSED, f"{response['message']}; `ayder doctor` needs a token with the admin scope")
@@ -106,7 +105,7 @@ def _inspect_node(options: Options) -> dict[str, Any]:
         raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
     if not data["ready"]["reasons"]:  # this request needs a leader and a topic scope, so it is optional
         with suppress(NoResponse, ValueError):
-            status, body = get(url, QUEUE_PROBLEMS, target.token, timeout_s=timeout_s)
+            status, body = get(url, QUEUE_PROBLEMS, node.target.token, timeout_s=timeout_s)
             if status == 200:
                 data["queues"] = json.loads(body)["queues"]
     if "nodes" in data:
