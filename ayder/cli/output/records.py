@@ -50,7 +50,7 @@ def _part(letter: str | None, escaped: str | None, text: str | None, alone: str 
     if escaped is not None and escaped in _ESCAPES:
         return _ESCAPES[escaped]
     if text is None:
-        unknown = f"%{letter}" if letter else f"\\{escaped or ''}"
+        unknown = f"%{letter}" if letter else alone or f"\\{escaped}"
         raise ValueError(f"--format: unknown placeholder {unknown}; use {PLACEHOLDERS}")
     return text.encode()
 

@@ -251,3 +251,9 @@ def test_a_second_consumer_in_the_same_group_causes_a_warning(cli: Cli, monkeypa
 
 def test_consume_rejects_a_negative_count(cli):
     assert cli("consume", "any", "-n", "-1").code == 2
+
+
+@pytest.mark.parametrize("placeholder", ["%z", r"\z", "%", "\\"])
+def test_an_unknown_placeholder_is_named(node: str, cli: Cli, placeholder: str) -> None:
+    said = cli("consume", "-s", node, "any", "--format", f"%v {placeholder}")
+    assert said.code == 2 and f"placeholder {placeholder};" in said.err
