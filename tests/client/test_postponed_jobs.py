@@ -52,9 +52,9 @@ def test_a_release_uses_no_attempt_if_the_cluster_cannot_delay_it(ayder, monkeyp
 
 
 def test_a_delay_beyond_the_retention_is_logged(ayder, caplog):
-    ayder.topic("short-lived").send("x")
-    ayder.api("POST", "/broker/retention", {"topic": "short-lived", "ttl_ms": 3_600_000})
-    ayder.queue("short-lived", "g").run(lambda job: job.release(after=7200), follow=False)
+    ayder.topic("kept-an-hour").send("x")
+    ayder.api("POST", "/broker/retention", {"topic": "kept-an-hour", "ttl_ms": 3_600_000})
+    ayder.queue("kept-an-hour", "g").run(lambda job: job.release(after=7200), follow=False)
     assert "longer than the retention" in caplog.text
 
 
