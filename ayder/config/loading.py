@@ -323,10 +323,6 @@ def _structure_tables(entry: type[Any]) -> Any:
     return structure
 
 
-def _structure_optional_int(value: object, _type: Any) -> int | None:
-    return None if value is None else CONVERTER.structure(value, int)
-
-
 def _table_hook(cls: type[Any]) -> Any:
     """Return a cattrs hook for one section, which rejects unknown names and validates each value."""
 
@@ -357,7 +353,6 @@ def _converter() -> cattrs.Converter:
     converter.register_structure_hook_func(lambda kind: kind == LISTS_OF_TEXT, _structure_texts)
     for entry in _ENTRIES:
         converter.register_structure_hook_func(partial(operator.eq, GenericAlias(tuple, (entry, ...))), _structure_tables(entry))
-    converter.register_structure_hook_func(lambda kind: kind == int | None, _structure_optional_int)
     return converter
 
 

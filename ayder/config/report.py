@@ -7,6 +7,7 @@ import inspect
 import json
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -110,8 +111,5 @@ def rewrite_tables(page: str) -> str:
 
 
 if __name__ == "__main__":
-    with open(sys.argv[1], "r+", encoding="utf-8") as file:
-        text = rewrite_tables(file.read())
-        file.seek(0)
-        file.truncate()
-        file.write(text)
+    reference = Path(sys.argv[1])
+    reference.write_text(rewrite_tables(reference.read_text("utf-8")), "utf-8")

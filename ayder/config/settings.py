@@ -526,18 +526,7 @@ class Config:
 
 
 SECTIONS: dict[str, type[Any]] = {
-    "http": HttpConfig,
-    "storage": StorageConfig,
-    "raft": RaftConfig,
-    "cluster": ClusterConfig,
-    "topics": TopicsConfig,
-    "kv": KvConfig,
-    "streams": StreamsConfig,
-    "auth": AuthConfig,
-    "sqs": SqsConfig,
-    "archive": ArchiveConfig,
-    "webhooks": WebhooksConfig,
-    "logging": LoggingConfig,
+    field.name: field.type for field in attrs.fields(Config) if field.type and attrs.has(field.type)
 }
 
 

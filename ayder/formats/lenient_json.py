@@ -11,7 +11,7 @@ import codecs
 import re
 from typing import Final
 
-from ayder.formats.text_encoding import decode_text
+from ayder.formats.text_encoding import decode_text, line_and_byte
 
 _MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _UTF16_MARKS: Final = _MARKS[1:3]
@@ -133,8 +133,7 @@ def with_line(message: str, data: bytes) -> str:
     position = _ANY_POSITION.search(message)
     if position is None or b"\n" not in data:
         return message
-    at = int(position[1])
-    line, byte = data.count(b"\n", 0, at) + 1, at - data.rfind(b"\n", 0, at)
+    line, byte = line_and_byte(data, int(position[1]))
     return f"{message[: position.start()]}(line {line}, byte {byte}){message[position.end() :]}"
 
 

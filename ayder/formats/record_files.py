@@ -14,6 +14,7 @@ import msgspec
 
 from ayder.formats.json_documents import InvalidJson, array_elements, joined_objects
 from ayder.formats.lenient_json import as_utf8
+from ayder.formats.text_encoding import line_and_byte
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 COMPRESSED_MAGIC: Final = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
@@ -100,7 +101,7 @@ def json_values(
             return None
         records = joined_objects(text, max_records, meter)
     except InvalidJson as error:
-        line, byte = _line_and_byte(text, error.at)
+        line, byte = line_and_byte(text, error.at)
         raise InvalidFile(f"invalid JSON in line {line}, byte {byte}: {error}", line, is_truncated=error.is_truncated) from None
     if records is not None and not splits_lines and not any(b"\n" in value for value in records):
         return None
@@ -139,16 +140,11 @@ def check_utf8(text: bytes, *, is_json: bool, first_line: int = 1) -> None:
         at = error.start
     else:
         return
-    line, byte = _line_and_byte(text, at)
+    line, byte = line_and_byte(text, at)
     if is_json or _is_object(text[at - byte + 1 :].partition(b"\n")[0]):
         line += first_line - 1
         what = f"line {line}, byte {byte} (0x{text[at]:02x}) is not UTF-8"
         raise InvalidFile(f"{what}: save the file as UTF-8, or convert it, for example with iconv", line)
-
-
-def _line_and_byte(text: bytes, at: int) -> tuple[int, int]:
-    """Return the line number and the byte position within that line, both counted from 1, of offset ``at``."""
-    return text.count(b"\n", 0, at) + 1, at - text.rfind(b"\n", 0, at)
 
 
 def _is_object(line: bytes) -> bool:

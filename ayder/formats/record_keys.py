@@ -31,13 +31,11 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
                 name, _, rest = rest.partition(".")
             if name not in fields:
                 known = ", ".join(known_name[:40] for known_name in islice(fields, _SHOWN_FIELDS))
-                raise LookupError(f"it has no field {field!r} (found: {known or 'none'})")
+                raise ValueError(f"it has no field {field!r} (found: {known or 'none'})")
             value = bytes(fields[name])
             if not rest:
                 break
         key = _decode_string(value).encode() if value.startswith(b'"') else value
-    except LookupError as error:
-        raise ValueError(str(error)) from None
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         raise ValueError(f"it is not a JSON object with the field {field!r}") from None
     if value.startswith((b"{", b"[")):

@@ -23,6 +23,11 @@ _OTHER_FILES: Final = (
 """Magic numbers of common binary files, with a description for error messages."""
 
 
+def line_and_byte(text: bytes, at: int) -> tuple[int, int]:
+    """Return the line number and the byte position within that line, both counted from 1, of offset ``at``."""
+    return text.count(b"\n", 0, at) + 1, at - text.rfind(b"\n", 0, at)
+
+
 def decode_text(data: bytes) -> str:
     """Decode ``data`` and strip its byte-order mark. Raises ``ValueError``, which describes the problem and its position."""
     other = next((what for beginning, what in _OTHER_FILES if data.startswith(beginning)), None)
@@ -32,15 +37,13 @@ def decode_text(data: bytes) -> str:
     try:
         text = data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
-        before = data[: len(mark) + error.start]
+        at = len(mark) + error.start
         if encoding != "utf-8":
             raise ValueError(
-                f"it has a {encoding.upper()} byte-order mark, but byte {len(before)} is invalid in that encoding: "
-                "save it as UTF-8"
+                f"it has a {encoding.upper()} byte-order mark, but byte {at} is invalid in that encoding: save it as UTF-8"
             ) from None
-        line = before.count(b"\n") + 1
-        column = len(before) - before.rfind(b"\n")
-        raise ValueError(f"line {line}, byte {column} (0x{data[len(before)]:02x}) is not UTF-8: save the file as UTF-8") from None
+        line, column = line_and_byte(data, at)
+        raise ValueError(f"line {line}, byte {column} (0x{data[at]:02x}) is not UTF-8: save the file as UTF-8") from None
     if "\0" in text[:4]:
         raise ValueError("it looks like UTF-16 without a byte-order mark: save it as UTF-8")
     return text

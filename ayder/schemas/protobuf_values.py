@@ -51,9 +51,7 @@ class PlainMessages:
         """
         self._pool = pool
         self._apply_defaults = apply_defaults
-        self._names = options.names
-        self._proto_names = options.proto_names
-        self._needs_default = options.needs_default
+        self._options = options
         self._values = 0
         """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
         self._convert: dict[str, Converter] = {}
@@ -71,14 +69,15 @@ class PlainMessages:
         """Return a field's output names. There are two only if the query uses both its ``.proto`` and its JSON name."""
         kind = field.containing_type
         assert kind is not None
-        has_proto_name = field.name in self._names or (self._proto_names and field.json_name not in self._names)
+        used = self._options.names
+        has_proto_name = field.name in used or (self._options.proto_names and field.json_name not in used)
         if not has_proto_name:
             return [field.json_name]
         if kind.full_name not in self._json_names:
             self._json_names[kind.full_name] = {sibling.json_name for sibling in kind.fields}
         if field.name in self._json_names[kind.full_name]:  # the .proto name is the JSON name of this field or of another one
             return [field.json_name]
-        return [field.name, field.json_name] if field.json_name in self._names else [field.name]
+        return [field.name, field.json_name] if field.json_name in used else [field.name]
 
     def of_type(self, kind: descriptor.Descriptor) -> Converter:
         """Return the converter for a message type. Each is built only once, which allows recursive types."""
@@ -130,7 +129,7 @@ class PlainMessages:
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
         """Return whether this is a scalar field that the query needs in the output even when it holds its default."""
-        return not field.is_repeated and not self._needs_default.isdisjoint((field.name, field.json_name))
+        return not field.is_repeated and not self._options.needs_default.isdisjoint((field.name, field.json_name))
 
     def _scalars(self, values: Any) -> list[Any]:
         self._count(len(values) // _SCALARS_PER_VALUE)

@@ -181,13 +181,7 @@ class TopicValues:
             return None
         should_build = number not in self._by_id and len(self._by_id) < _MAX_SCHEMA_IDS
         if should_build and (registered := self._registry.with_id(number)):
-            decode = Decode(
-                type=registered.content.type,
-                schema=registered.name,
-                version=registered.version,
-                framing="confluent",
-                apply_defaults=True,
-            )
+            decode = topic_decode(TopicSchema(registered.name, encoding="binary", framing="confluent"), registered)
             self._choose_encoder(registered.content.text)
             self._by_id[number] = None
             with suppress(SpecRefused):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime
 import re
 from collections.abc import Callable
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final
 
@@ -91,7 +91,4 @@ def _number(text: str) -> Comparable:
         return text
     if match[1] is None and match[2] is None:
         return int(text)
-    try:
-        return Decimal(text)
-    except InvalidOperation:
-        return text
+    return Decimal(text)

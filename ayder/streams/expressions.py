@@ -261,15 +261,15 @@ def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
         case _ if orders_text or _is_time(value, rules) or _is_numeric_text(value, rules):  # depends on the field's value
             compare = _comparator(op, rules)
             return lambda record: compare(get(record), value)
-        case "eq" | "ne":
-            return _equality(get, comparable(value), wanted=op == "eq")
-        case _:
-            return _order(get, op, comparable(value))
-
-
-def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Predicate:
+    constant = comparable(value)
     if constant is None:
         return lambda _record: False
+    if op in ("eq", "ne"):
+        return _equality(get, constant, wanted=op == "eq")
+    return _order(get, op, constant)
+
+
+def _equality(get: Getter, constant: Comparable, *, wanted: bool) -> Predicate:
     if isinstance(constant, str) and constant not in ("true", "false") and wanted:
         return lambda record: get(record) == constant  # a non-numeric, non-boolean string equals only itself
 
@@ -384,10 +384,8 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 }  # fmt: skip
 
 
-def _order(get: Getter, op: str, constant: Comparable | None) -> Predicate:
+def _order(get: Getter, op: str, constant: Comparable) -> Predicate:
     holds = _OPERATORS[op]
-    if constant is None:
-        return lambda _record: False
     is_text = isinstance(constant, str)
 
     def test(record: Any) -> bool:

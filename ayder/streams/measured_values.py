@@ -24,8 +24,6 @@ def number_of(value: Any) -> int | Decimal | None:
         return value
     if type(value) is Decimal:
         return None if value.is_nan() else value
-    if type(value) is bool:
-        return None
     compared = comparable(value)
     return None if isinstance(compared, str) else compared
 

@@ -8,6 +8,7 @@ request or raise ``SpecRefused`` with the first hundred errors, each with its JS
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import count
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, structs
@@ -304,10 +305,10 @@ def query_violations(request: QueryRequest, *, is_continuous: bool = True) -> li
     violations += _order(request, is_continuous=is_continuous)
     if request.max_ms > MAX_PAGE_MS and (is_continuous or not request.is_whole_topic):
         violations.append(Violation("max_ms", f"must be at most {MAX_PAGE_MS}, except in an aggregate over a whole topic"))
-    conditions = _ConditionRules()
+    numbers = count(1)
     for index, condition in enumerate(request.conditions):
         path = "filter" if isinstance(request.filter, Condition) else f"filter[{index}]"
-        violations += conditions.check(condition, path, 0)
+        violations += _condition(condition, path, 0, numbers)
     return violations
 
 
@@ -448,34 +449,29 @@ def _on(on: On) -> Iterator[Violation]:
         )
 
 
-class _ConditionRules:
-    """Validates the filter conditions of one request, including their total number."""
-
-    def __init__(self) -> None:
-        self._count = 0
-
-    def check(self, condition: Condition, path: str, depth: int) -> Iterator[Violation]:
-        self._count += 1
-        if self._count == MAX_CONDITIONS + 1:
-            yield Violation("filter", f"has more than {MAX_CONDITIONS} conditions")
-        if self._count > MAX_CONDITIONS:
-            return
-        if depth > MAX_CONDITION_DEPTH:
-            yield Violation(path, f"is nested more than {MAX_CONDITION_DEPTH} levels deep")
-            return
-        nested = {"any": condition.any, "all": condition.all, "not": condition.not_}
-        forms = [name for name, value in nested.items() if value is not None]
-        if condition.field is not None or condition.op is not None or condition.value is not UNSET or condition.value_field:
-            forms.append("field")
-        if len(forms) != 1:
-            yield Violation(path, "must have either field, op and value, or exactly one of any, all and not", missing=not forms)
-        elif forms == ["field"]:
-            yield from _comparison(condition, path)
-        elif condition.not_ is not None:
-            yield from self.check(condition.not_, f"{path}.not", depth + 1)
-        for name, parts in (("any", condition.any), ("all", condition.all)):
-            for index, part in enumerate(parts or ()):
-                yield from self.check(part, f"{path}.{name}[{index}]", depth + 1)
+def _condition(condition: Condition, path: str, depth: int, numbers: Iterator[int]) -> Iterator[Violation]:
+    """Check a condition and those nested in it. ``numbers`` counts all conditions of the request, from 1."""
+    number = next(numbers)
+    if number == MAX_CONDITIONS + 1:
+        yield Violation("filter", f"has more than {MAX_CONDITIONS} conditions")
+    if number > MAX_CONDITIONS:
+        return
+    if depth > MAX_CONDITION_DEPTH:
+        yield Violation(path, f"is nested more than {MAX_CONDITION_DEPTH} levels deep")
+        return
+    nested = {"any": condition.any, "all": condition.all, "not": condition.not_}
+    forms = [name for name, value in nested.items() if value is not None]
+    if condition.field is not None or condition.op is not None or condition.value is not UNSET or condition.value_field:
+        forms.append("field")
+    if len(forms) != 1:
+        yield Violation(path, "must have either field, op and value, or exactly one of any, all and not", missing=not forms)
+    elif forms == ["field"]:
+        yield from _comparison(condition, path)
+    elif condition.not_ is not None:
+        yield from _condition(condition.not_, f"{path}.not", depth + 1, numbers)
+    for name, parts in (("any", condition.any), ("all", condition.all)):
+        for index, part in enumerate(parts or ()):
+            yield from _condition(part, f"{path}.{name}[{index}]", depth + 1, numbers)
 
 
 def _comparison(condition: Condition, path: str) -> Iterator[Violation]:

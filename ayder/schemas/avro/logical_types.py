@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import attrs
 
+from ayder.schemas.avro.names import kind_of
 from ayder.schemas.single_precision import shortest_decimal
 
 Converter = Callable[[Any], Any]
@@ -105,9 +106,9 @@ def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) ->
     ``schema`` is the reader's type, and ``written`` the writer's if it differs. ``lenient`` converts as release 0.1.0 did, which
     left floats as they were and ignored the writer's logical type.
     """
-    base = _base_of(schema)
+    base = kind_of(schema)
     if base == "float":
-        is_promoted = written is not None and _base_of(written) != base
+        is_promoted = written is not None and kind_of(written) != base
         return None if lenient or is_promoted else shortest_decimal
     own = logical_type(schema, lenient=lenient)
     if own is None:
@@ -118,10 +119,6 @@ def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) ->
     if own.unit == source.unit:  # this includes decimals, which keep the writer's scale
         return _plain_converter(source)
     return _in_unit_of(own, source)
-
-
-def _base_of(schema: Any) -> Any:
-    return schema if isinstance(schema, str) else schema["type"]
 
 
 def _plain_converter(logical: LogicalType) -> Converter:

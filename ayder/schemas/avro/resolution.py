@@ -30,7 +30,7 @@ _MAX_PAIRS: Final = 3 * MAX_NODES
 _MAX_ITEMS: Final = 50_000
 """Maximum number of array and map items per payload that need individual conversion."""
 _MAX_DEFAULT_BYTES: Final = 1 << 20
-"""Maximum total size of the defaults applied to one payload."""
+"""Maximum total size of the defaults applied to one payload. A one-byte array item can expand to kilobytes of them."""
 _MISSING: Final = object()
 _PROMOTERS: Final[dict[str, Converter]] = {"float": nearest_single, "double": float, "bytes": str.encode, "string": bytes.decode}
 """The function that promotes a value to each reader's type. Promotion to ``long`` needs none."""
@@ -169,7 +169,9 @@ class Resolution:
                 return _failing(f"the field {field['name']!r} is not in the writer's schema and has no default")
 
         def convert(value: dict[str, Any]) -> dict[str, Any]:
-            self._count_defaults(default_bytes)
+            self._default_bytes += default_bytes
+            if self._default_bytes > _MAX_DEFAULT_BYTES:
+                raise Undecodable(f"the payload's default values exceed {_MAX_DEFAULT_BYTES} bytes")
             plain = {}
             for name, source, each in fields:
                 if source is None:
@@ -179,15 +181,6 @@ class Resolution:
             return plain
 
         return convert
-
-    def _count_defaults(self, size: int) -> None:
-        """Count ``size`` bytes of default values, and raise ``Undecodable`` if the payload's total exceeds the limit.
-
-        The limit is needed because a one-byte array item can expand to kilobytes of defaults.
-        """
-        self._default_bytes += size
-        if self._default_bytes > _MAX_DEFAULT_BYTES:
-            raise Undecodable(f"the payload's default values exceed {_MAX_DEFAULT_BYTES} bytes")
 
     def _union(self, reader: Any, branches: list[Any]) -> Converter | None:
         each = [self._of(reader[index] if self._same else reader, branch) for index, branch in enumerate(branches)]

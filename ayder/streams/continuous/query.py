@@ -150,8 +150,7 @@ class ContinuousQuery(QueryTally):
             else:
                 self._emit(batch, index, record)
         counters.records_in += taken
-        if self._windowed:
-            self._take_closed()
+        self._take_closed()
         return taken
 
     def _is_full(self) -> bool:
@@ -250,8 +249,7 @@ class ContinuousQuery(QueryTally):
         if self._session_gap_ms is not None and self.watermark.value is not None:
             state.expire_session_ends(self.watermark.value - self._session_gap_ms, self.max_changes, effects.state)
         state.collect_garbage(self.max_changes, effects.state)
-        if self._windowed:
-            self._take_closed()  # keeps ``has_effects`` true until all closed windows are emitted
+        self._take_closed()  # keeps ``has_effects`` true until all closed windows are emitted
         return effects
 
     def _emit_closed(self, effects: Effects) -> None:
@@ -339,8 +337,7 @@ class ContinuousQuery(QueryTally):
         self._state.finish_loading()
         self._grouping.restore_counts(counts)
         self._shown_bytes_before, self._memory_bytes_before = self._grouping.shown_bytes, self._grouping.memory_bytes
-        if self._windowed:
-            self._take_closed()
+        self._take_closed()
 
     def release(self) -> Iterator[None]:
         while self._closed:

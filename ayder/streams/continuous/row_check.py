@@ -64,7 +64,7 @@ class RowCheck:
         mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
         if None in mismatches:  # an example matches
             return
-        certain = {_path_and_reason(details): details for details in mismatches if details and _is_certain(details, unknown)}
+        certain = {(error["path"], error["reason"]): error for error in mismatches if error and _is_certain(error, unknown)}
         if len(certain) == 1:  # a mismatch that differs between examples depends on the values after all
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
@@ -120,17 +120,13 @@ def _impossible(details: dict[str, Any]) -> AyderError:
     return AyderError(ErrorCode.SCHEMA_MISMATCH, message, **details)
 
 
-def _path_and_reason(mismatch: dict[str, Any]) -> tuple[str, str]:
-    return mismatch["path"], mismatch["reason"]
-
-
 def _is_certain(mismatch: dict[str, Any], unknown: Sequence[str]) -> bool:
     """Return whether every row would have this schema mismatch, whatever the input records contain.
 
     That is the case unless the mismatch is at or below one of the ``unknown`` paths, whose values depend on the input. For
     the whole row (``$``), only mismatches of field names are certain: a union, for example, might accept other values.
     """
-    path, reason = _path_and_reason(mismatch)
+    path, reason = mismatch["path"], mismatch["reason"]
     if path == "$":
         return reason.startswith("unknown field") or "no field named" in reason
     return not any(path == prefix or path.startswith((f"{prefix}.", f"{prefix}[")) for prefix in unknown)

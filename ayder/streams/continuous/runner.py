@@ -229,10 +229,8 @@ class StreamRunner:
     async def _apply_erasures(self) -> None:
         try:
             await StateEraser(self.state, self.proposer, self.erased, self.kv.store, self.stream).run()
-        except (StepRejected, SpecRefused, KvDamaged) as error:
+        except (StepRejected, SpecRefused, KvDamaged, AyderError) as error:
             raise StreamInterrupted(str(error)) from error
-        except AyderError as error:
-            raise StreamInterrupted(error.message) from error
 
     async def _begin(self) -> _Parts:
         """Build the query and load its last committed state."""

@@ -119,15 +119,11 @@ class StreamSupervisor:
     _swept: tuple[int, int] = (0, 0)
     """Raft term and query table version at the last clean-up of deleted queries' state."""
 
-    @row_check.default
-    def _own_row_check(self) -> RowCheck:
-        """Use a separate ``SchemaCheck``, so that invalid rows are not counted as mismatches of produce requests."""
-        return RowCheck(self.state, SchemaCheck(self.schemas), self.schemas)
-
-    @health.default
-    def _own_health(self) -> StreamHealth:
+    def __attrs_post_init__(self) -> None:
         state = self.state
-        return StreamHealth(lambda: state.streams, self.now_ms)  # installing a snapshot replaces the table
+        # Use a separate ``SchemaCheck``, so that invalid rows are not counted as mismatches of produce requests.
+        self.row_check = RowCheck(state, SchemaCheck(self.schemas), self.schemas)
+        self.health = StreamHealth(lambda: state.streams, self.now_ms)  # installing a snapshot replaces the table
 
     @property
     def running(self) -> int:
