@@ -8,7 +8,6 @@ from ayder.config.declaration import MIB, matching, milliseconds, not_empty, ser
 
 
 def archive_url(value: str) -> str | None:
-    """Return an error message if ``value`` is not a valid archive URL, otherwise ``None``."""
     parts = urlsplit(value)
     is_bucket = parts.scheme == "s3" and bool(parts.netloc)
     is_directory = parts.scheme == "file" and not parts.netloc and len(parts.path) > 1

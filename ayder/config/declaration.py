@@ -89,7 +89,6 @@ def path_prefixes(values: tuple[str, ...]) -> str | None:
 
 
 def node_name(value: str) -> str | None:
-    """Validate a node or cluster name."""
     if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", value):
         return None
     return f"not a name: {value!r}; use up to 128 letters, digits, '.', '_' or '-', starting with a letter or digit"

@@ -77,7 +77,6 @@ def _read_config_file(path: str) -> str:
 
 
 def token_path(config: Config) -> str:
-    """Return the path of the file that stores the generated token."""
     return os.path.join(os.path.abspath(config.storage.data_dir), TOKEN_FILE)
 
 

@@ -353,7 +353,6 @@ class ClusterConfig:
             )
 
     def member(self, node_id: str) -> MemberConfig | None:
-        """Return the entry of ``nodes`` with this id, or ``None``."""
         return next((node for node in self.nodes if node.id == node_id), None)
 
 

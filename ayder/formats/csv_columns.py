@@ -61,7 +61,6 @@ class Column:
         self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
 
     def observe(self, cells: Iterable[str]) -> None:
-        """Update the column's statistics with these cells."""
         for cell in filter(None, dict.fromkeys(cells)):
             word = cell.lower()
             if word in _BOOLEANS:

@@ -12,7 +12,6 @@ from typing import Final
 MAX_JSON_DEPTH: Final = 900
 """Maximum nesting depth. Python 3.11 parses 1000 levels minus the depth of the call stack."""
 TOO_DEEP: Final = f"it nests deeper than {MAX_JSON_DEPTH} levels"
-"""The reason given in error messages when JSON exceeds the limit."""
 _OTHER_BYTES: Final = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 _STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 """Translation table from each bracket to its change in depth, as a signed byte."""

@@ -1,7 +1,4 @@
-"""Decode text files as editors and shells save them: UTF-8, or UTF-16 or UTF-32 with a byte-order mark.
-
-Text in any other encoding is rejected, with the position of the first invalid byte.
-"""
+"""Decode text files as editors and shells save them: UTF-8, or UTF-16 or UTF-32 with a byte-order mark."""
 
 from __future__ import annotations
 

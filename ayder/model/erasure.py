@@ -22,7 +22,6 @@ SALT_BYTES: Final = 16
 _INDEX_BYTES: Final = 8
 ERASED_HEADER: Final = "ayder-erased"
 ERASED_HEADERS: Final = encode_headers([(ERASED_HEADER, b"")])
-"""The encoded headers of an erased record."""
 _InScope = Callable[[Mapping[int, int], int], bool]
 
 

@@ -1,7 +1,4 @@
-"""Explanations of the reason codes with which a request for a queue's job, such as a cancellation, can be rejected.
-
-The node uses them in error messages, and the CLI in its output.
-"""
+"""Explanations of the reason codes with which a request for a queue's job, such as a cancellation, can be rejected."""
 
 from typing import Final
 

@@ -105,7 +105,6 @@ class Decode(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_plain_json(self) -> bool:
-        """Whether values are JSON without any framing."""
         return self.type == "json" and self.framing == "none"
 
 

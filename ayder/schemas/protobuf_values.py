@@ -44,11 +44,6 @@ class PlainMessages:
     """Converts the Protobuf messages of one schema to plain (JSON-like) values."""
 
     def __init__(self, pool: descriptor_pool.DescriptorPool, options: ReadOptions, *, apply_defaults: bool) -> None:
-        """Create a converter for the message types in ``pool``.
-
-        ``options`` selects the fields' names. Proto3 omits fields that hold their default: ``apply_defaults`` restores all of
-        them, and otherwise only the scalar fields in ``options.needs_default`` are restored.
-        """
         self._pool = pool
         self._apply_defaults = apply_defaults
         self._options = options
@@ -62,7 +57,6 @@ class PlainMessages:
         self._json_names: dict[str, set[str]] = {}
 
     def begin_payload(self) -> None:
-        """Reset the value count for the next payload."""
         self._values = 0
 
     def names_of(self, field: descriptor.FieldDescriptor) -> list[str]:

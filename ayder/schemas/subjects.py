@@ -42,8 +42,6 @@ class StoredContent(SchemaContent, array_like=True, frozen=True):
 
 @attrs.frozen
 class Registered:
-    """A registered version with its schema."""
-
     name: str
     version: int
     id: int
@@ -69,7 +67,6 @@ class Subject(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def latest(self) -> VersionEntry:
-        """The newest version."""
         return self.versions[-1]
 
     def with_digest(self, digest: bytes) -> VersionEntry | None:
@@ -77,7 +74,6 @@ class Subject(msgspec.Struct, array_like=True, frozen=True):
         return next((entry for entry in reversed(self.versions) if entry.digest == digest), None)
 
     def numbered(self, version: int) -> VersionEntry | None:
-        """Return the version with this number, or ``None``."""
         return next((entry for entry in self.versions if entry.version == version), None)
 
 
@@ -95,7 +91,6 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, entry))})
 
     def with_compatibility(self, name: str, compatibility: Compatibility) -> Directory:
-        """Change the compatibility rule of an existing subject."""
         return Directory(self.next_id, {**self.subjects, name: Subject(compatibility, self.subjects[name].versions)})
 
     def without(self, name: str) -> Directory:
@@ -103,7 +98,6 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         return Directory(self.next_id, {each: subject for each, subject in self.subjects.items() if each != name})
 
     def by_id(self) -> Iterator[tuple[int, tuple[str, VersionEntry]]]:
-        """Yield ``(id, (subject name, version entry))`` for every version."""
         for name, subject in self.subjects.items():
             for entry in subject.versions:
                 yield entry.id, (name, entry)

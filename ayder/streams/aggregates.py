@@ -73,7 +73,6 @@ class Accumulator(Protocol):
 
 
 def accumulator(measure: Measure) -> Accumulator:
-    """Return an empty accumulator for an aggregate function."""
     return accumulator_factory(measure)()
 
 
@@ -176,8 +175,6 @@ class _Sum(Struct, gc=False):
 
 
 class _Average(_Sum, gc=False):
-    """Computes ``avg``."""
-
     def result(self) -> Any:
         total = _Sum.result(self)
         if total is None:

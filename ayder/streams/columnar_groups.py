@@ -184,7 +184,6 @@ class _Column:
         return accumulator
 
     def release(self) -> Iterator[None]:
-        """Free the accumulators incrementally."""
         while self._accumulators:
             for accumulator in self._accumulators[-FREED_AT_ONCE:]:
                 if isinstance(accumulator, Distinct | Percentile):
@@ -218,11 +217,9 @@ class ColumnarGroups:
 
     @property
     def groups(self) -> int:
-        """Number of groups."""
         return self._cells.rows
 
     def is_one_window(self, first_ms: int, last_ms: int) -> bool:
-        """Return whether two event times belong to the same window."""
         return self._assign is None or self._assign(first_ms) == self._assign(last_ms)
 
     def add(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:

@@ -13,7 +13,6 @@ from ayder.streams.spec import Measure
 
 
 def field_names(paths: Sequence[str], rules: Rules = NEWEST) -> list[str]:
-    """Return the output names of the fields at these paths."""
     return _distinct(paths, [_plain(path) for path in paths], rules)
 
 

@@ -183,7 +183,6 @@ class Grouping:
         return self._windows.close(watermark_ms, at_most)
 
     def finish(self) -> Iterator[Group]:
-        """Return an iterator over all open groups."""
         return self._windows.open_groups()
 
     def release(self) -> Iterator[None]:
@@ -377,7 +376,6 @@ class _Sessions:
         return (session,)
 
     def remember_end(self, key: Key, end_ms: int) -> None:
-        """Remember when a closed session of this key ended."""
         self._closed_until[key] = max(end_ms, self._closed_until.pop(key, end_ms))
 
     def _forget_ends(self, until_ms: int, at_most: int) -> None:

@@ -63,7 +63,6 @@ class UnfinishedJoins:
         return join
 
     def keep(self, key: Hashable, join: UnfinishedJoin) -> None:
-        """Keep a join for its next page."""
         self._joins[key] = join
         if len(self._joins) > _MAX_UNFINISHED_JOINS:
             self._joins.popitem(last=False)

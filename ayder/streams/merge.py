@@ -88,7 +88,6 @@ class Cursor:
 
     @property
     def has_more(self) -> bool:
-        """Whether unconsumed records remain below the end offset."""
         return self.next_offset < self.end_offset
 
 

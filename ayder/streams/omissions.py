@@ -23,11 +23,9 @@ class Omissions:
 
     @property
     def wants_example(self) -> bool:
-        """Whether the next skipped record would be kept as an example."""
         return len(self.examples) < self._limit
 
     def add(self, partition: int, offset: int, reason: str) -> None:
-        """Count a skipped record."""
         self.count += 1
         if self.wants_example:
             self.examples.append({"partition": partition, "offset": offset, "reason": reason[:_MAX_REASON_CHARACTERS]})

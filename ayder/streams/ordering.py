@@ -101,7 +101,6 @@ class Sorter:
         return (entry[-1] for entry in islice(heapq.merge(*map(_popped, self._runs)), self._limit))
 
     def release(self) -> Iterator[None]:
-        """Free the remaining entries incrementally."""
         while self._runs:
             self._runs.pop().clear()
             yield

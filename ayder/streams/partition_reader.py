@@ -1,7 +1,4 @@
-"""Reads a partition for queries and joins, in pages: consecutive records as parallel lists of values, times and keys.
-
-The log stores records in *runs*, which are batches that were appended together. *Log time* is when a record was appended.
-"""
+"""Reads a partition for queries and joins, in pages: consecutive records as parallel lists of values, times and keys."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ The result has *rows*, which are the matching records, and *groups*, which are t
 ways. ``Grouping`` handles every query, one record at a time. ``ColumnarGroups`` is faster and takes whole batches, but handles
 only simple aggregates of plain JSON over a whole topic (``_can_batch``).
 
-The counters behind the query's warnings, such as ``matched`` and ``unseen_in_*``, are inherited from ``QueryTally``.
-
 Invariants: rows are never truncated, and the memory and response size limits are exceeded by at most one record, or by one
 batch in an aggregate over a whole topic.
 """
@@ -128,7 +126,6 @@ class QueryMachine(QueryTally):
 
     @property
     def without_time(self) -> int:
-        """Number of records without an event time."""
         return self.missing_time.count
 
     @property

@@ -34,7 +34,6 @@ class QueryTally:
         self.matched = self.late = 0
         self.first_object: dict[str, Any] | None = None
         self.missing_time = Omissions(explain=request.explain)
-        """Records without an event time."""
         self.in_early_1970 = 0
         """Number of event times in early 1970. Such times usually mean that seconds were read as milliseconds."""
         self.without_number = {

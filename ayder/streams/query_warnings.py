@@ -66,7 +66,6 @@ def input_warnings(request: QueryRequest, run: QueryTally, *, has_all_rows: bool
 
 
 def join_warnings(request: JoinRequest, sides: Sequence[JoinSide], pairs: int) -> list[str]:
-    """Return the warnings about the records that a join has read."""
     warnings: list[str] = []
     for side in sides:
         warnings += _about_source(side.name, side.decoder)

@@ -30,7 +30,6 @@ _OPS_FOR_MISSING: Final = frozenset({"before", "exists", "missing", "since"})
 
 
 def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> ReadOptions:
-    """Return the decoding options for all sources of a query or join."""
     if rules == FIRST:  # an old continuous query keeps version 1 of the query semantics, which ignores the paths
         return ReadOptions(unknown_fields=False, like_first_release=True)
     names, restored, left_missing = set[str](), set[str](), set[str]()

@@ -164,7 +164,6 @@ class QueryRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_grouped(self) -> bool:
-        """Whether the query aggregates records."""
         return bool(self.aggregate.group_by or self.aggregate.measures or self.window)
 
     @property
@@ -197,14 +196,12 @@ class On(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def left(self) -> list[str]:
-        """Paths of the left join key, or an empty list if none was given."""
         if self.left_keys is not None:
             return self.left_keys
         return [] if self.left_key is None else [self.left_key]
 
     @property
     def right(self) -> list[str]:
-        """Paths of the right join key, or an empty list if none was given."""
         if self.right_keys is not None:
             return self.right_keys
         return [] if self.right_key is None else [self.right_key]
@@ -345,7 +342,6 @@ def join_violations(request: JoinRequest) -> list[Violation]:
 
 
 def raise_violations(violations: list[Violation]) -> None:
-    """Raise ``SpecRefused`` if ``violations`` is not empty."""
     if violations:
         raise SpecRefused(first_violations(violations))
 

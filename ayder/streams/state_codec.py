@@ -25,7 +25,6 @@ def pack(value: Any) -> bytes:
 
 
 def unpack(data: bytes) -> Any:
-    """Decode a value encoded by ``pack``."""
     return _from_msgpack(_decode(data))
 
 

@@ -1,6 +1,6 @@
 """Builds the codec for a source of a query.
 
-A source is an input topic, and its ``decode`` field says how to decode the values. Without that field, these are tried in order:
+A source's ``decode`` field says how to decode the values. Without that field, these are tried in order:
 the versions of the topic's schema, the schema that a Confluent header identifies, and plain JSON.
 
 By default, Protobuf fields get their JSON names, such as ``userId``. They keep their ``.proto`` names, such as ``user_id``, if

@@ -64,7 +64,6 @@ def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], Joi
 
 
 def key_parts(key: JoinKey) -> list[Any]:
-    """Return the field values that make up a join key."""
     if not isinstance(key, tuple):
         return [key]
     parts = key if len(key) > 1 else (key,)
@@ -184,7 +183,6 @@ class WindowedJoin:
         return [key in tables[hash(key) % _TABLES] for key in keys]
 
     def holds(self, block: Block) -> bool:
-        """Return whether a block is in memory."""
         return block in self._loaded
 
     def move_to(self, time_ms: int) -> list[Block]:

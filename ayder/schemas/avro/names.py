@@ -74,7 +74,6 @@ def with_full_names(schema: Any) -> Any:
 
 # -- schemas with full names --------------------------------------------------------------------------------------
 def is_named(schema: Any) -> bool:
-    """Return whether ``schema`` defines a named type."""
     return isinstance(schema, dict) and isinstance(schema.get("type"), str) and schema["type"] in _NAMED
 
 
@@ -86,7 +85,6 @@ def branch_name(branch: Any) -> str:
 
 
 def unqualified(name: str) -> str:
-    """Return a name without its namespace."""
     return name.rpartition(".")[2]
 
 
@@ -104,7 +102,6 @@ def kind_of(schema: Any) -> str:
 
 
 def definitions(schema: Any) -> Definitions:
-    """Return all named types defined in a schema."""
     return {definition["name"]: definition for definition in _defined_in(schema)}
 
 

@@ -12,7 +12,6 @@ from typing import Any, Final
 from ayder.schemas.errors import Undecodable
 
 _MAX_VALUES: Final = 50_000
-"""Maximum number of values per payload."""
 _CONTAINER_VALUES: Final = 3
 """Number of scalar values that take as long to decode as one array, map or record."""
 Cost = tuple[int, int]

@@ -214,7 +214,6 @@ def _optional(each: list[Converter | None], branches: list[Any]) -> Converter:
 
 
 def _failing(reason: str) -> Converter:
-    """Return a converter that raises ``Undecodable`` for every value."""
 
     def convert(value: Any) -> Any:
         raise Undecodable(reason)

@@ -70,15 +70,12 @@ class _ErasedKeys:
             self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
 
     def matches(self, key: bytes) -> bool:
-        """Return whether this key was erased."""
         return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
 
     def matches_value(self, value: Any) -> bool:
-        """Return whether a field value equals an erased key."""
         return value is not None and any(self.matches(text.encode()) for text in {text_of(value), stored_text_of(value)})
 
     def matches_any(self, values: Iterable[Any]) -> bool:
-        """Return whether any of these field values equals an erased key."""
         return any(map(self.matches_value, values))
 
 

@@ -78,11 +78,9 @@ class StreamHealth:
         return at_ms > 0 and self.now_ms() - at_ms < DROP_WARNING_MS
 
     def failed(self) -> int:
-        """Return the number of failed queries."""
         return sum(stream.state == FAILED for stream in self.streams().by_name.values())
 
     def dropping(self) -> int:
-        """Return the number of queries that have recently dropped records."""
         return sum(map(self.is_dropping, self.streams().by_name.values()))
 
     def warnings(self) -> Iterator[str]:

@@ -24,7 +24,6 @@ _MAX_ATTEMPTS: Final = 10
 
 
 def _inputs_with_lost_records(state: StateMachine, stream: Stream) -> list[Input]:
-    """Return the inputs whose next record has been deleted."""
     try:
         inputs = stored_inputs(state, stream)
     except (AyderError, SpecRefused):

@@ -2,7 +2,6 @@
 
 A *step* is a group of commands that is applied atomically (``broker/state/streams.py``). It holds the rows for the output topic
 and KV table, the changed operator state, the next source offsets, and metadata (which is empty before the first step).
-The *operator* (``machine``) is the synchronous object that turns records into rows.
 
 The task is in one of these states:
 
@@ -145,8 +144,6 @@ async def read_round(
 
 @attrs.frozen(eq=False)
 class _Parts:
-    """The operator, inputs and outputs built from a query's specification."""
-
     spec: StreamQuery | StreamJoin
     machine: ContinuousMachine
     inputs: list[Input]

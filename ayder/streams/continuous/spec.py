@@ -1,7 +1,6 @@
 """The request body of ``PUT /streams/{name}``: a query or a join, plus its destination.
 
 Fields that limit a response (``limit``, ``emit_rows``, ``max_rows``, ``max_bytes``, ``max_ms``) apply only to dry runs.
-As for other queries (``streams/spec.py``), validation rejects unknown fields and reports each error with its JSON path.
 """
 
 from __future__ import annotations
@@ -85,7 +84,6 @@ def sources_of(spec: StreamQuery | StreamJoin) -> tuple[Source, ...]:
 
 
 def is_grouped(spec: StreamQuery | StreamJoin) -> bool:
-    """Return whether the query aggregates records into groups."""
     return isinstance(spec, StreamQuery) and spec.is_grouped
 
 
@@ -96,7 +94,6 @@ def key_paths(spec: StreamQuery | StreamJoin) -> list[str]:
 
 
 def table_of(spec: StreamQuery | StreamJoin) -> IntoKv | None:
-    """Return the output table, or ``None`` if there is none."""
     return IntoKv(spec.into.kv) if isinstance(spec.into.kv, str) else spec.into.kv
 
 

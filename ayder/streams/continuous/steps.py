@@ -144,7 +144,6 @@ class StepRows:
         self._size_bytes += len(row.key) + len(row.value)
 
     def is_full(self, max_rows: int) -> bool:
-        """Return whether the collected rows have reached the count or size limit of one commit."""
         return len(self._rows) >= max_rows or self._size_bytes >= MAX_STEP_BYTES
 
     def take(self) -> Effects:

@@ -9,9 +9,7 @@ leader needs no other information. On each node, a query is in one of these stat
   query is marked as failed through the log. If it is interrupted, the query is *backing off*.
 * *Backing off* (``_backoffs``): it gets a new task after a delay, which doubles with each interruption.
 
-In names, a continuous query is called a *stream*. Its *incarnation* is a unique number that distinguishes it from an earlier
-query of the same name. A *pending erasure* is a request to erase record keys that has yet to be applied to the query's stored
-state.
+A *pending erasure* is a request to erase record keys that has yet to be applied to the query's stored state.
 
 Invariants: a query has at most one task on a node, and an error in a query ends only that task, never the node.
 """
@@ -127,11 +125,9 @@ class StreamSupervisor:
 
     @property
     def running(self) -> int:
-        """Number of queries running on this node."""
         return len(self._tasks)
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
-        """Register the gauges, which are read at each scrape."""
         state = self.state
         supply("ayder_streams", lambda: len(state.streams.by_name))
         supply("ayder_streams_failed", self.health.failed)
