@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from ayder.schemas.avro.logical_types import logical_type
-from ayder.schemas.avro.names import definitions, kind_of, resolved, with_full_names
+from ayder.schemas.avro.names import definitions, kind_of, resolved
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.descriptors import WELL_KNOWN, files_of, message_called, pool_of
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES
@@ -35,7 +35,7 @@ def type_of(content: SchemaContent) -> FieldType:
     """Return the type of the values that a registered schema decodes to."""
     walk = _Walk()
     if content.type == "avro":
-        schema = with_full_names(checked_schema(content.text))
+        schema = checked_schema(content.text)
         return walk.avro(schema, definitions(schema))
     files = files_of(content.compiled)
     file = pool_of(files).FindFileByName(files[-1].name)

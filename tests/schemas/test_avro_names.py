@@ -14,6 +14,8 @@ from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.avro.names import definitions
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.errors import SchemaRefused
+from ayder.schemas.field_types import type_of
+from ayder.schemas.subjects import SchemaContent
 
 
 def record(name: str, *fields: tuple[str, Any], **more: Any) -> dict[str, Any]:
@@ -126,3 +128,14 @@ def test_branches_are_distinguished_by_full_names(schema: Any, said: str | None)
     else:
         with pytest.raises(SchemaRefused, match=said):
             checked_schema(json.dumps(schema))
+
+
+def test_the_value_type_follows_a_reference_to_the_null_namespace() -> None:
+    schema = record("a.R", ("x", fixed("F", 1, namespace="")), ("y", record("b.I", ("z", "F"))))
+    expected = {"struct": {"x": "string", "y": {"struct": {"z": "string"}}}}
+    assert type_of(SchemaContent("avro", json.dumps(schema), None)) == expected
+
+
+@pytest.mark.parametrize("metadata", [5, ["a"]])
+def test_fields_is_only_metadata_outside_a_record(metadata: Any) -> None:
+    assert AvroCodec(json.dumps(fixed("F", 1, fields=metadata))).decode(b"a") == "YQ=="

@@ -65,7 +65,8 @@ def with_full_names(schema: Any) -> Any:
         inner = name.rpartition(".")[0]
         qualified = {**definition, "name": name, "aliases": [_qualified(alias, inner) for alias in definition.get("aliases", ())]}
         qualified.pop("namespace", None)
-        if "fields" in definition:
+        qualified.pop("fields", None)  # in an enum or a fixed type, this is metadata that has not been validated
+        if kind_of(definition) == "record":
             qualified["fields"] = [{**field, "type": walk(field["type"], inner)} for field in definition["fields"]]
         return qualified
 

@@ -61,6 +61,12 @@ def _is_name(value: Any) -> bool:
     return isinstance(value, str) and _NAME.match(value) is not None
 
 
+def _is_union(schema: Any) -> bool:
+    while isinstance(schema, dict):
+        schema = schema.get("type")
+    return isinstance(schema, list)
+
+
 class _Validator:
     """Walks one schema and computes the bounds of each type."""
 
@@ -147,7 +153,7 @@ class _Validator:
         empty = height = 0
         for number, branch in enumerate(branches):
             at = f"{path}[{number}]"
-            if isinstance(branch, list):
+            if _is_union(branch):
                 raise SchemaRefused("a union cannot directly contain another union", at)
             bounds = self.bounds(branch, at, namespace, depth + 1)
             empty, height = max(empty, bounds.max_empty_parts), max(height, bounds.height)
