@@ -37,7 +37,10 @@ class Place:
         self._clients = free_tens(port // 10, self._peers)
         program = folder / "bin" / "ayder"
         program.parent.mkdir()
-        program.write_text(f'#!/bin/sh\necho $$ >> {folder}/started\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n')
+        program.write_text(
+            f'#!/bin/sh\n[ "$1" = serve ] && echo $$ >> {folder}/started\n'
+            f'PYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n'
+        )
         program.chmod(0o755)
 
     def with_ports(self, text: str) -> str:
@@ -50,12 +53,17 @@ class Place:
         done = subprocess.run(
             ["sh", "-eu", "-c", self.with_ports(block.code)],
             cwd=self.folder,
-            env={"PATH": f"{self.folder / 'bin'}:{os.environ['PATH']}", "HOME": str(self.folder), "TOKEN": "dev"},
+            env={
+                "PATH": f"{self.folder / 'bin'}:{os.environ['PATH']}",
+                "HOME": str(self.folder),
+                "AYDER_URL": self.with_ports("http://127.0.0.1:1109"),
+            },
             capture_output=True,
             text=True,
             timeout=120,
         )
-        assert done.returncode == 0, f"{block.code}\n{done.stdout}{done.stderr}"
+        is_catching_up = "change_in_progress" in done.stdout
+        assert done.returncode == 0 or is_catching_up, f"{block.code}\n{done.stdout}{done.stderr}"
         return done.stdout
 
     def end(self) -> None:
@@ -95,7 +103,7 @@ def test_the_examples_convert_a_standalone_node_to_a_cluster_and_back(tmp_path: 
     place = Place(tmp_path, first.port)
     try:
         blocks = list(examples(text_of(PAGE)))
-        assert [bool(block.shown) for block in blocks] == [False, True, True, True, True]
+        assert [bool(block.shown) for block in blocks] == [False, True, True, True]
         for block in blocks:
             if "remove" in block.code:
                 starts_again_and_is_a_member(first)

@@ -12,7 +12,6 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.cli.legacy_server import old_program
 from tests.support.examples import documents, fits, text_fits
 from tests.support.server import Server
 from tests.system.docs.pages import ROOT, examples, text_of
@@ -22,12 +21,11 @@ pytestmark = pytest.mark.slow
 
 @attrs.define
 class Place:
-    """The environment of a recipe: a directory with programs, variables, and replacements for addresses on the page."""
+    """The environment of a recipe: a directory with programs, and variables."""
 
     folder: Path
     closing: ExitStack
     variables: dict[str, str] = attrs.Factory(dict)
-    instead: dict[str, str] = attrs.Factory(dict)
 
     def program(self, name: str, text: str) -> None:
         path = self.folder / "bin" / name
@@ -41,14 +39,6 @@ class Place:
         return server
 
 
-def with_legacy_server(place: Place) -> None:
-    place.start(Server(place.folder / "node"))
-    old = place.closing.enter_context(old_program())
-    old.fill("carts", 0, [b"tea", b"milk"])
-    old.commits["carts", "billing", 0] = 0
-    place.instead["http://old:1109"] = old.url
-
-
 @pytest.fixture
 def place(tmp_path: Path) -> Iterator[Place]:
     with ExitStack() as closing:
@@ -58,16 +48,13 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 
 def test_the_recipes_produce_the_output_shown(place: Place) -> None:
-    with_legacy_server(place)
+    place.start(Server(place.folder / "node"))
     path = f"{place.folder / 'bin'}:{os.environ['PATH']}"
     blocks = list(examples(text_of("guides/recipes.md")))
     assert blocks
     for block in blocks:
-        code = block.code
-        for shown, real in place.instead.items():
-            code = code.replace(shown, real)
         done = subprocess.run(
-            ["sh", "-eu", "-c", code],
+            ["sh", "-eu", "-c", block.code],
             cwd=place.folder,
             env={"PATH": path, "HOME": str(place.folder), **place.variables},
             capture_output=True,
