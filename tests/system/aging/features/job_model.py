@@ -137,6 +137,13 @@ class Queue:
     def missing_dead_letters(self):
         return {one for one in self.exhausted if not one.is_erased and one in self.topic.entries}
 
+    def assert_counted(self, states):
+        """Assert that each unfinished job is counted in one state. An erased one may count until the queue reaches it."""
+        unfinished = self._unfinished()
+        counted = sum(states[state] for state in ("waiting", "delayed", "leased", "retrying"))
+        intact = sum(not one.is_erased for one in unfinished)
+        assert intact <= counted <= len(unfinished), f"{self.group} counted {states} for {unfinished}"
+
     def assert_nothing_due(self, now):
         waiting = [one for one in self._unfinished() if not one.is_erased and not self._is_hidden(one, now)]
         due = [one for one in waiting if not self._blockers(one, now)]

@@ -202,6 +202,7 @@ class Jobs(Feature):
         if is_drained:
             await self.read_dead_letters()
             queue.assert_nothing_due(self.now)
+            queue.assert_counted((await self.api("GET", f"/broker/queue/{TOPIC}/{queue.group}", states=1))["states"])
 
     async def run_handlers(self):
         """Process jobs with ``run``, failing some, and close the client after a few of them."""
