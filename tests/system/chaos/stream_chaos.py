@@ -243,12 +243,12 @@ class _Lane:
             time.sleep(0.004)
 
     def _call(self, method: str, target: str, body: bytes = b"") -> Any:
-        """Return the JSON body of a 200 response, retrying after a 503."""
+        """Return the JSON body of a 200 response, retrying after a 503 or 504. Every request here is safe to repeat."""
         while True:
             reply = Blocking(self._server.port).request(method, target, body)
             if reply.status == 200:
                 return reply.json
-            assert reply.status == 503, (target, reply)
+            assert reply.status in (503, 504), (target, reply)
             time.sleep(0.05)
 
     # -- final check ---------------------------------------------------------------------------------------------------
