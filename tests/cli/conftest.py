@@ -1,4 +1,4 @@
-"""Fixtures that run the command line in-process, against a node shared by all tests of a pytest worker."""
+"""Fixtures that run the command line in-process, against a node shared by the tests of a module."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 from ayder.__main__ import main
-from ayder.client.testing import running_node
+from tests.support.server import Server
 
 
 @attrs.frozen
@@ -59,10 +59,12 @@ def cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cli:
     return run
 
 
-@pytest.fixture(scope="session")
-def shared_node() -> Iterator[str]:
-    with running_node() as node:
-        yield node.url
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Each module has its own node, because which modules a worker runs, and so which names would clash, varies between runs."""
+    settings = {"raft__node_id": "node-1", "storage__segment_bytes": 64 << 20, "storage__segment_blocks": 32_768}
+    with Server(tmp_path_factory.mktemp("node"), logging__level="info", **settings) as server:
+        yield server.start()
 
 
 @pytest.fixture
