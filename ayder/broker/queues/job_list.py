@@ -127,22 +127,22 @@ class UnfinishedJobs:
     async def counts(self, share: float) -> dict[str, int]:
         """Count the jobs by state, using this ``share`` of a request's budget. Raises ``AyderError``.
 
-        Only reading a record shows whether it is delayed. Unread records beyond the budget count as waiting, and also as
-        ``unchecked``. The object must have been created for the state ``delayed``.
+        Only reading a record shows whether it is delayed or meant for another queue. Unread records beyond the budget count as
+        waiting, and also as ``unchecked``. The object must have been created for all states.
         """
         self._budget = int(self._budget * share)
         counts = Counter(dict.fromkeys((WAITING, DELAYED, LEASED, RETRYING, "unchecked"), 0))
         for partition in list(self._topic.partitions):
             if (records := self._queue.in_flight.get(partition.uid)) is None:
                 break
-            offset, delayed = records.frontier, dict[int, RecordState]()
+            offset, found = records.frontier, dict[int, RecordState]()
             while offset < partition.next_offset and self._budget > 0:
-                offset = max(await self._search_unread(partition, offset, _MAX_EXAMINED, delayed), records.frontier)
+                offset = max(await self._search_unread(partition, offset, _MAX_EXAMINED, found), records.frontier)
                 await self._time_slice.next()
-            unread, unread_delayed = records.unread(partition.next_offset), sum(at >= records.frontier for at in delayed)
-            counts[WAITING] += unread - unread_delayed
-            counts[DELAYED] += unread_delayed
-            counts["unchecked"] += min(unread, max(0, partition.next_offset - offset))
+            counts.update(state_name(state, self._now_ms) for at, state in found.items() if at >= records.frontier)
+            checked = sum(at not in records.cancelled for at in range(records.frontier, offset))
+            unchecked = max(0, records.unread(partition.next_offset) - checked)
+            counts.update({WAITING: unchecked, "unchecked": unchecked})
             for rows in list(records.row_groups):
                 if rows.has_expired(self._now_ms) or _has_nonzero(rows.attempts):
                     states = map(RecordState, rows.until, rows.leases, rows.attempts)
