@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import threading
 
+import attrs
+
 from ayder.http.messages import Request
 from ayder.http.router import Match
 from ayder.model.errors import AyderError, ErrorCode
@@ -85,14 +87,12 @@ class _Share(BodyBudget):
         return False
 
 
+@attrs.define(eq=False)
 class Reservation:
     """One request's share of the budget."""
 
-    __slots__ = ("_budget", "size")
-
-    def __init__(self, budget: BodyBudget) -> None:
-        self._budget = budget
-        self.size = 0
+    _budget: BodyBudget
+    size: int = 0
 
     def grow(self, size: int) -> None:
         """Reserve ``size`` more bytes. Raises ``AyderError`` (overloaded) if other requests have used up the budget."""

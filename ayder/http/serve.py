@@ -105,7 +105,7 @@ class ServedNode:
             logger.warning("%s", warning)
         queue_lag = QueueLag(broker.state, node.driver, broker.store)
         group_lag = GroupLag(broker.state, node.driver, broker.store, broker.group_activity, broker.skipped_copies, node.rocket)
-        context = Context(
+        self.context = Context(
             config=config, broker=broker, proposer=broker.proposer, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
             group_lag=group_lag, cleaner=node.cleaner,
             queue_lag=queue_lag, queue_sampler=QueueSampler(broker.state, node.driver, queue_lag),
@@ -119,8 +119,7 @@ class ServedNode:
             stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node, webhooks=self.webhooks,
             follower_reads=self._follower_reads, leader_probe=self._leader_probe,
         )  # fmt: skip
-        self.context = context
-        return HttpApplication(context, table)
+        return HttpApplication(self.context, table)
 
     def tasks(self) -> list[Task]:
         return [

@@ -21,11 +21,9 @@ from typing import Final
 import msgspec
 
 from ayder.http.auth import Principal
-from ayder.http.context import Context
+from ayder.http.context import Context, execute_kv_command, read_internal_key
 from ayder.http.messages import Request
 from ayder.http.parsing.params import parse_query, wants_stream
-from ayder.kv.backend import KvDamaged
-from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import encode_put, namespace_prefix
 from ayder.model.commands import KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
@@ -40,24 +38,14 @@ _UNSIGNED: Final = frozenset(b"ticket cursor from offset since start_event forwa
 
 def signing_key(context: Context) -> bytes | None:
     """Return the cluster's signing key, or ``None`` if this node does not have it. Raises ``AyderError`` (keys_damaged)."""
-    store = context.kv.store
-    try:
-        entry = store.get(_KV_KEY)
-    except KvDamaged as damage:
-        store.report(damage)
-        entry = None
-    if entry is None and store.damage:
-        raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the key that signs tickets, is being rebuilt; retry")
-    return None if entry is None else entry.value
+    return read_internal_key(context, _KV_KEY, "the key that signs tickets")
 
 
 async def create_signing_key(context: Context) -> None:
     """Store a new signing key, unless there already is one. Raises ``AyderError``."""
     context.kv.check_capacity()
-    waiter = CommandWaiter(context.broker.clock_ns() + context.config.http.default_produce_timeout_ms * 1_000_000)
-    context.broker.submit(KV_PUT, encode_put(_KV_KEY, os.urandom(32), 0, 0), waiter)  # only if absent, and without expiry
     try:
-        await waiter.result()
+        await execute_kv_command(context, KV_PUT, encode_put(_KV_KEY, os.urandom(32), 0, 0))  # only if absent, and without expiry
     except AyderError as error:
         if error.code is not ErrorCode.CAS_MISMATCH:
             raise

@@ -9,7 +9,7 @@ import msgspec
 from ayder.broker.record_reader import Slice
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.encoding.large_pages import is_slow, render_in_thread
-from ayder.http.encoding.pages import NDJSON, open_messages, record_headers, timestamps_of
+from ayder.http.encoding.pages import NDJSON, open_messages, record_headers
 from ayder.model.records import partition_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES
 from ayder.schemas.errors import Undecodable
@@ -84,7 +84,7 @@ def _failure(value: bytes, error: Undecodable) -> _Failure:
 def _metadata(piece: Slice) -> list[_Line]:
     run, first, last = piece.cached.run, piece.first, piece.last
     partition = partition_of(run.uid)
-    columns = zip(timestamps_of(piece), run.keys(first, last), run.headers(first, last), strict=True)
+    columns = zip(piece.cached.timestamps_of(first, last), run.keys(first, last), run.headers(first, last), strict=True)
     lines = []
     for offset, (timestamp_ms, key, headers) in enumerate(columns, piece.cached.base_offset + first):
         text = _text(key) if key else None

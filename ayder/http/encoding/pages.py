@@ -120,7 +120,7 @@ def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
     """Return the JSON of one record without its closing brace, with ``value`` in place of the record's own value."""
     run, at = record.cached.run, record.first
     offset, partition = record.cached.base_offset + at, partition_of(run.uid)
-    (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), timestamps_of(record)
+    (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), record.cached.timestamps_of(at, at + 1)
     if b64:
         return _encoder.encode(_Base64Message(offset, partition, value, stamp, key, record_headers(headers)))[:-1]
     return _encoder.encode(_text_message(offset, partition, value, key, headers, stamp))[:-1]
@@ -187,9 +187,9 @@ def _base64_messages(slices: list[Slice]) -> list[_Base64Message]:
             continue
         if run.flags == TIMESTAMPS:
             offsets = range(base + first, base + last)
-            messages += map(_Base64Message, offsets, repeat(partition), values, timestamps_of(piece))
+            messages += map(_Base64Message, offsets, repeat(partition), values, cached.timestamps_of(first, last))
             continue
-        records = zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True)
+        records = zip(values, run.keys(first, last), run.headers(first, last), cached.timestamps_of(first, last), strict=True)
         for offset, (value, key, headers, stamp) in enumerate(records, base + first):
             messages.append(_Base64Message(offset, partition, value, stamp, key, record_headers(headers)))
     return messages
@@ -212,7 +212,7 @@ def _text_messages(slices: list[Slice]) -> list[_TextMessage]:
                 continue
             except UnicodeDecodeError:
                 pass  # some values in this run are not UTF-8, so check each one
-        records = zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True)
+        records = zip(values, run.keys(first, last), run.headers(first, last), cached.timestamps_of(first, last), strict=True)
         for offset, (value, key, headers, stamp) in enumerate(records, base + first):
             messages.append(_text_message(offset, partition, value, key, headers, stamp))
     return messages
@@ -229,11 +229,6 @@ def _text_message(offset: int, partition: int, value: bytes, key: bytes, headers
     except UnicodeDecodeError:
         message.key_b64 = key
     return message
-
-
-def timestamps_of(piece: Slice) -> list[int]:
-    """Return each record's timestamp in milliseconds: its own, or else the time at which it was stored."""
-    return piece.cached.timestamps_of(piece.first, piece.last)
 
 
 def record_headers(blob: bytes) -> dict[str, str] | None:

@@ -12,7 +12,7 @@ from ayder.http.access.tickets import create_signing_key, issue_ticket, signing_
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.consume import partition, topic
 from ayder.http.handlers.kv import routes as kv
-from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Match, Route, Router, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -47,7 +47,7 @@ def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, 
         ticket = issue_ticket(key, digest, path, query, expires_at_ms)
         url = b"%b?%b%bticket=%b" % (path, query, b"&" if query else b"", ticket)
         fields = {"ok": True, "url": url.decode(), "ticket": ticket.decode(), "expires_at_ms": expires_at_ms}
-        return json_response(fields, headers=((b"cache-control", b"no-store"),))
+        return json_response(fields, headers=NO_STORE)
 
     return Work(run)
 

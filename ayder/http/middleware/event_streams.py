@@ -2,46 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
 from ayder.http.auth import TokenValidity
 from ayder.http.fan_out.feeds import event
-from ayder.http.messages import EVENT_STREAM, ChunkSender, Response
-from ayder.http.middleware.isolation import Isolation
+from ayder.http.messages import EVENT_STREAM, NO_STORE, ChunkSender, Response
 from ayder.http.middleware.revocation import until_revoked
 from ayder.model.errors import AyderError
 
 TEMPORARY_STATUSES: Final = frozenset((429, 503))
-_HEADERS: Final = ((b"cache-control", b"no-store"),)
 
 
 def end_with_token(response: Response, validity: TokenValidity) -> None:
     """Make an event stream end when ``validity`` is revoked. Other streamed responses run to completion."""
-    _guard(response, partial(until_revoked, validity))
+    guard_stream(response, partial(until_revoked, validity))
 
 
-def end_with_cluster(response: Response, isolation: Isolation) -> None:
-    """Make an event stream end when this node has lost contact with the rest of its cluster."""
-    _guard(response, isolation.guard)
+def guard_stream(response: Response, guard: Callable[[], AbstractContextManager[None]]) -> None:
+    """Make an event stream end with a final event when ``guard`` raises. A chunk that is being sent is completed first."""
+    stream = response.stream
+    if stream is None or response.content_type != EVENT_STREAM:
+        return
 
+    async def guarded(send: ChunkSender) -> None:
+        try:
+            with guard():
+                await stream(send)
+        except AyderError as error:
+            await send(event("end", {"reason": error.code.wire}))
 
-def _guard(response: Response, guard: Callable[[], AbstractContextManager[None]]) -> None:
-    if response.stream is not None and response.content_type == EVENT_STREAM:
-        response.stream = partial(_run_guarded, guard, response.stream)
-
-
-async def _run_guarded(
-    guard: Callable[[], AbstractContextManager[None]], stream: Callable[[ChunkSender], Awaitable[None]], send: ChunkSender
-) -> None:
-    """Run ``stream`` until ``guard`` raises, then send the final event. A chunk that is being sent is completed first."""
-    try:
-        with guard():
-            await stream(send)
-    except AyderError as error:
-        await send(event("end", {"reason": error.code.wire}))
+    response.stream = guarded
 
 
 def retry_stream(rejection: Response) -> Response:
@@ -53,4 +46,4 @@ def retry_stream(rejection: Response) -> Response:
     retry_after = dict(rejection.headers).get(b"retry-after", b"")
     retry_s = int(retry_after) if retry_after.isdigit() else 1
     body = b"retry: %d\nevent: retry\ndata: %b\n\n" % (max(1, retry_s) * 1000, rejection.body.replace(b"\n", b" "))
-    return Response(200, body, EVENT_STREAM, _HEADERS, close=True)
+    return Response(200, body, EVENT_STREAM, NO_STORE, close=True)

@@ -54,7 +54,8 @@ def reference(name: str) -> Schema:
 
 def query(name: str, schema: Schema) -> Schema:
     """Return an optional query parameter, which takes its description from ``schema``."""
-    return _parameter("query", name, schema)
+    plain = {key: value for key, value in schema.items() if key != "description"}
+    return {**described(schema.get("description", ""), {"name": name, "in": "query", "required": False}), "schema": plain}
 
 
 def flag(name: str, description: str) -> Schema:
@@ -64,9 +65,4 @@ def flag(name: str, description: str) -> Schema:
 
 def header(name: str, schema: Schema) -> Schema:
     """Return an optional request header, which takes its description from ``schema``."""
-    return _parameter("header", name, schema)
-
-
-def _parameter(place: str, name: str, schema: Schema) -> Schema:
-    plain = {key: value for key, value in schema.items() if key != "description"}
-    return {**described(schema.get("description", ""), {"name": name, "in": place, "required": False}), "schema": plain}
+    return query(name, schema) | {"in": "header"}

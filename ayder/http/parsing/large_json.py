@@ -11,10 +11,12 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final, get_args, get_origin
 
+import attrs
 import msgspec
 
 from ayder.formats.json_documents import array_elements
 from ayder.formats.struct_types import alternatives, fields_of, is_struct
+from ayder.http.parsing.params import decoder_for
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import WorkMeter
 
@@ -47,12 +49,12 @@ def _has_few_values(text: bytes) -> bool:
     return len(text) <= _MAX_VALUES_PER_CALL or text.count(b",") <= _MAX_VALUES_PER_CALL
 
 
+@attrs.define(eq=False)
 class _Steps:
     """Decodes one JSON document field by field and element by element, reporting its progress to a meter."""
 
-    def __init__(self, meter: WorkMeter, max_operations: int) -> None:
-        self._meter = meter
-        self._max_operations = max_operations
+    _meter: WorkMeter
+    _max_operations: int
 
     def decode(self, kind: Any, text: bytes, path: str) -> Any:
         """Decode the value at ``path``."""
@@ -100,17 +102,12 @@ def _quotes(text: bytes) -> int:
 def _decode(kind: Any, text: bytes, path: str) -> Any:
     """Decode ``text`` as the type ``kind`` in one call. ``path``, its location in the whole document, is added to errors."""
     try:
-        return _decoder(kind).decode(text)
+        return decoder_for(kind).decode(text)
     except msgspec.ValidationError as error:
         if not path:
             raise
         message, has_location, rest = str(error).rpartition(_AT)
         raise msgspec.ValidationError(f"{message}{_AT}{path}{rest}" if has_location else f"{error}{_AT}{path}`") from None
-
-
-@cache
-def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(kind)
 
 
 @cache

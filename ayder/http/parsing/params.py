@@ -20,6 +20,7 @@ import msgspec
 
 from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.formats.lenient_json import as_utf8, describe_json_error, with_line
+from ayder.formats.rfc3339 import parse_time
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.errors import abbreviated
 from ayder.http.messages import EVENT_STREAM
@@ -46,7 +47,7 @@ _CACHE_ENTRIES = 1024
 _CACHED_BYTES = 96
 _cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
 
-_decoder: Callable[[type], Any] = cache(msgspec.json.Decoder)
+decoder_for: Callable[[type], Any] = cache(msgspec.json.Decoder)
 _S = TypeVar("_S", bound=msgspec.Struct)
 
 
@@ -119,6 +120,16 @@ def decode_segment(segment: bytes) -> bytes:
     if _BROKEN_ESCAPE.search(segment):
         raise invalid("path", "a % must be followed by two hexadecimal digits")
     return unquote_to_bytes(segment)
+
+
+def parse_timestamp(parameter: str, text: str, prefix: str = "") -> int:
+    """Convert an RFC 3339 timestamp to Unix milliseconds. ``prefix`` begins the message if it is invalid."""
+    try:
+        return parse_time(text)
+    except ValueError:
+        plus = "; in a URL, write + as %2B" if " " in text else ""
+        message = f"{prefix}{text!r} is not an RFC 3339 timestamp with a time zone, such as 2026-01-31T12:00:00Z{plus}"
+        raise invalid(parameter, message) from None
 
 
 class Query:
@@ -218,6 +229,11 @@ def wants_stream(accept: bytes) -> bool:
     return False
 
 
+def entity_tags(listed: bytes) -> list[bytes]:
+    """Return the ETags in an ``If-None-Match`` header, for weak comparison (RFC 9110 section 13.1.2)."""
+    return [tag.strip().removeprefix(b"W/") for tag in listed.split(b",")]
+
+
 def _weights(accept: bytes) -> dict[bytes, float]:
     """Return the weight of each media type (RFC 9110 section 12.4.2). A malformed weight counts as 1."""
     weights: dict[bytes, float] = {}
@@ -230,8 +246,17 @@ def _weights(accept: bytes) -> dict[bytes, float]:
 
 def decode_struct(kind: type[_S], body: bytes) -> _S:
     """Decode a JSON body as a struct of this type. Raises ``AyderError`` as ``decode_json`` does."""
-    struct: _S = decode_json(_decoder(kind).decode, body)
+    struct: _S = decode_json(decoder_for(kind).decode, body)
     return struct
+
+
+class _NoFields(msgspec.Struct, forbid_unknown_fields=True):
+    pass
+
+
+def require_no_fields(body: bytes) -> None:
+    """Raise ``AyderError`` unless the body is empty or an empty JSON object."""
+    decode_struct(_NoFields, body or b"{}")
 
 
 def decode_json(decode: Callable[[bytes], Any], body: bytes, in_steps: Callable[[bytes], Any] | None = None) -> Any:

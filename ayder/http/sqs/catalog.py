@@ -19,19 +19,17 @@ from ayder.broker.queues.dead_letters import SQS_GROUP
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
-from ayder.http.context import Context
+from ayder.http.context import Context, execute_kv_command, read_internal_key
 from ayder.http.messages import Request, Response
 from ayder.http.middleware.forwarding import client_host
 from ayder.http.router import SQS_ACCOUNT
 from ayder.http.sqs.errors import no_such_queue
 from ayder.kv.backend import KvDamaged
-from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
 from ayder.model.commands import KV_DELETE, KV_PUT
-from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.errors import AyderError
 
 GROUP: Final = SQS_GROUP
-ACCOUNT: Final = SQS_ACCOUNT
 QUEUE_NAME: Final = re.compile(r"(?=.{1,80}\Z)[A-Za-z0-9_][A-Za-z0-9_-]*(\.fifo)?")
 MAX_MESSAGE_BYTES: Final = 1 << 20
 DEDUPLICATION_MS: Final = 5 * 60_000
@@ -103,11 +101,11 @@ class Call(msgspec.Struct):
         """Return a queue's URL at the address that the client called."""
         default = b"https" if self.context.config.http.tls_certificate else b"http"
         scheme = "https" if self.request.headers.get(b"x-forwarded-proto", default).startswith(b"https") else "http"
-        return f"{scheme}://{client_host(self.request).decode('latin-1')}/{ACCOUNT}/{name}"
+        return f"{scheme}://{client_host(self.request).decode('latin-1')}/{SQS_ACCOUNT}/{name}"
 
     def arn_of(self, name: str) -> str:
         """Return a queue's ARN in the region that the client signed for."""
-        return f"arn:aws:sqs:{self.region}:{ACCOUNT}:{name}"
+        return f"arn:aws:sqs:{self.region}:{SQS_ACCOUNT}:{name}"
 
 
 def find_queue(context: Context, name: str) -> SqsQueue | None:
@@ -126,16 +124,7 @@ def find_queue(context: Context, name: str) -> SqsQueue | None:
 
 
 def read_key(context: Context, key: bytes) -> bytes | None:
-    """Return the value of an internal KV key, or ``None``. Raises ``AyderError`` if the KV store is damaged."""
-    store = context.kv.store
-    try:
-        entry = store.get(key)
-    except KvDamaged as damage:
-        store.report(damage)
-        entry = None
-    if entry is None and store.damage:
-        raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the queue's attributes, is being rebuilt; retry")
-    return None if entry is None else entry.value
+    return read_internal_key(context, key, "the queue's attributes")
 
 
 def created_by_sqs(topic: Topic) -> bool:
@@ -151,12 +140,12 @@ async def store_metadata(context: Context, name: str, metadata: Metadata) -> Non
     """Write a queue's metadata and wait until it is applied. Raises ``AyderError``."""
     body = encode_put(_PREFIX + name.encode(), msgspec.json.encode(metadata), ANY_VERSION, 0)
     context.kv.check_capacity(len(body))
-    await _execute(context, KV_PUT, body)
+    await execute_kv_command(context, KV_PUT, body)
 
 
 async def delete_metadata(context: Context, name: str) -> None:
     """Delete a queue's metadata and wait until that is applied. Raises ``AyderError``."""
-    await _execute(context, KV_DELETE, encode_delete(_PREFIX + name.encode(), ANY_VERSION))
+    await execute_kv_command(context, KV_DELETE, encode_delete(_PREFIX + name.encode(), ANY_VERSION))
 
 
 def delete_leftover_metadata(context: Context) -> None:
@@ -170,9 +159,3 @@ def delete_leftover_metadata(context: Context) -> None:
         for entry in page.entries:
             if entry.key[len(_PREFIX) :].decode() not in context.broker.state.catalogue.by_name:
                 context.broker.submit(KV_DELETE, encode_delete(entry.key, entry.version), None)
-
-
-async def _execute(context: Context, tag: int, body: bytes) -> None:
-    waiter = CommandWaiter(context.broker.clock_ns() + context.config.http.default_produce_timeout_ms * 1_000_000)
-    context.broker.submit(tag, body, waiter)
-    await waiter.result()

@@ -152,7 +152,7 @@ def _verify_and_parse(context: Context, request: Request, queue_name: str, body_
             request.is_repeatable = _is_repeatable(name, request, body)
         require_ready(context)
         respond: Callable[[object], Response] = partial(query_protocol.response, name) if target is None else response
-        return operation(Call(context, request, signed.principal, signed.region, signed.body_hash, name, respond), body)
+        return operation(Call(context, request, signed.principal, signed.region, body_hash, name, respond), body)
 
     def dispatch_form(form: tuple[str, Any]) -> HandlerResult:
         _admit(context, request, form[0], is_first_call=is_first_call, is_at_queue=bool(queue_name))

@@ -27,6 +27,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage
+from ayder.http.handlers.queues.settings import acknowledge_all
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import (
     DEDUPLICATION_ENTRIES,
@@ -53,16 +54,7 @@ from ayder.http.sqs.queue_attributes import (
     unknown_attribute,
     updated,
 )
-from ayder.model.commands import (
-    QUEUES_LEVEL,
-    CommitOffset,
-    CommitOffsets,
-    DeleteQueue,
-    DeleteTopic,
-    QueueSettings,
-    Retention,
-    SetRetention,
-)
+from ayder.model.commands import QUEUES_LEVEL, DeleteQueue, DeleteTopic, QueueSettings, Retention, SetRetention
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
 
@@ -211,7 +203,8 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
     if created_by_sqs(queue.topic):
         await context.proposer.execute(DeleteTopic(queue.topic.name))
     else:
-        await _purge(context, queue.topic)  # the topic stays, so a recreated queue would otherwise get the old messages
+        # The topic stays, so a recreated queue would otherwise get the old messages.
+        await acknowledge_all(context, queue.topic, GROUP)
         with _after_first_write():
             await context.proposer.execute(DeleteQueue(queue.queue.queue_id))
     _start_cooldown(context, "delete", queue.topic.name)
@@ -225,19 +218,12 @@ async def purge_queue(call: Call, body: requests.OnQueue) -> Result:
     name = queue.topic.name
     if _in_cooldown(context, "purge", name):
         raise SqsError("PurgeQueueInProgress", f"Only one PurgeQueue operation on {name} is allowed every 60 seconds.", 403)
-    await _purge(context, queue.topic)
+    await acknowledge_all(context, queue.topic, GROUP)
     if queue.is_fifo:  # the purge count is part of the deduplication keys, so purged messages can be sent again
         with _after_first_write():
             await store_metadata(context, name, replace(queue.metadata, purges=queue.metadata.purges + 1))
     _start_cooldown(context, "purge", name)
     return {}
-
-
-async def _purge(context: Context, topic: Topic) -> None:
-    ends = [(number, partition.next_offset) for number, partition in enumerate(topic.partitions)]
-    commits = tuple(CommitOffset(topic.topic_id, number, GROUP, end - 1, reset=True) for number, end in ends if end)
-    if commits:
-        await context.proposer.execute(CommitOffsets(commits))
 
 
 # -- finding ------------------------------------------------------------------------------------------------------

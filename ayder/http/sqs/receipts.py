@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from ayder.broker.queues.dead_letter_index import Position
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.state.in_flight import FINISHED, GIVEN_BACK, TAKEN_OVER, RecordState
-from ayder.http.errors import error_response
-from ayder.http.messages import Deferred, HandlerResult, Response
+from ayder.http.errors import PendingResponse, error_response
+from ayder.http.messages import HandlerResult, Response
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import Call, SqsQueue
 from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
@@ -81,7 +81,7 @@ def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome, dead: Collecti
     return invalid_parameter("ReceiptHandle", change.handle, text)
 
 
-class _PendingOps(Deferred):
+class _PendingOps(PendingResponse):
     """The response to queue operations, built once they are applied. Implements ``OpWaiter``."""
 
     call: Call
@@ -109,9 +109,6 @@ class _PendingOps(Deferred):
             with suppress(AyderError):  # the operations were applied, so an unreadable dead letter must not fail them
                 located = await index.locate(queue, topic, dead_topic, rejected, include_acknowledged=True)
         return self.build(outcomes, set(located.values()))
-
-    def failed(self, error: AyderError) -> None:
-        self.resolve(error_response(error))
 
 
 def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: _Build) -> HandlerResult:

@@ -20,8 +20,9 @@ from ayder.broker.state.queues import BY_KEY, BY_PARTITION
 from ayder.http.errors import error_response
 from ayder.http.messages import Deferred, HandlerResult, Response, Work
 from ayder.http.middleware.revocation import until_revoked
+from ayder.http.router import SQS_ACCOUNT
 from ayder.http.sqs import requests
-from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue
+from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue
 from ayder.http.sqs.errors import SqsError, invalid_value
 from ayder.http.sqs.message_attributes import (
     DEDUPLICATION_ID,
@@ -192,7 +193,7 @@ class _Receive(msgspec.Struct):
             "ApproximateReceiveCount": str(attempt),
             "ApproximateFirstReceiveTimestamp": str(clocks.wall_clock_ms()) if attempt == 1 else None,  # unknown later on
             "SentTimestamp": str(self._sent_ms(record)),
-            "SenderId": ACCOUNT,
+            "SenderId": SQS_ACCOUNT,
             "MessageGroupId": as_text(record.key),
             "MessageDeduplicationId": as_text(headers.get(DEDUPLICATION_ID, b"")),
             "SequenceNumber": f"{record.offset:020d}" if self.queue.is_fifo else None,

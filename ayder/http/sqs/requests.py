@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
@@ -159,11 +159,7 @@ class ChangeVisibilityBatch(OnQueue):
     entries: list[ChangeVisibilityEntry] = []
 
 
-class _Entry(Protocol):
-    id: str
-
-
-def check_batch(operation: str, entries: Sequence[_Entry]) -> None:
+def check_batch(operation: str, entries: Sequence[SendEntry | DeleteEntry]) -> None:
     """Raise ``SqsError`` unless a batch has one to ten entries with valid, distinct ids."""
     if not entries:
         raise SqsError("EmptyBatchRequest", f"There should be at least one {operation}RequestEntry in the request.")

@@ -38,8 +38,6 @@ class Signed(NamedTuple):
 
     principal: Principal
     region: str
-    body_hash: bytes
-    """The SHA-256 of the body, in hex."""
 
 
 class _Credential(NamedTuple):
@@ -79,7 +77,7 @@ def verify(request: Request, body_hash: bytes, authenticator: Authenticator, now
         host = client_host(request).decode("latin-1")
         message = f"The signature does not match. Check the secret key, and that no proxy changed the Host header ({host!r})."
         raise SqsError("SignatureDoesNotMatch", message, 403)
-    return Signed(key.principal, credential.region, body_hash)
+    return Signed(key.principal, credential.region)
 
 
 def _development_key(key_id: str, request: Request, authenticator: Authenticator) -> AccessKey:

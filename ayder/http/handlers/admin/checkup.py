@@ -12,15 +12,13 @@ import trio
 
 from ayder import __version__
 from ayder.http.context import Context, require_ready
-from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.router import Route, Scope
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.machine import machine_info
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerClocks, PeerStatus
 from ayder.runtime import clocks as system_clocks
-
-_NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
 def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -39,7 +37,7 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
             "newest": NEWEST_LEVEL,
             "raised_in_ms": context.node.level_raiser.remaining_ms,
         }
-        return json_response({**identity, **machine, **access, "members": members, "feature_level": level}, headers=_NO_STORE)
+        return json_response({**identity, **machine, **access, "members": members, "feature_level": level}, headers=NO_STORE)
 
     return Work(run)
 
@@ -51,7 +49,7 @@ def raise_feature_level(context: Context, _request: Request, _parameters: tuple[
     async def run() -> Response:
         previous = context.broker.state.level
         await context.node.levels.raise_to(NEWEST_LEVEL)
-        return json_response({"ok": True, "feature_level": NEWEST_LEVEL, "previous_level": previous}, headers=_NO_STORE)
+        return json_response({"ok": True, "feature_level": NEWEST_LEVEL, "previous_level": previous}, headers=NO_STORE)
 
     return Work(run)
 

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from ayder.http.context import Context
-from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
@@ -21,7 +21,6 @@ from ayder.raft.consensus import Role
 from ayder.raft.progress import ProgressState
 
 DEFAULT_PRIORITY: Final = 10
-_NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
 class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -48,7 +47,7 @@ def membership(context: Context, _request: Request, _parameters: tuple[bytes, ..
         "state_hash": state.state_hash.hex(),
         "nodes": [_node_details(context, index, name) for index, name in enumerate(names)],
     }
-    return json_response({"ok": True, "membership": details}, headers=_NO_STORE)
+    return json_response({"ok": True, "membership": details}, headers=NO_STORE)
 
 
 def known_nodes(context: Context) -> list[NodeId]:
@@ -97,17 +96,14 @@ def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -
     """Handle ``GET /ha/nodes``: return each node's replication status. Only the leader has it, so followers redirect."""
     require_leader(context)
     consensus = context.broker.driver.consensus
-    statuses = [
-        {**_node_summary(context, index, name), **_replication_status(context, name)}
-        for index, name in enumerate(known_nodes(context))
-    ]
-    return json_response({"ok": True, "leader": consensus.node_id, "nodes": statuses}, headers=_NO_STORE)
+    statuses = [_node_status(context, index, name) for index, name in enumerate(known_nodes(context))]
+    return json_response({"ok": True, "leader": consensus.node_id, "nodes": statuses}, headers=NO_STORE)
 
 
-def _node_summary(context: Context, index: int, name: NodeId) -> dict[str, object]:
+def _node_status(context: Context, index: int, name: NodeId) -> dict[str, object]:
     details = _node_details(context, index, name)
     role = next((role for role in ("leader", "voter", "learner") if details[f"is_{role}"]), "none")
-    return {"node_id": name, "http_url": details["http_url"], "role": role}
+    return {"node_id": name, "http_url": details["http_url"], "role": role, **_replication_status(context, name)}
 
 
 def _replication_status(context: Context, name: NodeId) -> dict[str, object]:

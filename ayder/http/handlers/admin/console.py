@@ -17,6 +17,7 @@ import attrs
 
 from ayder.http.context import Context
 from ayder.http.messages import HandlerResult, Headers, Request, Response
+from ayder.http.parsing.params import entity_tags
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
@@ -75,7 +76,7 @@ def console_file(_context: Context, request: Request, parameters: tuple[bytes, .
 
 
 def _file_response(file: _File, request: Request) -> Response:
-    tags = [tag.strip().removeprefix(b"W/") for tag in request.headers.get(b"if-none-match", b"").split(b",")]
+    tags = entity_tags(request.headers.get(b"if-none-match", b""))
     if file.etag in tags or b"*" in tags:
         return Response(304, headers=file.headers, content_type=b"")
     return Response(200, file.body, file.content_type, file.headers)

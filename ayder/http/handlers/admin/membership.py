@@ -216,11 +216,9 @@ def _tls(context: Context, given: ThisNode, host: str) -> TlsFiles | None:
 
 def _require_same_endpoint(given: ThisNode, endpoint: PeerEndpoint) -> None:
     """Raise ``AyderError`` if the request's address for this node differs from the one that it listens on."""
-    if given.advertise_addr != format_address(*endpoint.bind):
-        raise invalid(
-            "this_node",
-            f"this node already listens for other members on {format_address(*endpoint.bind)}; that address cannot be changed",
-        )
+    address = format_address(*endpoint.bind)
+    if given.advertise_addr != address:
+        raise invalid("this_node", f"this node already listens for other members on {address}; that address cannot be changed")
 
 
 # -- promote and remove -------------------------------------------------------------------------------------------

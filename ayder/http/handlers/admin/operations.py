@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import Annotated, Final
 
@@ -26,7 +27,7 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.context import Context, require_ready
-from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope
@@ -48,7 +49,6 @@ _ITEMS_PER_SLICE: Final = 2000
 _KV_ITEMS_AT_ONCE: Final = 100
 _KV_COUNT_S: Final = 0.5
 _HEALTHY: Final = b'{"ok":1}'
-_NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
 class CollectBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -94,9 +94,9 @@ def _readiness(context: Context) -> Response:
         "applied_index": context.broker.applied_index,
     }
     if not reasons:
-        return json_response(body, headers=_NO_STORE)
+        return json_response(body, headers=NO_STORE)
     retry_after = (b"retry-after", b"%d" % context.config.http.retry_after_s)
-    return json_response(body, status=503, headers=(*_NO_STORE, retry_after))
+    return json_response(body, status=503, headers=(*NO_STORE, retry_after))
 
 
 # -- metrics ------------------------------------------------------------------------------------------------------
@@ -110,7 +110,7 @@ def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...])
         async with _scraping:
             sample = await _sample(context)
             text = await trio.to_thread.run_sync(context.metrics.render, sample)
-        return Response(200, text, CONTENT_TYPE, _NO_STORE)
+        return Response(200, text, CONTENT_TYPE, NO_STORE)
 
     return Work(run)
 
@@ -128,7 +128,7 @@ def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ..
         "ramforge_ha_fresh_quorum": int(consensus.leader_id is not None if lead is None else lead.has_contact()),
         **_raft_gauges(context),
     }
-    return Response(200, context.metrics.render_gauges(gauges, _peers(context)), CONTENT_TYPE, _NO_STORE)
+    return Response(200, context.metrics.render_gauges(gauges, _peers(context)), CONTENT_TYPE, NO_STORE)
 
 
 def metrics_history(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -136,7 +136,7 @@ def metrics_history(context: Context, _request: Request, _parameters: tuple[byte
     now_ms = wall_clock_ms()
     figures = context.node.traffic.history.columns(trio.current_time(), now_ms)
     body = {"ok": True, "now_ms": now_ms, "interval_ms": round(INTERVAL_S * 1000), "figures": figures}
-    return json_response(body, headers=_NO_STORE)
+    return json_response(body, headers=NO_STORE)
 
 
 def _role(consensus: Consensus) -> int:
@@ -251,7 +251,7 @@ async def _sample(context: Context) -> Sample:
     context.metrics.forget_topics(context.broker.state.catalogue.by_id)
     sample.series["ayder_pipeline_records"] = _by_topic_name(context, context.metrics.pipeline_records)
     sample.series["ayder_pipeline_dead_letters"] = _by_topic_name(context, context.metrics.pipeline_dead_letters)
-    sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
+    sample.gauges["ayder_log_payload_bytes"] = await _sum_over_partitions(context, attrgetter("retained_bytes"))
     sample.gauges["ayder_idempotency_memory_bytes"] = await _idempotency_key_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
     await _add_kv_usage(context, sample)
@@ -327,7 +327,7 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
     """Handle ``GET /admin/sealed/status``. Writes with a ``batch_id`` up to ``last_synced_batch_id`` are on disk."""
 
     async def run() -> Response:
-        payload_bytes = await _payload_bytes(context)
+        payload_bytes = await _sum_over_partitions(context, attrgetter("retained_bytes"))
         consensus = context.broker.driver.consensus
         segments = context.broker.store.segments()
         body = {
@@ -342,7 +342,7 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
             "packed_bytes": sum(segment.size_bytes for segment in segments if segment.packed),
             "payload_bytes": payload_bytes,
         }
-        return json_response(body, headers=_NO_STORE)
+        return json_response(body, headers=NO_STORE)
 
     return Work(run)
 
@@ -371,28 +371,22 @@ def _targets_met(context: Context, body: CollectBody, size_bytes: int) -> bool:
 
 def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/compact``. The response is sent after garbage collection finishes, so ``async`` is false."""
-
-    async def run() -> Response:
-        freed = await context.cleaner.compact()
-        return json_response({"ok": True, "result": "compaction_started", "async": False, "freed_bytes": freed})
-
-    return Work(run)
+    return Work(partial(_collect, context, {"result": "compaction_started", "async": False}))
 
 
 def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/sealed/release``: reclaim the disk space of deleted records."""
+    return Work(partial(_collect, context, {"released": 1}))
 
-    async def run() -> Response:
-        freed = await context.cleaner.compact()
-        return json_response({"ok": True, "released": 1, "freed_bytes": freed})
 
-    return Work(run)
+async def _collect(context: Context, fields: dict[str, object]) -> Response:
+    return json_response({"ok": True, **fields, "freed_bytes": await context.cleaner.compact()})
 
 
 def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/clock/confirm``: accept the wall clock as correct, and count the machine's downtime as elapsed."""
     require_ready(context)
-    return json_response({"ok": True, "counted_ms": context.node.clocks.count_downtime()}, headers=_NO_STORE)
+    return json_response({"ok": True, "counted_ms": context.node.clocks.count_downtime()}, headers=NO_STORE)
 
 
 def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -401,7 +395,7 @@ def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes,
     async def run() -> Response:
         snapshot = await context.backups.snapshot()
         fields = {"index": snapshot.index, "bytes": snapshot.size_bytes, "ms": snapshot.milliseconds}
-        return json_response({"ok": True, **fields, "kv_index": snapshot.kv_index}, headers=_NO_STORE)
+        return json_response({"ok": True, **fields, "kv_index": snapshot.kv_index}, headers=NO_STORE)
 
     return Work(run)
 
@@ -414,15 +408,10 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
         index = await context.backups.prepare()
         context.backups.require_idle()  # another backup may have begun during the snapshot
         disposition = b'attachment; filename="ayder-%d.tar"' % index
-        headers = (*_NO_STORE, (b"content-disposition", disposition), (b"x-accel-buffering", b"no"))
+        headers = (*NO_STORE, (b"content-disposition", disposition), (b"x-accel-buffering", b"no"))
         return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)
 
     return Work(run)
-
-
-async def _payload_bytes(context: Context) -> int:
-    """Return the total size of the keys and values that the log retains."""
-    return await _sum_over_partitions(context, attrgetter("retained_bytes"))
 
 
 async def _idempotency_key_bytes(context: Context) -> int:

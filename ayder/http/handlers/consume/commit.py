@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Final, NamedTuple
 
@@ -212,10 +213,8 @@ def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> N
     At the lowest level, such a reset deletes the group's offset. The level cannot be raised while a node runs release 0.1.0.
     """
     if any(commit.offset == AT_START for commit in commits):
-        try:
+        with suppress(AyderError):  # the reset still takes effect, by deleting the offset
             context.node.levels.propose(GROUPS_LEVEL)
-        except AyderError:
-            return  # the reset still takes effect, by deleting the offset
 
 
 def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:

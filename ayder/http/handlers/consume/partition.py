@@ -22,7 +22,6 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage
-from ayder.formats.rfc3339 import parse_time
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, linearizable, wants_local
@@ -33,7 +32,7 @@ from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.tail import resume_offset, tail_response
 from ayder.http.handlers.lookups import require_topic_id
 from ayder.http.messages import JSON, HandlerResult, Headers, Request, Response, Work
-from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
+from ayder.http.parsing.params import Query, accepted, invalid, parse_timestamp, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
@@ -307,18 +306,8 @@ async def position_of(context: Context, partition: Partition, start: str) -> int
     """
     offset = _position_in_memory(partition, start)
     if offset is None:
-        offset = await context.fetcher.offset_at_time(partition, _parse_time(start.partition(":")[2]))
+        offset = await context.fetcher.offset_at_time(partition, parse_timestamp("from", start.partition(":")[2], "time: "))
     return offset
-
-
-def _parse_time(text: str) -> int:
-    try:
-        return parse_time(text)
-    except ValueError:
-        plus = "; in a URL, write + as %2B" if " " in text else ""
-        raise invalid(
-            "from", f"time: {text!r} is not an RFC 3339 timestamp with a time zone, such as 2026-01-31T12:00:00Z{plus}"
-        ) from None
 
 
 def require_retained(partition: Partition, offset: int, details: Mapping[str, object] | None = None) -> None:

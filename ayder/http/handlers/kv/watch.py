@@ -21,12 +21,11 @@ import trio
 from ayder.http.context import Context
 from ayder.http.fan_out.feeds import Feed, FeedChunk, event_stream
 from ayder.http.fan_out.keys import Hub, change_json
+from ayder.http.handlers.pagination import DEFAULT_LIMIT, MAX_LIMIT
 from ayder.http.messages import Request, Response, Work
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.kv.api import KvChanges
 
-DEFAULT_LIMIT: Final = 100
-MAX_LIMIT: Final = 1000
 MAX_POLL_BYTES: Final = 1 << 20
 KEY_WAIT_MS: Final = 30_000
 """Default ``wait_ms`` when watching a single key. With no wait, clients that poll in a loop would flood the node."""

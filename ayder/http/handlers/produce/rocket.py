@@ -22,7 +22,7 @@ import msgspec
 from ayder.broker.rocket import AppendResult, RocketTopic
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
-from ayder.http.errors import error_response
+from ayder.http.errors import PendingResponse, error_response
 from ayder.http.handlers.produce.batch_defaults import encode_lines
 from ayder.http.handlers.produce.ndjson import Lines, TypedRecord
 from ayder.http.handlers.produce.options import ProduceHead, ProduceOptions, by_partition, producer_section
@@ -58,7 +58,7 @@ def store_one(context: Context, request: Request, topic: Topic, head: ProduceHea
     return _held(context, body)
 
 
-class _Held(Deferred):
+class _Held(PendingResponse):
     """A finished response that is sent when the broker calls ``release``, in the next iteration of the event loop."""
 
     result: bytes | Response
@@ -69,9 +69,6 @@ class _Held(Deferred):
             self.succeed(self.result)
         else:
             self.resolve(self.result)
-
-    def failed(self, error: AyderError) -> None:
-        self.resolve(error_response(error))
 
 
 def _held(context: Context, result: bytes | Response) -> Deferred:

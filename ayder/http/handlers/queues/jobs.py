@@ -23,7 +23,7 @@ from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_struct, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid, require_no_fields
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.job_refusals import explain_refusal
@@ -58,10 +58,6 @@ class DeadLetterBody(msgspec.Struct, forbid_unknown_fields=True):
     receipts: Annotated[list[str], msgspec.Meta(min_length=1, max_length=MAX_JOBS)] | None = None
     jobs: JobIds | None = None
     reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
-
-
-class _NoFields(msgspec.Struct, forbid_unknown_fields=True):
-    pass
 
 
 _decode_cursor = msgspec.msgpack.Decoder(tuple[int, JobId]).decode
@@ -106,8 +102,7 @@ def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...], *, is_paused: bool) -> HandlerResult:
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
-    if request.body:
-        decode_struct(_NoFields, request.body)
+    require_no_fields(request.body)
 
     async def run() -> Response:
         await context.queues.set_paused(queue, topic, is_paused=is_paused)
@@ -195,7 +190,7 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
             jobs, following = await dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)
         else:
             listed = topic
-            jobs, following = await _unfinished(context, queue, topic, state).page(_parse_cursor(cursor, listed), limit)
+            jobs, following = await unfinished_jobs(context, queue, topic, state).page(_parse_cursor(cursor, listed), limit)
         next_cursor = None if following is None else _cursor(listed, following)
         return json_response({"ok": True, "jobs": list(map(_job_fields, jobs)), "next_cursor": next_cursor})
 
@@ -212,7 +207,7 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
             message = f"topic {topic.name!r} has no record {position.partition}:{position.offset}"
             raise AyderError(ErrorCode.JOB_NOT_FOUND, message, topic=topic.name, **position._asdict())
         # A job only moves from the queue to the dead letters, so searching in this order cannot miss it.
-        job = await _unfinished(context, queue, topic, "").one(position)
+        job = await unfinished_jobs(context, queue, topic, "").one(position)
         job = job or await dead_job(context.fetcher, context.queues.dead_letters, queue, topic, position)
         if job is None or (job.state == DEAD and not request.principal.allows("read", queue.settings.dead_letter)):
             return json_response({"ok": True, **position._asdict(), "state": FINISHED if job is None else DEAD})
@@ -227,7 +222,7 @@ def _path_number(name: str, text: bytes) -> int:
     return int(text)
 
 
-def _unfinished(context: Context, queue: Queue, topic: Topic, state: str) -> UnfinishedJobs:
+def unfinished_jobs(context: Context, queue: Queue, topic: Topic, state: str) -> UnfinishedJobs:
     broker = context.broker
     return UnfinishedJobs(context.fetcher, queue, topic, state, broker.driver.clock_ms(), broker.state.timestamps.correction_ms)
 
@@ -266,21 +261,14 @@ def _job_fields(job: ListedJob) -> dict[str, object]:
     return fields
 
 
-_CONSUME: Final = Scope("consume", 0)
 _QUEUE: Final = "/broker/queue/{topic}/{group}"
+_post = partial(Route, "POST", scope=Scope("consume", 0))
 ROUTES = (
-    Route("POST", f"{_QUEUE}/pause", pause, _CONSUME, summary="Stop delivering a queue's records"),
-    Route("POST", f"{_QUEUE}/resume", resume, _CONSUME, summary="Deliver a paused queue's records again"),
+    _post(f"{_QUEUE}/pause", pause, summary="Stop delivering a queue's records"),
+    _post(f"{_QUEUE}/resume", resume, summary="Deliver a paused queue's records again"),
     Route("GET", f"{_QUEUE}/jobs", list_jobs, Scope("read", 0), summary="List a queue's jobs by state"),
     Route("GET", f"{_QUEUE}/jobs/{{partition}}/{{offset}}", get_job, Scope("read", 0), summary="Get the state of one job"),
-    Route("POST", f"{_QUEUE}/cancel", cancel, _CONSUME, summary="Cancel jobs that no worker is processing"),
-    Route("POST", f"{_QUEUE}/run-now", run_now, _CONSUME, summary="End the delay or backoff of jobs"),
-    Route(
-        "POST",
-        f"{_QUEUE}/dead-letter",
-        dead_letter,
-        _CONSUME,
-        summary="Dead-letter leased jobs without retrying them",
-        audit=Audit.BY_HANDLER,
-    ),
+    _post(f"{_QUEUE}/cancel", cancel, summary="Cancel jobs that no worker is processing"),
+    _post(f"{_QUEUE}/run-now", run_now, summary="End the delay or backoff of jobs"),
+    _post(f"{_QUEUE}/dead-letter", dead_letter, summary="Dead-letter leased jobs without retrying them", audit=Audit.BY_HANDLER),
 )

@@ -21,7 +21,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context
 from ayder.http.encoding.large_pages import is_slow, join_messages
-from ayder.http.errors import error_response
+from ayder.http.errors import PendingResponse, error_response
 from ayder.http.handlers.queues.encoding import with_receipts
 from ayder.http.messages import Deferred, Response, Work
 from ayder.http.parsing.params import invalid
@@ -164,7 +164,7 @@ def page_of(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *,
 
 
 # -- ack, nack and extend -----------------------------------------------------------------------------------------
-class SettleResponse(Deferred):
+class SettleResponse(PendingResponse):
     """The response to an ack, nack or extend request, sent once its operations are applied."""
 
     count_field: bytes
@@ -182,9 +182,6 @@ class SettleResponse(Deferred):
             return
         fields = (self.count_field, self.count - len(refused), msgspec.json.encode(refused), log_index)
         self.resolve(Response(200, b'{"ok":true,"%b":%d,"refused":%b,"batch_id":%d}' % fields))
-
-    def failed(self, error: AyderError) -> None:
-        self.resolve(error_response(error))
 
 
 def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:

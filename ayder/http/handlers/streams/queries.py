@@ -91,8 +91,7 @@ def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
         source = _ResolvedSource.open(
             context, request, spec.source, 0, _ALL_RECORDS if spec.is_whole_topic else DEFAULT_QUERY_RECORDS
         )
-        as_of = _as_of(context, request)
-        return Work(lambda: _run_query(context.schemas, spec, source, as_of))
+        return Work(partial(_run_query, context.schemas, spec, source, _as_of(context, request)))
 
     return read_with_consistency(context, Query(request.query), read)
 
@@ -138,8 +137,7 @@ def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> 
             _ResolvedSource.open(context, request, spec.left, LEFT, _ALL_RECORDS),
             _ResolvedSource.open(context, request, spec.right, RIGHT, _ALL_RECORDS),
         )
-        as_of = _as_of(context, request)
-        return Work(lambda: _run_join(context, spec, sides, as_of))
+        return Work(partial(_run_join, context, spec, sides, _as_of(context, request)))
 
     return read_with_consistency(context, Query(request.query), read)
 
