@@ -30,7 +30,6 @@ from ayder.http.sqs import route as sqs
 
 
 def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /openapi.json``."""
     return Response(200, _document_bytes())
 
 

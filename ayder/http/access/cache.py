@@ -1,8 +1,7 @@
 """Caches the routes and tokens of accepted requests, so that checking a head takes two dictionary lookups (ADR 0041).
 
 Routes and tokens are cached separately, and every request checks its token's scopes against its route. The cache therefore needs
-no entry per pair of path and token, and a token never inherits a decision that was made for another one. A ``HeadMemo`` is the
-parser's record of one method and header layout, shared by such requests.
+no entry per pair of path and token, and a token never inherits a decision that was made for another one.
 
 Only requests with a valid token and the required scope add entries. The cache never rejects a request. On a miss, the
 application runs all its checks.
@@ -35,8 +34,6 @@ _PERCENT: Final = ord("%")
 
 
 class _CachedRoute(msgspec.Struct, frozen=True):
-    """A cached route match, with the scope that the route requires and its body size limit."""
-
     match: Match
     action: str
     resource: str | None

@@ -1,9 +1,8 @@
 """Request handlers for all HTTP endpoints.
 
 A module that serves a resource lists its endpoints in ``ROUTES``, which ``http/routes.py`` collects. The other modules parse
-request bodies and encode responses for them. Handlers are synchronous. They return a ``Response`` when no waiting is needed, and
-otherwise a ``Work``, which the server runs in a task, or a ``Deferred``, which a callback completes later (``http/messages.py``).
-They report failures by raising ``AyderError``.
+request bodies and encode responses for them. Handlers are synchronous, return a ``HandlerResult`` (``http/messages.py``) and
+report failures by raising ``AyderError``.
 
 Only the leader accepts writes, so a handler that writes calls ``require_ready``, and again after any ``await``. A handler that
 reads passes a function to ``linearizable``, which calls it once this node's leadership is confirmed. On a follower both raise

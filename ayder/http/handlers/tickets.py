@@ -31,7 +31,6 @@ class TicketBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /tickets``."""
     body = decode_struct(TicketBody, request.body)
     path, _, query = quote(body.url, safe=_URL_PUNCTUATION).encode().partition(b"?")
     require_scope(request.principal, _stream_at(path, Query(query)))

@@ -31,8 +31,6 @@ MAX_REQUESTS: Final = 1_000
 
 
 class LeaderWait:
-    """The queue of requests that are waiting for a leader."""
-
     def __init__(self, driver: Driver, members: Members, config: HttpConfig) -> None:
         self._driver = driver
         self._members = members

@@ -18,7 +18,6 @@ def integer(description: str = "", *, minimum: int | None = None, maximum: int |
 
 
 def text(description: str = "", *, choices: tuple[str, ...] = ()) -> Schema:
-    """Return the schema of a string, optionally restricted to ``choices``."""
     return described(description, {"type": "string", "enum": list(choices)} if choices else {"type": "string"})
 
 
@@ -28,7 +27,6 @@ def described(description: str, schema: Schema) -> Schema:
 
 
 def boolean(description: str = "") -> Schema:
-    """Return the schema of a boolean."""
     return described(description, {"type": "boolean"})
 
 
@@ -38,17 +36,14 @@ def nullable(schema: Schema) -> Schema:
 
 
 def array(items: Schema) -> Schema:
-    """Return the schema of an array."""
     return {"type": "array", "items": items}
 
 
 def fields(required: dict[str, Schema], optional: dict[str, Schema] | None = None) -> Schema:
-    """Return the schema of an object with these required and optional properties."""
     return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
 
 
 def reference(name: str) -> Schema:
-    """Return a reference to a schema in the document's components."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 

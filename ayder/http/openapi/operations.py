@@ -28,8 +28,6 @@ _WRITE_ERRORS: Final = (_E.NO_QUORUM, _E.STORAGE_FULL, _E.SHUTTING_DOWN, _E.COMM
 
 @attrs.frozen(kw_only=True)
 class OperationSpec:
-    """The OpenAPI details of one operation that its route does not provide."""
-
     response: str = ""
     """The name of the response schema; empty if the response is not JSON."""
     other_types: tuple[str, ...] = ()

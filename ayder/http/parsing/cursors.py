@@ -53,7 +53,6 @@ class TopicCursors:
 
     # -- writing --------------------------------------------------------------------------------------------------
     def cursor(self, position: TopicPosition) -> bytes:
-        """Encode a position as a cursor."""
         base = min(position.offsets)
         numbers = [_leb128[offset - base] for offset in position.offsets]
         text = _with_checksum(b"".join((self._head, _leb128[position.turn], _leb128[base], *numbers)))

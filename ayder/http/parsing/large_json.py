@@ -40,7 +40,6 @@ def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMete
 
 
 def too_many_operations(limit: int, note: str = "") -> AyderError:
-    """Return the error for a transaction with more than ``limit`` operations."""
     message = f"a transaction can contain at most {limit} operations; split this one into smaller transactions{note}"
     return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)
 
@@ -57,7 +56,6 @@ class _Steps:
     _max_operations: int
 
     def decode(self, kind: Any, text: bytes, path: str) -> Any:
-        """Decode the value at ``path``."""
         self._meter.spend(5 + len(text) // 64)
         if _has_few_values(text):
             return _decode(kind, text, path)

@@ -52,7 +52,6 @@ _S = TypeVar("_S", bound=msgspec.Struct)
 
 
 def invalid(parameter: str, message: str) -> AyderError:
-    """Return the error for an invalid parameter or field."""
     return AyderError(ErrorCode.INVALID_REQUEST, f"{parameter}: {message}", parameter=parameter)
 
 

@@ -3,9 +3,6 @@
 ``dispatch.py`` confirms leadership before it calls an operation, and runs those that write one at a time. Each validates the
 whole request before its first write. An operation that needs several writes can be repeated after a failure in between.
 
-An SQS queue is a topic of the same name, a work queue of the consumer group ``GROUP`` on that topic, and metadata in the KV
-store. The topic may also have been created through the *native* API, ayder's own.
-
 With ``sqs.strict_compatibility``, a purge or deletion starts a *cooldown* of 60 seconds, in which the queue cannot be purged or
 created again. Amazon SQS has this rule, and it is imitated only so that tests catch programs that break it. The leader therefore
 keeps cooldowns in memory, and a restart or failover ends them.

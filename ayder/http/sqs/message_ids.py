@@ -50,8 +50,6 @@ def start_timed_ids(context: Context) -> None:
 
 
 class MessageIds:
-    """The ids of one topic's messages."""
-
     def __init__(self, context: Context, topic: Topic) -> None:
         self._broker = context.broker
         self._topic = topic

@@ -30,8 +30,6 @@ class _Body(msgspec.Struct, rename="pascal", gc=False):
 
 
 class OnQueue(_Body):
-    """The body of an operation on one queue."""
-
     queue_url: str
 
 

@@ -13,7 +13,6 @@ _TIME_LIMIT_MS = 10_000
 
 
 def sqs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle an SQS request."""
     import ayder.http.sqs.dispatch as dispatch  # noqa: PLC0415 - a node without SQS clients never loads it
 
     return dispatch.handle(context, request, parameters[0].decode("latin-1") if parameters else "")
@@ -25,7 +24,6 @@ def sqs_at_queue(context: Context, request: Request, parameters: tuple[bytes, ..
 
 
 def sqs_query(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET`` at a queue's URL."""
     return sqs(context, request, parameters)
 
 

@@ -34,8 +34,6 @@ _TIMESTAMP: Final = re.compile(rb"\d{8}T\d{6}Z")
 
 
 class Signed(NamedTuple):
-    """The result of verifying a request."""
-
     principal: Principal
     region: str
 

@@ -22,8 +22,6 @@ from ayder.runtime import clocks as system_clocks
 
 
 def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /admin/checkup``."""
-
     async def run() -> Response:
         config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))

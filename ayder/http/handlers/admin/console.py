@@ -57,7 +57,6 @@ def _read(path: Path) -> _File:
 
 
 FILES: Final = {path.name: _read(path) for path in sorted(_DIRECTORY.iterdir()) if path.suffix in _TYPES}
-"""The console's files, by name."""
 
 
 def console_page(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -68,7 +67,6 @@ def console_page(_context: Context, request: Request, _parameters: tuple[bytes, 
 
 
 def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /console/{file}``."""
     file = FILES.get(parameters[0].decode("latin-1"))
     if file is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "the console has no such file")

@@ -72,7 +72,6 @@ _Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[dict[str
 
 
 def change_membership(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /ha/membership/{change}``."""
     change = _CHANGES.get(parameters[0])
     if change is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "unknown membership change; use add, promote or remove")

@@ -104,8 +104,6 @@ _scraping = trio.CapacityLimiter(1)
 
 
 def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /metrics``."""
-
     async def run() -> Response:
         async with _scraping:
             sample = await _sample(context)
@@ -156,7 +154,6 @@ def _state(context: Context) -> int:
 
 
 def _peers(context: Context) -> dict[str, PeerSample]:
-    """Return the connection and replication metrics of each peer."""
     consensus = context.broker.driver.consensus
     progress = {} if consensus.leadership is None else consensus.leadership.progress
     sampled = {}
@@ -348,7 +345,6 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
 
 
 def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /admin/sealed/gc``."""
     body = decode_struct(CollectBody, request.body or b"{}")
 
     async def run() -> Response:

@@ -8,7 +8,7 @@ JSON and the transfer is aborted, so that the failure is visible even through a 
 node that dies cannot write that line, so a client can also ask for proof of success: with ``end_marker=1``, a complete export
 ends with the line given in the ``Ayder-End-Marker`` header.
 
-A rocket (memory-only) topic gets a new *epoch* whenever it loses its records. An export fails if ``epoch`` names an earlier one.
+An export of a rocket topic fails if ``epoch`` names an earlier epoch.
 """
 
 from __future__ import annotations
@@ -56,8 +56,6 @@ _MIN_EPOCH_DIGITS: Final = 12
 
 @attrs.frozen(slots=True)
 class _Options:
-    """The query parameters of an export."""
-
     records: RecordFilter
     partition: int | None
     offset: int | None
@@ -113,7 +111,6 @@ def _time(query: Query, name: str) -> int | None:
 
 
 def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /broker/topics/{topic}/export``."""
     query, name = Query(request.query), path_name("topic", parameters[0])
     options = _options(query)
 
@@ -126,8 +123,6 @@ def export(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 
 
 class _Export:
-    """The state of one export."""
-
     def __init__(self, context: Context, topic: Topic, cursors: TopicCursors, options: _Options) -> None:
         if options.epoch:
             require_epoch(options.epoch, cursors.partitions[0])

@@ -1,8 +1,7 @@
 """Handlers that read one partition as a page, a long poll or a tail (a live event stream), with or without a consumer group.
 
 This module determines the start offset, selects the format from the ``Accept`` header and adds the page metadata. A small
-page that is in memory is returned immediately. A read that waits or needs the disk returns a ``Work``: an async function that the
-server runs in a task, and cancels when the client disconnects. See guarantees C-1 to C-5.
+page that is in memory is returned immediately. A read that waits or needs the disk returns a ``Work``. See guarantees C-1 to C-5.
 """
 
 from __future__ import annotations
@@ -110,8 +109,6 @@ def key_parameter(query: Query) -> bytes:
 
 @attrs.define(slots=True, eq=False)
 class _Reader:
-    """The state of one request to read a partition."""
-
     context: Context
     topic: Topic
     partition: Partition

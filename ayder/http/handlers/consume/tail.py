@@ -30,8 +30,7 @@ _EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18}|-1)")
 def resume_offset(request: Request) -> tuple[int, str] | None:
     """Return the (offset, epoch) at which to resume according to ``Last-Event-ID``, or ``None`` without that header.
 
-    A memory-only topic gets a new epoch whenever it loses its records. For other topics the epoch is empty.
-    Raise ``AyderError`` if the header is malformed.
+    The epoch is empty except for a rocket topic. Raise ``AyderError`` if the header is malformed.
     """
     raw = request.headers.get(b"last-event-id", b"")
     if not raw:

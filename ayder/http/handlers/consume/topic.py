@@ -49,8 +49,6 @@ _MAX_CURSOR_BYTES = 1 << 20
 
 @attrs.frozen(slots=True, eq=False)
 class _Reader:
-    """The state of one request to read a topic."""
-
     context: Context
     topic: Topic
     cursors: TopicCursors
@@ -62,7 +60,6 @@ class _Reader:
 
 
 def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /broker/topics/{topic}/records``."""
     options, query = read_options(request.query), Query(request.query)
     query.refuse_partition("must be part of the path; to read one partition, use GET /broker/topics/{topic}/{partition}/records")
     name = check_name("topic", parameters[0].decode("utf-8", "replace"))

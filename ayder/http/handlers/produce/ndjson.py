@@ -59,7 +59,6 @@ class Lines(NamedTuple):
     warning: str = ""
 
     def each(self) -> list[bytes]:
-        """Return the values as a list."""
         values, start = [], 0
         for end in array("I", self.ends):
             values.append(self.values[start:end])

@@ -21,12 +21,10 @@ class RecordAck(WriteAck):
     """Acknowledges a single-record request. ``detail`` is the partition. Implements ``AppendWaiter``."""
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        """Respond now that the record is committed and applied."""
         body = _RECORD % (base_offset, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
         self.committed(body, log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Respond now that the record is on the leader's disk."""
         self.respond_written(_RECORD % (base_offset, self.detail, log_index, self.context.claims.written, b"false"), log_index)
 
 
@@ -34,12 +32,10 @@ class LinesAck(WriteAck):
     """Acknowledges a batch whose records all go to one partition, given in ``detail``. Implements ``AppendWaiter``."""
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        """Respond now that the batch is committed and applied."""
         fields = (base_offset, count, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
         self.committed(_LINES % fields, log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Respond now that the batch is on the leader's disk."""
         fields = (base_offset, count, self.detail, log_index, self.context.claims.written, b"false")
         self.respond_written(_LINES % fields, log_index)
 

@@ -72,7 +72,6 @@ class _Held(PendingResponse):
 
 
 def _held(context: Context, result: bytes | Response) -> Deferred:
-    """Return a response that is sent in the next iteration of the event loop."""
     held = _Held(result)
     context.rocket.hold(held)
     return held

@@ -90,12 +90,10 @@ def queue_in_path(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topi
 
 # -- pause and resume ---------------------------------------------------------------------------------------------
 def pause(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/queue/{topic}/{group}/pause``."""
     return _set_paused(context, request, parameters, is_paused=True)
 
 
 def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/queue/{topic}/{group}/resume``."""
     return _set_paused(context, request, parameters, is_paused=False)
 
 
@@ -114,12 +112,10 @@ def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...
 
 # -- single jobs --------------------------------------------------------------------------------------------------
 def cancel(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/queue/{topic}/{group}/cancel``."""
     return _change(context, request, parameters, QueueOpKind.CANCEL, "cancelled")
 
 
 def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/queue/{topic}/{group}/run-now``."""
     return _change(context, request, parameters, QueueOpKind.RUN_NOW, "due")
 
 
@@ -138,7 +134,6 @@ def _change(
 
 
 def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/queue/{topic}/{group}/dead-letter``."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     body = decode_struct(DeadLetterBody, request.body)
@@ -176,7 +171,6 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
 
 # -- listing ------------------------------------------------------------------------------------------------------
 def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /broker/queue/{topic}/{group}/jobs``."""
     query = Query(request.query)
     state, limit, cursor = query.text("state", choices=STATES), query.limit(_DEFAULT_LIMIT, MAX_JOBS), query.text("cursor")
 
@@ -198,7 +192,6 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
 
 
 def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /broker/queue/{topic}/{group}/jobs/{partition}/{offset}``."""
     position = Position(_path_number("partition", parameters[2]), _path_number("offset", parameters[3]))
 
     async def read() -> Response:

@@ -1,8 +1,7 @@
 """Responses of the queue endpoints: leased records with their receipts, and the outcome of acks, nacks and extensions.
 
 Each response is sent when the log entry that holds its operations is applied. Normally a callback builds it (``Deferred``). Large
-records are encoded in a thread instead, which needs an async task (``Work``). To *settle* a leased record is to acknowledge it,
-nack it or extend its lease.
+records are encoded in a thread instead, which needs an async task (``Work``).
 """
 
 from __future__ import annotations

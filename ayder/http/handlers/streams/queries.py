@@ -79,7 +79,6 @@ _RESPONSE_MS: Final = 30_000
 
 
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/query``."""
     spec: QueryRequest | TextRequest = read_spec(request, _read_either_form)
     if isinstance(spec, TextRequest):
         return _one_line_query(context, request, OneLineQuery.parse(spec))
@@ -128,7 +127,6 @@ def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> H
 
 
 def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``POST /broker/join``."""
     spec: JoinRequest = read_spec(request, read_join)
     require_schema_access(request, spec.left.decode, spec.right.decode)
 
@@ -171,7 +169,6 @@ class OneLineQuery:
 
     @classmethod
     def parse(cls, request: TextRequest) -> OneLineQuery:
-        """Parse the request's text."""
         with _syntax_errors():
             if is_join(request.query):
                 parsed_join = parse_join(request.query)
@@ -223,10 +220,7 @@ class _ResolvedSource:
     decode: Decode
     """The source's ``decode``, or the one that it gets from its topic's schema."""
     identity: tuple[int, str]
-    """The topic's id and epoch. If either changes, offsets refer to different records.
-
-    Only a memory-only (``ROCKET``) topic has an epoch, which changes whenever it loses its records.
-    """
+    """The topic's id and, for a rocket topic, its epoch. If either changes, offsets refer to different records."""
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
@@ -263,7 +257,6 @@ class _ResolvedSource:
 
     @property
     def has_more(self) -> bool:
-        """Whether the source has unread records."""
         return any(cursor.has_more for cursor in self.cursors)
 
     @property
