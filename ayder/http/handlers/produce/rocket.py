@@ -155,10 +155,12 @@ def _flag(value: bool) -> bytes:
 
 
 def _optional_fields(options: ProduceOptions, started_ns: int) -> bytes:
-    """Return the JSON fields that ``timing=1`` and ``receipt=1`` add, each preceded by a comma."""
+    """Return the JSON fields that a warning, ``timing=1`` and ``receipt=1`` add, each preceded by a comma."""
     fields = b""
     if options.ack.receipt:
         fields += b',"ack":{"level":"memory","durable":false,"copies":1}'
+    if options.ack.warning:
+        fields += b',"warning":' + msgspec.json.encode(options.ack.warning)
     if options.ack.timing:
         us = (time.monotonic_ns() - started_ns) // 1000
         fields += b',"queue_us":0,"recv_parse_us":0,"server_us":%d,"produce_us":%d,"sync_wait_us":0' % (us, us)

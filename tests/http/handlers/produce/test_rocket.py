@@ -79,6 +79,14 @@ async def test_rk3_a_durable_ack_level_is_rejected(path: str, level: str) -> Non
         assert (await client.get("/broker/topics/r"))["partitions"][0]["high_watermark"] == 0
 
 
+async def test_warnings_are_reported_as_for_sealed_topics() -> None:
+    async with running() as client:
+        await rocket(client)
+        for topic in ("sealed", "r"):
+            said = await client.post(f"/broker/topics/{topic}/produce-ndjson?missing=null", b"a,b\n1,NA\n")
+            assert "format=csv" in said["warning"]
+
+
 async def test_partitions_are_chosen_as_for_sealed_topics() -> None:
     async with running() as client:
         await rocket(client, "r", 8)
