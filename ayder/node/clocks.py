@@ -60,47 +60,39 @@ def _reading(boot_id: str, log_time_ms: int) -> ClockReading:
     return ClockReading(boot_id, system_clocks.boot_clock_ns(), log_time_ms, system_clocks.wall_clock_ms())
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class NodeClocks:
     """Saves log time periodically and compares it with the members' wall clocks.
 
-    ``counts_all`` says whether ``clock`` accounts for all the time since the newest log entry. ``saved`` is the last reading of
-    the previous run. Nothing is saved if ``data_dir`` is empty.
+    ``counts_all`` says whether ``log_clock`` accounts for all the time since the newest log entry. ``previous_run`` is the last
+    reading that the previous run saved. Nothing is saved if ``data_dir`` is empty.
     """
 
-    def __init__(
-        self,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        levels: FeatureLevels,
-        clock: LogClock,
-        network: PeerNetwork | None,
-        *,
-        data_dir: str,
-        counts_all: bool,
-        saved: ClockReading | None = None,
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._levels = levels
-        self._log_clock = clock
-        self._network = network
-        self._data_dir = data_dir
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _levels: FeatureLevels
+    _log_clock: LogClock
+    _network: PeerNetwork | None
+    _data_dir: str
+    _counts_all: bool
+    _previous_run: ClockReading | None = None
+
+    def __attrs_post_init__(self) -> None:
         self._boot_id = system_clocks.boot_id()
-        resuming = clock.paused or (saved is not None and saved.resuming)
-        self._keeper = Timekeeper(clock, self._propose, counts_all=counts_all, resuming=resuming)
-        self._explained_until_ms = 0 if saved is None else saved.explained_until_ms
+        resuming = self._log_clock.paused or (self._previous_run is not None and self._previous_run.resuming)
+        self._keeper = Timekeeper(self._log_clock, self._propose, counts_all=self._counts_all, resuming=resuming)
+        self._explained_until_ms = 0 if self._previous_run is None else self._previous_run.explained_until_ms
         """The log time of the last expected correction. Only later corrections cause a warning."""
         self._expects_correction = resuming
         """Whether the next timestamp correction is explained by a restore, a pause or downtime, and so needs no warning."""
-        self._saved: ClockReading | None = None
+        self._last_saved: ClockReading | None = None
         self._correction_error = ""
         """The reason why record timestamps cannot be corrected at present, or an empty string."""
         self._corrections = 0
         self._followed: PeerClocks | None = None
         """The leader's clock report that was last used to set log time."""
-        self._had_entries = driver.consensus.last_time_ms > 0
+        self._had_entries = self._driver.consensus.last_time_ms > 0
         """Whether the log has had an entry. Until then, log time comes only from the local wall clock."""
 
     def connected(self, network: PeerNetwork) -> None:
@@ -216,9 +208,9 @@ class NodeClocks:
         log_time_ms = self._log_clock.now_ms() if is_known else 0
         now = ClockReading.stopped_at(log_time_ms) if self._log_clock.paused else _reading(self._boot_id, log_time_ms)
         now = attrs.evolve(now, resuming=self._keeper.resuming, explained_until_ms=self._explained_until_ms)
-        if self._saved is not None and not _is_outdated(self._saved, now):
+        if self._last_saved is not None and not _is_outdated(self._last_saved, now):
             return
-        self._saved = now
+        self._last_saved = now
         if self._data_dir:
             try:
                 await trio.to_thread.run_sync(partial(save_clock, self._data_dir, now))

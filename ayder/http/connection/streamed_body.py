@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
+import attrs
 import trio
 
 from ayder.http.connection.head_writer import chunk
@@ -36,15 +37,13 @@ class Output(Protocol):
         """
 
 
+@attrs.define(eq=False)
 class StreamedBody:
     """The body of one streamed response. Implements ``feeds.GroupSender``."""
 
-    __slots__ = ("_http11", "_output", "_server")
-
-    def __init__(self, server: ServerState, output: Output, *, http11: bool) -> None:
-        self._server = server
-        self._output = output
-        self._http11 = http11
+    _server: ServerState
+    _output: Output
+    _http11: bool = attrs.field(kw_only=True)
 
     async def __call__(self, piece: bytes) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()  # the client may have left while a thread built this chunk

@@ -110,6 +110,7 @@ class _Connection:
         self.waiting.cancel()
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class InboundPeers:
     """The connections that peers have opened to this node.
 
@@ -117,31 +118,20 @@ class InboundPeers:
     ``PeerNetwork`` describes the other callbacks.
     """
 
-    def __init__(
-        self,
-        node_id: NodeId,
-        cluster_id: bytes,
-        *,
-        limits: PeerLimits,
-        counters: dict[NodeId, PeerCounters],
-        receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None],
-        heard: Callable[[NodeId], None],
-        foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None,
-        receiving: Callable[[NodeId], None] = lambda _peer: None,
-        poller: Poller | None = None,
-    ) -> None:
+    _node_id: NodeId
+    cluster_id: bytes
+    """This node's cluster id. Peers with a different one are rejected."""
+    _limits: PeerLimits
+    _counters: dict[NodeId, PeerCounters]
+    _receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None]
+    _heard: Callable[[NodeId], None]
+    _foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
+    _receiving: Callable[[NodeId], None] = lambda _peer: None
+    _poller: Poller | None = None
+
+    def __attrs_post_init__(self) -> None:
         self.refused = 0
         self._oldest_version = OLDEST_VERSION
-        self._node_id = node_id
-        self.cluster_id = cluster_id
-        """This node's cluster id. Peers with a different one are rejected."""
-        self._limits = limits
-        self._counters = counters
-        self._receive = receive
-        self._heard = heard
-        self._foreign_cluster = foreign_cluster
-        self._receiving = receiving
-        self._poller = poller
         self._handshakes = 0
         """The number of connections whose handshake is in progress."""
         self._current: dict[NodeId, _Connection] = {}

@@ -86,6 +86,7 @@ def _ignore(*_args: object) -> None:
     """Do nothing. This is the default for optional callbacks."""
 
 
+@attrs.define(eq=False, repr=False, slots=False, kw_only=True)
 class PeerNetwork:
     """Sends messages to the other cluster members and receives their messages.
 
@@ -109,49 +110,33 @@ class PeerNetwork:
     ``OSError`` if the certificate cannot be used.
     """
 
-    def __init__(
-        self,
-        *,
-        node_id: NodeId,
-        cluster_id: bytes,
-        addresses: Mapping[NodeId, Address],
-        bind: Address,
-        tls: PeerTls | None,
-        limits: PeerLimits,
-        receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None],
-        next_append: Callable[[NodeId], Message | Callable[[], Awaitable[Message | None]] | None],
-        lost: Callable[[NodeId], None] = _ignore,
-        greet: Callable[[NodeId, int], Message | None] = _ignore,
-        unreachable: Callable[[NodeId], None] = _ignore,
-        receiving: Callable[[NodeId], None] = _ignore,
-        log_time_ms: Callable[[], int] = lambda: 0,
-        erased_index: Callable[[], LogIndex] = lambda: 0,
-        foreign_cluster: Callable[[NodeId, bytes], None] = _ignore,
-        jitter: Callable[[], float] = random.SystemRandom().random,
-        poller: Poller | None = None,
-    ) -> None:
-        if len(cluster_id) != CLUSTER_ID_BYTES:
-            raise ValueError(f"a cluster id must have {CLUSTER_ID_BYTES} bytes, not {len(cluster_id)}")
-        if tls is None:
-            require_loopback([bind[0]])
-        self.node_id = node_id
-        self._cluster_id = cluster_id
-        self._bind = bind
-        self._limits = limits
-        self._next_append = next_append
-        self._lost = lost
-        self._greet = greet
-        self._unreachable = unreachable
-        self._log_time_ms = log_time_ms
-        self._erased_index = erased_index
-        self._jitter = jitter
-        self.tls = tls
-        """The certificate files, or ``None`` if TLS is off, which requires all members to be on this machine."""
-        self._contexts = tls.contexts() if tls else None
-        self._poller = poller
+    node_id: NodeId
+    _cluster_id: bytes
+    _addresses: Mapping[NodeId, Address]
+    _bind: Address
+    tls: PeerTls | None
+    """The certificate files, or ``None`` if TLS is off, which requires all members to be on this machine."""
+    _limits: PeerLimits
+    _receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None]
+    _next_append: Callable[[NodeId], Message | Callable[[], Awaitable[Message | None]] | None]
+    _lost: Callable[[NodeId], None] = _ignore
+    _greet: Callable[[NodeId, int], Message | None] = _ignore
+    _unreachable: Callable[[NodeId], None] = _ignore
+    _receiving: Callable[[NodeId], None] = _ignore
+    _log_time_ms: Callable[[], int] = lambda: 0
+    _erased_index: Callable[[], LogIndex] = lambda: 0
+    _foreign_cluster: Callable[[NodeId, bytes], None] = _ignore
+    _jitter: Callable[[], float] = random.SystemRandom().random
+    _poller: Poller | None = None
+
+    def __attrs_post_init__(self) -> None:
+        if len(self._cluster_id) != CLUSTER_ID_BYTES:
+            raise ValueError(f"a cluster id must have {CLUSTER_ID_BYTES} bytes, not {len(self._cluster_id)}")
+        if self.tls is None:
+            require_loopback([self._bind[0]])
+        self._contexts = self.tls.contexts() if self.tls else None
         self._counters: dict[NodeId, PeerCounters] = {}
         self._outbound: dict[NodeId, OutboundPeer] = {}
-        self._addresses: dict[NodeId, Address] = {}
         self._nursery: trio.Nursery | None = None
         self._unroutable = 0
         self._clocks: dict[NodeId, PeerClocks] = {}
@@ -160,10 +145,11 @@ class PeerNetwork:
         self.bound: list[Address] = []
         """The listening addresses, available once ``run`` has started."""
         self._inbound = InboundPeers(
-            node_id, cluster_id, limits=limits, counters=self._counters, poller=poller,
-            receive=receive, receiving=receiving, heard=self._heard, foreign_cluster=foreign_cluster,
+            self.node_id, self._cluster_id, limits=self._limits, counters=self._counters, poller=self._poller,
+            receive=self._receive, receiving=self._receiving, heard=self._heard, foreign_cluster=self._foreign_cluster,
         )  # fmt: skip
-        self.set_addresses(addresses)
+        initial, self._addresses = self._addresses, {}
+        self.set_addresses(initial)
 
     # -- non-blocking interface
     def send(self, to: NodeId, message: Message) -> None:

@@ -55,6 +55,7 @@ _SEND_BYTES = 256 << 10
 logger = logging.getLogger("ayder.raft.peer_outbound")
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class OutboundPeer:
     """The connection from this node to one peer.
 
@@ -62,35 +63,24 @@ class OutboundPeer:
     ``PeerNetwork`` describes the other callbacks, and ``PeerStatus`` the public attributes.
     """
 
-    def __init__(
-        self,
-        hello: Hello,
-        *,
-        limits: PeerLimits,
-        counters: PeerCounters,
-        dial: Callable[[], Awaitable[trio.abc.Stream]],
-        next_append: Callable[[NodeId], Message | Callable[[], Awaitable[Message | None]] | None],
-        lost: Callable[[NodeId], None],
-        jitter: Callable[[], float],
-        greet: Callable[[NodeId, int], Message | None] = lambda _peer, _version: None,
-        unreachable: Callable[[NodeId], None] = lambda _peer: None,
-    ) -> None:
-        self.peer = hello.receiver
+    _hello: Hello
+    _limits: PeerLimits
+    counters: PeerCounters
+    _dial: Callable[[], Awaitable[trio.abc.Stream]]
+    _next_append: Callable[[NodeId], Message | Callable[[], Awaitable[Message | None]] | None]
+    _lost: Callable[[NodeId], None]
+    _jitter: Callable[[], float]
+    _greet: Callable[[NodeId, int], Message | None] = lambda _peer, _version: None
+    _unreachable: Callable[[NodeId], None] = lambda _peer: None
+
+    def __attrs_post_init__(self) -> None:
+        self.peer = self._hello.receiver
         self.connected = False
         self.rtt_s: float | None = None
         self.refusal = ""
         self.has_duplicate = False  # whether the peer rejects this node because another process is connected with its node id
         self.newest_version = 0
         self.queued_bytes = 0
-        self.counters = counters
-        self._hello = hello
-        self._limits = limits
-        self._dial = dial
-        self._next_append = next_append
-        self._lost = lost
-        self._jitter = jitter
-        self._greet = greet
-        self._unreachable = unreachable
         self._queue: deque[tuple[int, list[bytes]]] = deque()
         """Encoded messages, each as its total size and its buffers."""
         self._may_append = False
