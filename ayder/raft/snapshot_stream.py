@@ -375,11 +375,12 @@ class SnapshotReceiver:
         logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(received)})
         for number, part in enumerate(manifest.parts):
             await self._receive_part(manifest, number, part, received[number])
-        error = await trio.to_thread.run_sync(self._try_prepare, manifest)
-        if error is not None:
+        try:
+            await trio.to_thread.run_sync(self._prepare, manifest)
+        except CorruptLog as error:
             if not isinstance(error, DamagedParts):
                 await trio.to_thread.run_sync(self._incoming.discard)
-            raise error
+            raise
         await self._pass_to_consensus(data)
 
     async def _require_space(self, offer: InstallSnapshot, manifest: Manifest, missing_bytes: int) -> None:
@@ -396,14 +397,10 @@ class SnapshotReceiver:
             self._lacks_space_at = (manifest.index, text)
             raise StorageFull(text)
 
-    def _try_prepare(self, manifest: Manifest) -> CorruptLog | None:
-        """Verify and decode a fully received snapshot, in a worker thread. Return the error if it is invalid."""
-        try:
-            self._incoming.check(manifest)
-            self._holder.prepare(self._incoming, manifest)
-        except CorruptLog as error:
-            return error
-        return None
+    def _prepare(self, manifest: Manifest) -> None:
+        """Verify and decode a fully received snapshot, in a worker thread. Raises ``CorruptLog`` if it is invalid."""
+        self._incoming.check(manifest)
+        self._holder.prepare(self._incoming, manifest)
 
     async def _pass_to_consensus(self, data: bytes) -> None:
         """Pass the offer for a received snapshot to consensus, and wait until the log is replaced.

@@ -74,6 +74,7 @@ def frame(kind: FrameType, head: bytes, *payloads: bytes) -> list[bytes]:
 
 
 _Decoded = TypeVar("_Decoded")
+_Decoder = Callable[[int, memoryview], _Decoded | None]
 
 
 class Frames:
@@ -95,7 +96,7 @@ class Frames:
     def buffered_bytes(self) -> int:
         return len(self._partial)
 
-    def receive(self, data: bytes, decode: Callable[[int, memoryview], _Decoded | None]) -> list[_Decoded]:
+    def receive(self, data: bytes, decode: _Decoder[_Decoded]) -> list[_Decoded]:
         """Return ``decode(type, body)`` for each frame that ``data`` completes, omitting results that are ``None``.
 
         Raises ``ProtocolError`` for invalid input, and again on every later call.
@@ -144,14 +145,7 @@ class Frames:
             raise ProtocolError(f"invalid frame length of {length} bytes; at most {self.limit - _PREFIX_BYTES} are allowed")
         return start + size
 
-    def _decode(
-        self,
-        view: memoryview,
-        start: int,
-        end: int,
-        decode: Callable[[int, memoryview], _Decoded | None],
-        results: list[_Decoded],
-    ) -> None:
+    def _decode(self, view: memoryview, start: int, end: int, decode: _Decoder[_Decoded], results: list[_Decoded]) -> None:
         """Verify the frame at ``start``, and add its decoded body to ``results``."""
         _, crc, kind, version = _HEADER.unpack_from(view, start)
         if crc32c(view[start + _PREFIX_BYTES : end], crc32c(view[start : start + _LENGTH_BYTES])) != crc:

@@ -237,15 +237,13 @@ class InboundPeers:
         return Hello(self.cluster_id, self._node_id, hello.sender, self._oldest_version)
 
     def _rejection_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
-        if hello.cluster_id != self.cluster_id:
-            if self._member_rejection_reason(attrs.evolve(hello, cluster_id=self.cluster_id), stream) is None:
-                self._foreign_cluster(hello.sender, hello.cluster_id)  # the callback may make this node join that cluster
-            if hello.cluster_id != self.cluster_id:
-                return f"cluster id mismatch: received {hello.cluster_id.hex()}, expected {self.cluster_id.hex()}"
+        is_foreign = hello.cluster_id != self.cluster_id
+        if is_foreign and self._member_rejection_reason(attrs.evolve(hello, cluster_id=self.cluster_id), stream) is None:
+            self._foreign_cluster(hello.sender, hello.cluster_id)  # the callback may make this node join that cluster
         return self._member_rejection_reason(hello, stream)
 
     def _member_rejection_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
-        """Return the reason to reject a peer whose cluster id matches, or ``None``."""
+        """Return the reason to reject a peer as a member of this node's cluster, or ``None``."""
         reason = hello.refusal_reason(cluster_id=self.cluster_id, node_id=self._node_id, oldest=self._oldest_version)
         if reason is not None:
             return reason
