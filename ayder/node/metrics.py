@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import attrs
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -352,16 +352,12 @@ class Metrics:
 
     def render(self, sample: Sample) -> bytes:
         """Render the body of ``/metrics``. Safe in any thread; takes a few milliseconds with many topics."""
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(_Families(sample))
-        return generate_latest(registry) + generate_latest(self._process)
+        return generate_latest(_Families(sample)) + generate_latest(self._process)
 
     @staticmethod
     def render_gauges(gauges: dict[str, float], peers: dict[str, PeerSample]) -> bytes:
         """Render only the given gauges and peer metrics."""
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(_Families(Sample(gauges=gauges, peers=peers), gauges_only=True))
-        return generate_latest(registry)
+        return generate_latest(_Families(Sample(gauges=gauges, peers=peers), gauges_only=True))
 
 
 def bounded(values: dict[str, TopicTraffic]) -> dict[str, TopicTraffic]:
@@ -395,11 +391,8 @@ class _Families(Collector):
         yield from self._queues()
         for name, series in self._sample.series.items():
             metric = LABELLED[name]
-            family_class = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
-            family = family_class(name, metric.help, labels=metric.labels)
-            for labels, value in series.items():
-                family.add_metric(labels, value)
-            yield family
+            kind = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
+            yield _filled(kind(name, metric.help, labels=metric.labels), series.items())
 
     def _http(self) -> Iterator[Metric]:
         by_route = CounterMetricFamily("ayder_http_route_requests", "Responses by route and status", labels=("route", "status"))
@@ -434,68 +427,60 @@ class _Families(Collector):
         yield _histogram("ayder_sealed_durable_latency_seconds", "Commit latency with the old buckets", durable, OLD_BOUNDS)
 
     def _peers(self) -> Iterator[Metric]:
-        labels = ("peer",)
-        connected = GaugeMetricFamily("ayder_raft_peer_connected", "1 when this node is connected to the peer", labels=labels)
-        queued = GaugeMetricFamily("ayder_raft_peer_queued_bytes", "Bytes waiting to be sent to the peer", labels=labels)
-        sent = CounterMetricFamily("ayder_raft_peer_sent_bytes", "Bytes sent to the peer", labels=labels)
-        received = CounterMetricFamily("ayder_raft_peer_received_bytes", "Bytes received from the peer", labels=labels)
-        match = GaugeMetricFamily(
-            "ayder_raft_peer_match_index", "Newest log index on the peer's disk (leader only)", labels=labels
-        )
-        lag = GaugeMetricFamily("ayder_raft_peer_lag_entries", "Entries that the peer still lacks (leader only)", labels=labels)
-        for name, peer in self._sample.peers.items():
-            connected.add_metric((name,), int(peer.connected))
-            queued.add_metric((name,), peer.queued_bytes)
-            sent.add_metric((name,), peer.sent_bytes)
-            received.add_metric((name,), peer.received_bytes)
-            if peer.match_index is not None and peer.lag is not None:
-                match.add_metric((name,), peer.match_index)
-                lag.add_metric((name,), peer.lag)
-        yield from (connected, queued, sent, received, match, lag)
+        peers = [((name,), peer) for name, peer in self._sample.peers.items()]
+        for kind, name, field, help in (
+            (GaugeMetricFamily, "ayder_raft_peer_connected", "connected", "1 when this node is connected to the peer"),
+            (GaugeMetricFamily, "ayder_raft_peer_queued_bytes", "queued_bytes", "Bytes waiting to be sent to the peer"),
+            (CounterMetricFamily, "ayder_raft_peer_sent_bytes", "sent_bytes", "Bytes sent to the peer"),
+            (CounterMetricFamily, "ayder_raft_peer_received_bytes", "received_bytes", "Bytes received from the peer"),
+        ):
+            yield _filled(kind(name, help, labels=("peer",)), peers, field)
+        followers = [(labels, peer) for labels, peer in peers if peer.match_index is not None and peer.lag is not None]
+        for name, field, help in (
+            ("ayder_raft_peer_match_index", "match_index", "Newest log index on the peer's disk (leader only)"),
+            ("ayder_raft_peer_lag_entries", "lag", "Entries that the peer still lacks (leader only)"),
+        ):
+            yield _filled(GaugeMetricFamily(name, help, labels=("peer",)), followers, field)
 
     def _topics(self) -> Iterator[Metric]:
-        families = [
-            CounterMetricFamily(name, help, labels=("topic",))
-            for name, help in (
-                ("ayder_topic_records_in", "Records produced"),
-                ("ayder_topic_bytes_in", "Bytes produced, as stored"),
-                ("ayder_topic_records_out", "Records sent to consumers, workers and webhook receivers"),
-                ("ayder_topic_bytes_out", "Bytes of the responses and webhook requests that carried records"),
-            )
-        ]
-        for topic, traffic in bounded(self._sample.topics).items():
-            values = (traffic.records_in, traffic.bytes_in, traffic.records_out, traffic.bytes_out)
-            for family, value in zip(families, values, strict=True):
-                family.add_metric((topic,), value)
-        yield from families
+        topics = [((topic,), traffic) for topic, traffic in bounded(self._sample.topics).items()]
+        for name, field, help in (
+            ("ayder_topic_records_in", "records_in", "Records produced"),
+            ("ayder_topic_bytes_in", "bytes_in", "Bytes produced, as stored"),
+            ("ayder_topic_records_out", "records_out", "Records sent to consumers, workers and webhook receivers"),
+            ("ayder_topic_bytes_out", "bytes_out", "Bytes of the responses and webhook requests that carried records"),
+        ):
+            yield _filled(CounterMetricFamily(name, help, labels=("topic",)), topics, field)
         lag = GaugeMetricFamily("ayder_group_lag_records", "Records a group has not processed yet", labels=("group", "topic"))
-        for (group, topic), records in self._sample.group_lag.items():
-            lag.add_metric((group, topic), records)
-        yield lag
+        yield _filled(lag, self._sample.group_lag.items())
 
     def _queues(self) -> Iterator[Metric]:
-        labels = ("group", "topic")
-        families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
-            "ready": GaugeMetricFamily("ayder_queue_ready_records", "Records that the queue has not read yet", labels=labels),
-            "in_flight": GaugeMetricFamily("ayder_queue_in_flight_records", "Records leased to a worker", labels=labels),
-            "delayed": GaugeMetricFamily(
+        for name, field, help in (
+            ("ayder_queue_ready_records", "ready", "Records that the queue has not read yet"),
+            ("ayder_queue_in_flight_records", "in_flight", "Records leased to a worker"),
+            (
                 "ayder_queue_delayed_records",
+                "delayed",
                 "Records that are delayed or waiting for earlier records with the same key",
-                labels=labels,
             ),
-            "oldest_s": GaugeMetricFamily("ayder_queue_oldest_seconds", "Age of the oldest unacknowledged record", labels=labels),
-            "lag_s": GaugeMetricFamily("ayder_queue_lag_seconds", "Longest time that a due record has waited", labels=labels),
-            "lease_s": GaugeMetricFamily("ayder_queue_lease_seconds", "Time the oldest leased record is held", labels=labels),
-            "paused": GaugeMetricFamily("ayder_queue_paused", "1 while the queue is paused", labels=labels),
-            "dead": CounterMetricFamily("ayder_queue_dead_records", "Records that were dead-lettered", labels=labels),
-            "removed": CounterMetricFamily(
-                "ayder_queue_removed_records", "Unacknowledged records removed by retention", labels=labels
-            ),
-        }
-        for names, queue in self._sample.queues.items():
-            for field, family in families.items():
-                family.add_metric(names, getattr(queue, field))
-        yield from families.values()
+            ("ayder_queue_oldest_seconds", "oldest_s", "Age of the oldest unacknowledged record"),
+            ("ayder_queue_lag_seconds", "lag_s", "Longest time that a due record has waited"),
+            ("ayder_queue_lease_seconds", "lease_s", "Time the oldest leased record is held"),
+            ("ayder_queue_paused", "paused", "1 while the queue is paused"),
+        ):
+            yield _filled(GaugeMetricFamily(name, help, labels=("group", "topic")), self._sample.queues.items(), field)
+        for name, field, help in (
+            ("ayder_queue_dead_records", "dead", "Records that were dead-lettered"),
+            ("ayder_queue_removed_records", "removed", "Unacknowledged records removed by retention"),
+        ):
+            yield _filled(CounterMetricFamily(name, help, labels=("group", "topic")), self._sample.queues.items(), field)
+
+
+def _filled(family: GaugeMetricFamily | CounterMetricFamily, rows: Iterable[tuple[Any, Any]], field: str = "") -> Metric:
+    """Add a series for each pair of label values and a number. With ``field``, that attribute holds the number."""
+    for labels, value in rows:
+        family.add_metric(labels, getattr(value, field) if field else value)
+    return family
 
 
 def _durable(requests: Mapping[tuple[str, int], Histogram]) -> Histogram:

@@ -100,7 +100,10 @@ def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState, 
                 findings.report += remove_damage(config.storage.data_dir, files.set, identity, later, skip_damaged=skip_damaged)
             except CorruptLog as damage:
                 raise CorruptLog(f"{source} is damaged: {damage}") from None
-        _append_entries(log, start.index, config, identity)
+        # The later entries are encoded again instead of being copied, because their checksums depend on the cluster id.
+        with closing(open_restored_log("aof", config, identity)) as new_log:  # "aof" is the format of the copied files
+            for entries in log.entries_after(start.index):
+                new_log.append([without_members(entry) for entry in entries], HardState(entries[-1].term, None))
 
     restore_archive(files, config.storage.data_dir, identity, without_membership, finish=finish)
     return findings
@@ -153,16 +156,6 @@ def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
         raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
     findings.report += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]
     return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in intact]
-
-
-def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identity: MetaState) -> None:
-    """Append the source's entries after the checkpoint to the new log.
-
-    The entries are encoded again instead of being copied, because their checksums depend on the cluster id.
-    """
-    with closing(open_restored_log("aof", config, identity)) as log:  # "aof" is the format of the copied files
-        for entries in source.entries_after(after):
-            log.append([without_members(entry) for entry in entries], HardState(entries[-1].term, None))
 
 
 def open_restored_log(store_name: str, config: Config, identity: MetaState) -> LogStore:
