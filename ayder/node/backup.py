@@ -55,8 +55,6 @@ _MAX_REREAD_BYTES: Final = 2 << 30
 
 @attrs.frozen(slots=True)
 class SnapshotTaken:
-    """The index, size and duration of a completed snapshot."""
-
     index: LogIndex
     size_bytes: int
     kv_index: LogIndex
@@ -66,8 +64,6 @@ class SnapshotTaken:
 
 @attrs.define(eq=False, slots=False)
 class Backups:
-    """Takes snapshots and streams backups for one node."""
-
     _config: Config
     _state: StateMachine
     _driver: Driver

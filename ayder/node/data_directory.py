@@ -47,8 +47,6 @@ _SCAN_BYTES = 4 << 20
 
 @attrs.frozen
 class DataDirectory:
-    """The opened stores and files of a data directory."""
-
     log: LogStore
     checkpoints: CheckpointStore
     kv: KvStateMachine

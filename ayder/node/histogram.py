@@ -23,7 +23,6 @@ class Histogram:
 
     @property
     def count(self) -> int:
-        """The number of recorded values."""
         return sum(self.counts)
 
     def add(self, other: Histogram) -> None:
@@ -33,7 +32,6 @@ class Histogram:
         self.total += other.total
 
     def copy(self) -> Histogram:
-        """Return an independent copy."""
         copy = Histogram(self.bounds)
         copy.counts, copy.total = list(self.counts), self.total
         return copy

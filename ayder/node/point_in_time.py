@@ -51,8 +51,6 @@ _APPEND_BYTES: Final = 16 << 20
 
 @attrs.frozen
 class _RestoreRequest:
-    """The parameters of one restore attempt."""
-
     config: Config
     new_cluster: bool
     incarnation: int

@@ -31,7 +31,6 @@ class TrafficRecorder:
         self._last_sample = self._sample()
 
     async def run(self) -> None:
-        """Sample the counters until cancelled."""
         while True:
             self.history.observe(trio.current_time(), self._totals())
             self._loop_shares.append(self._loop_share())

@@ -1,8 +1,5 @@
 """Waits until a membership change is complete, for the admin API.
 
-A change of voters takes two log entries: a *joint configuration*, in which decisions need a majority of both the old and the new
-voters, and then the new configuration alone.
-
 Invariants: success is reported only when the entry is committed in the term in which it was proposed and no joint
 configuration remains. An error raised by the proposal itself means that nothing changed. References: thesis 4.3; guarantee
 R-14.

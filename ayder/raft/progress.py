@@ -6,8 +6,7 @@ A follower is in one of three states:
 * *replicate*: the logs match at ``match_index``. Appends are pipelined, up to a *window* of unacknowledged ones (``Limits``).
 * *snapshot*: the follower needs compacted entries, so it is only offered a snapshot.
 
-A follower that has lost synced data increases its *incarnation* number and reports that it is *damaged*. The leader then sets a
-*barrier*: a new entry that the follower must reach before it may vote again (``repair.py``).
+For a damaged follower, the leader sets a *barrier*: a new entry that it must reach before it may vote again (``repair.py``).
 
 Invariants: ``match_index < next_index``; ``match_index`` decreases only when the follower has lost synced data (a new
 incarnation); a damaged follower counts towards no quorum; ``inflight_bytes`` is the total size of the appends in the window.

@@ -14,8 +14,6 @@ from collections.abc import Collection, Mapping
 
 
 class VoteResult(enum.Enum):
-    """The state of an election."""
-
     PENDING = "pending"
     WON = "won"
     LOST = "lost"

@@ -28,8 +28,6 @@ class PendingRead:
 
 
 class PendingReads:
-    """The linearizable reads pending on this node."""
-
     def __init__(self, consensus: Consensus, applier: Applier) -> None:
         self._consensus = consensus
         self._applier = applier

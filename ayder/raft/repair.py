@@ -1,7 +1,5 @@
 """The follower's part of repair: a node that lost synced data does not vote until the quorum has restored it.
 
-Until then the node is *damaged*. Each loss starts a new *incarnation*, a number that tells old replies from new ones.
-
 The term and the vote may be lost along with the data, so a replaced disk, a truncated log and a new directory are all the
 same case. Entries that this node acknowledged may be committed although it no longer has them, and a candidate that it voted
 for may still be campaigning. The node therefore does not vote, and leaders do not count it, until one of three conditions

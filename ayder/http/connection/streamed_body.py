@@ -1,8 +1,4 @@
-"""Sends the body of a streamed HTTP/1 response through the connection's response queue.
-
-An event stream reads its events from a *feed*. Once it has caught up, it may join a subscriber group, in which one task writes to
-many streams (``fan_out/groups.py``).
-"""
+"""Sends the body of a streamed HTTP/1 response through the connection's response queue."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
 """The node's side of the connections that a frontend (a helper process) holds. Each has an ordinary ``Connection`` here.
 
-The frontend *relays* their bytes to the node over a socket, its *channel*, and the node handles them like any other connection.
 A connection's *window* is the amount of output that the node may still send before the frontend confirms writing it. Each
 ``Output`` message says whether the connection is between requests, which is when the frontend may handle the next one itself.
 """

@@ -1,8 +1,6 @@
 """The messages between a node and its frontends, the helper processes that handle its clients' sockets.
 
-A frontend parses produce requests itself and sends their records in a ``Block``. The node replies with ``Accepted`` or
-``Rejected``, and later with a result (``Appended`` or ``Failed``) for each write. All other requests are *relayed* as raw bytes,
-in ``Input`` and ``Output``. Both sides run the same release, so the format has no version.
+Both sides run the same release, so the format has no version.
 """
 
 from collections.abc import Sequence
@@ -96,8 +94,6 @@ class Written(_Message):
 
 
 class Closed(_Message):
-    """A client's socket is closed."""
-
     client: int
 
 

@@ -22,8 +22,6 @@ _MIN_SECRET_BYTES: Final = 16
 
 @attrs.frozen
 class InboundHook:
-    """An inbound hook's settings and secrets."""
-
     config: InboundHookConfig
     keys: tuple[bytes, ...] = attrs.field(repr=False)
 

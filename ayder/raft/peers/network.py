@@ -74,8 +74,6 @@ class PeerStatus:
 
 @attrs.frozen(slots=True)
 class NetworkStatus:
-    """A snapshot of the state of the peer network."""
-
     peers: dict[NodeId, PeerStatus]
     refused_connections: int
     unroutable_messages: int
