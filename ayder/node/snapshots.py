@@ -20,12 +20,9 @@ from ayder.broker.broker import Broker
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.state.checkpoint import decode_image
 from ayder.broker.state.machine import StateMachine
-from ayder.kv.flusher import KvFlusher
-from ayder.kv.snapshots import KvSnapshots
 from ayder.model.entries import LogIndex, Term
 from ayder.model.errors import CorruptLog
 from ayder.node.catch_up_space import CatchUpSpace
-from ayder.node.data_directory import DataDirectory
 from ayder.raft.driver import Network
 from ayder.raft.membership import Membership
 from ayder.raft.messages import InstallSnapshot
@@ -58,7 +55,7 @@ class SnapshotCompanion(Protocol):
         """Switch to the prepared data. Called on the event loop after the log is replaced and before later entries apply."""
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class NodeSnapshots:
     """Creates this node's snapshots and installs received ones.
 
@@ -181,7 +178,13 @@ def _decoded_position(data: bytes) -> tuple[Term, int, bytes]:
 
 
 def stream_snapshots(
-    broker: Broker, cleaner: LogCleaner, kv: KvFlusher, data: DataDirectory, network: Network | None, founders: tuple[str, ...]
+    broker: Broker,
+    cleaner: LogCleaner,
+    checkpoints: CheckpointStore,
+    network: Network | None,
+    founders: tuple[str, ...],
+    *,
+    companions: Sequence[SnapshotCompanion] = (),
 ) -> NodeSnapshots | None:
     """Create the node's ``NodeSnapshots`` and, on a cluster member, connect it to the peers.
 
@@ -192,9 +195,15 @@ def stream_snapshots(
     if not has_segment_files(store):
         return None
     directory = broker.config.storage.data_dir
-    holder = NodeSnapshots(broker, cleaner, store, data.checkpoints, directory, founders)
-    if data.exports is not None:
-        holder.companions.append(KvSnapshots(broker.config.kv, f"{directory}/kv", data.exports, kv, data.log))
+    holder = NodeSnapshots(
+        broker=broker,
+        cleaner=cleaner,
+        store=store,
+        checkpoints=checkpoints,
+        data_directory=directory,
+        founders=founders,
+        companions=list(companions),
+    )
     if network is not None:
         holder.exchange(network, IncomingSet(directory))
     return holder
