@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 from ayder.archive.bucket import INCOMPLETE_SUFFIX, BucketError, MissingObject, ObjectInfo
 from ayder.config.archive_settings import ArchiveConfig
 from ayder.runtime import platform
+from ayder.storage.files import REAL_FILES, remove_if_exists
 
 
 def open_bucket(url: str, _config: ArchiveConfig) -> DirectoryBucket:
@@ -46,7 +47,7 @@ class DirectoryBucket:
             except FileExistsError:
                 is_new = False
             finally:
-                _remove(temporary)
+                remove_if_exists(REAL_FILES, temporary)
             platform.sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
         except OSError as error:
             raise BucketError(f"{path}: {error.strerror}") from error
@@ -105,7 +106,7 @@ class DirectoryBucket:
         self._require_root()
         try:
             for name in names:
-                _remove(f"{self._root}/{name}")
+                remove_if_exists(REAL_FILES, f"{self._root}/{name}")
                 self._remove_empty(os.path.dirname(name))
         except OSError as error:
             raise BucketError(f"{self._root}: {error.strerror}") from error
@@ -125,8 +126,3 @@ def _write(path: str, data: bytes) -> None:
         file.write(data)
         file.flush()
         platform.fsync(file.fileno())
-
-
-def _remove(path: str) -> None:
-    with suppress(FileNotFoundError):
-        os.unlink(path)

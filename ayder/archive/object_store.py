@@ -6,7 +6,7 @@ The service must support conditional writes (``If-None-Match: *``), as Amazon S3
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final
@@ -59,55 +59,45 @@ class ObjectStoreBucket:
         self._prefix = f"{prefix}/" if prefix else ""
         self._url = url.rstrip("/")
 
-    def _failed(self, name: str, error: Exception) -> BucketError:
-        reason = " ".join(str(error).split())[:500]
-        return BucketError(f"{self._url}/{name}: {reason or type(error).__name__}")
+    @contextmanager
+    def _bucket_errors(self, name: str = "") -> Iterator[None]:
+        try:
+            yield
+        except _ERRORS as error:
+            reason = " ".join(str(error).split())[:500]
+            raise BucketError(f"{self._url}/{name}: {reason or type(error).__name__}") from error
 
     def put_new(self, name: str, data: bytes) -> bool:
         for _ in range(1 + _RETRIES):
-            try:
+            with self._bucket_errors(name), suppress(AlreadyExistsError):
                 obstore.put(self._store, self._prefix + name, data, mode="create", use_multipart=False)
                 return True
-            except AlreadyExistsError:
-                # Also raised for 409 ConditionalRequestConflict, after which nothing is stored and S3 expects a retry.
-                with suppress(MissingObject):
-                    self.get(name)
-                    return False
-            except _ERRORS as error:
-                raise self._failed(name, error) from error
+            # That error is also raised for 409 ConditionalRequestConflict, after which nothing is stored and S3 expects a retry.
+            with suppress(MissingObject):
+                self.get(name)
+                return False
         raise BucketError(f"{self._url}/{name}: was not written: the service keeps reporting a conflicting request")
 
     def get(self, name: str) -> bytes:
-        try:
+        with self._bucket_errors(name), suppress(NotFoundError, FileNotFoundError):
             return bytes(obstore.get(self._store, self._prefix + name).bytes())
-        except (NotFoundError, FileNotFoundError):
-            raise MissingObject(f"{self._url}/{name}: there is no such object") from None
-        except _ERRORS as error:
-            raise self._failed(name, error) from error
+        raise MissingObject(f"{self._url}/{name}: there is no such object")
 
     def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         offset = self._prefix + after if after else None
-        try:
+        with self._bucket_errors(prefix):
             for page in obstore.list(self._store, self._prefix + prefix, offset=offset, chunk_size=_PAGE):
                 for listed in page:
                     modified_ms = round(listed["last_modified"].timestamp() * 1000)
                     yield ObjectInfo(listed["path"].removeprefix(self._prefix), listed["size"], modified_ms)
-        except _ERRORS as error:
-            raise self._failed(prefix, error) from error
 
     def folders(self) -> list[str]:
-        try:
+        with self._bucket_errors():
             folders = obstore.list_with_delimiter(self._store, self._prefix or None)["common_prefixes"]
-        except _ERRORS as error:
-            raise self._failed("", error) from error
         return sorted(folder.removeprefix(self._prefix).strip("/") for folder in folders)
 
     def delete(self, names: Iterable[str]) -> None:
         paths = [self._prefix + name for name in names]
-        try:
+        with self._bucket_errors(), suppress(NotFoundError, FileNotFoundError):
             for at in range(0, len(paths), _PAGE):
                 obstore.delete(self._store, paths[at : at + _PAGE])
-        except (NotFoundError, FileNotFoundError):
-            pass
-        except _ERRORS as error:
-            raise self._failed("", error) from error

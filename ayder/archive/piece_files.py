@@ -6,9 +6,9 @@ The archive stores each file of a snapshot as a series of objects, its *pieces*.
 from __future__ import annotations
 
 import errno
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import lru_cache
 from typing import Final
 
 from crc32c import crc32c
@@ -34,8 +34,7 @@ class ArchivedFiles(ReadOnlyFiles):
         self._names = [file_info.name for file_info in manifest.backup.parts]
         self._sizes = [file_info.size for file_info in manifest.backup.parts]
         self._parts = manifest.parts
-        self._read = read
-        self._pieces: OrderedDict[str, bytes] = OrderedDict()
+        self._piece = lru_cache(_CACHED_PIECES)(read)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
         """Return a file descriptor for a snapshot file. The descriptor is valid only with this ``ArchivedFiles`` instance."""
@@ -61,15 +60,6 @@ class ArchivedFiles(ReadOnlyFiles):
             pieces.append(piece)
             position += len(piece)
         return b"".join(pieces)
-
-    def _piece(self, name: str) -> bytes:
-        piece = self._pieces.pop(name, None)
-        if piece is None:
-            piece = self._read(name)
-        self._pieces[name] = piece
-        if len(self._pieces) > _CACHED_PIECES:
-            self._pieces.popitem(last=False)
-        return piece
 
 
 class NewFile(ReadOnlyFiles):

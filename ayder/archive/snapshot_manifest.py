@@ -9,7 +9,7 @@ import msgspec
 
 from ayder.archive.layout import EntryId
 from ayder.model.errors import CorruptLog
-from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart
+from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart, ManifestVersion
 
 FORMAT_VERSION: Final = 1
 
@@ -25,10 +25,6 @@ class FilePieces(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The names of the archive objects that the file is split into, in order."""
     identity: str = ""
     """For a sealed segment, the hash of its trailer, which covers every checksum in the file."""
-
-
-class _Version(msgspec.Struct):
-    format: int
 
 
 class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -62,7 +58,7 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def decode(cls, name: str, data: bytes) -> SnapshotManifest:
         """Decode the object ``name``. Raise ``CorruptLog`` if it is invalid."""
         try:
-            version = msgspec.json.decode(data, type=_Version).format
+            version = msgspec.json.decode(data, type=ManifestVersion).format
             if version != FORMAT_VERSION:
                 raise CorruptLog(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
             manifest = msgspec.json.decode(data, type=cls)

@@ -31,7 +31,7 @@ from crc32c import crc32c
 from ayder.kv.backend import HASH_BYTES, KvStats, KvView
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog, NewerFormat
-from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison, pread_readable, remove_if_exists, write_exactly
+from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison, in_batches, pread_readable, remove_if_exists, write_pieces
 from ayder.storage.interface import Scrub, StorageFull
 
 logger = logging.getLogger("ayder.storage.kv_exports")
@@ -148,7 +148,8 @@ class KvExports:
         path = self.path(index)
         aside = path + ".tmp"
         try:
-            self._write_aside(aside, view, pause)
+            remove_if_exists(self.files, aside)
+            write_pieces(self.files, aside, _with_pauses(export_pieces(view, pause), pause, every=1))
             with closing(ExportReader(aside, self.files)) as written:
                 written.verify(pause)
             self.files.rename(aside, path)
@@ -163,19 +164,6 @@ class KvExports:
             remove_if_exists(self.files, aside)
             raise
         return index
-
-    def _write_aside(self, path: str, view: KvView, pause: Callable[[], None]) -> None:
-        remove_if_exists(self.files, path)
-        fd = self.files.open(path, create=True)
-        try:
-            at = 0
-            for piece in export_pieces(view, pause):
-                write_exactly(self.files, fd, piece, at)
-                at += len(piece)
-                pause()
-            self.files.fsync(fd)
-        finally:
-            self.files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
         return [Scrub(_name(index), partial(self._scrub, index)) for index in self.indexes()]
@@ -216,33 +204,19 @@ def export_pieces(view: KvView, pause: Callable[[], None] = lambda: None) -> Ite
     changes = (b"%b%b" % (_CHANGE.pack(revision, len(change)), change) for revision, change in view.history())
     for kind, records in ((_ITEMS, items), (_HISTORY, changes)):
         number = 0
-        for count, body in _bodies(_with_pauses(records, pause)):
-            number += count
-            frame, crc = _frame(kind, body, crc)
+        for batch in in_batches(_with_pauses(records, pause), len, _PIECE_BYTES):
+            number += len(batch)
+            frame, crc = _frame(kind, b"".join(batch), crc)
             yield frame
         totals.append(number)
     yield _frame(_END, _TOTALS.pack(*totals), crc)[0]
 
 
-def _with_pauses(records: Iterable[_T], pause: Callable[[], None]) -> Iterator[_T]:
+def _with_pauses(records: Iterable[_T], pause: Callable[[], None], every: int = _PAUSE_RECORDS) -> Iterator[_T]:
     for number, record in enumerate(records, 1):
         yield record
-        if number % _PAUSE_RECORDS == 0:
+        if number % every == 0:
             pause()
-
-
-def _bodies(records: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Group records into frame bodies, and yield ``(record count, body)`` for each."""
-    parts: list[bytes] = []
-    size = 0
-    for record in records:
-        parts.append(record)
-        size += len(record)
-        if size >= _PIECE_BYTES:
-            yield len(parts), b"".join(parts)
-            parts, size = [], 0
-    if parts:
-        yield len(parts), b"".join(parts)
 
 
 def _frame(kind: int, body: bytes, seed: int) -> tuple[bytes, int]:

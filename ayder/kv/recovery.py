@@ -33,7 +33,7 @@ from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex
 from ayder.model.errors import CorruptLog, DamagedSegment, LostBytes, NewerFormat
-from ayder.storage.files import REAL_FILES
+from ayder.storage.files import REAL_FILES, in_batches
 from ayder.storage.interface import CheckpointStore, LogStore, StorageFull
 from ayder.storage.segments.record_copy import repairs_segments
 
@@ -286,13 +286,10 @@ def _install(config: KvConfig, directory: str, export: ExportReader | None) -> N
     building = directory + ".new"
     shutil.rmtree(building, ignore_errors=True)
     try:
-        backend = _open(config, building)
-        try:
+        with closing(_open(config, building)) as backend:
             if export is not None:
                 fill(backend, export)
             backend.sync()
-        finally:
-            backend.close()
     except BaseException:
         shutil.rmtree(building, ignore_errors=True)
         raise
@@ -323,16 +320,7 @@ def _expiries(items: list[tuple[bytes, bytes]]) -> Iterator[Expiry]:
 
 def _batches(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]]:
     """Yield lists of items bounded in count and size, because the store may be larger than memory."""
-    batch: list[tuple[K, bytes]] = []
-    size = 0
-    for key, value in source:
-        batch.append((key, value))
-        size += len(value)
-        if len(batch) == _ITEMS_PER_BATCH or size >= _FLUSH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
+    return in_batches(source, lambda item: len(item[1]), _FLUSH_BYTES, _ITEMS_PER_BATCH)
 
 
 def catch_up(

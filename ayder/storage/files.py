@@ -14,14 +14,15 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import NoReturn, Protocol
+from typing import NoReturn, Protocol, TypeVar
 
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.runtime import platform
 
 Buffer = bytes | bytearray | memoryview
+_Item = TypeVar("_Item")
 
 TEMPORARY_SUFFIX = ".tmp"
 """The suffix of files that are still being written. Any that exist at startup were left by an interrupted write."""
@@ -247,6 +248,22 @@ def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:
             write_exactly(files, fd, piece, position)
             position += len(piece)
         files.fsync(fd)
+
+
+def in_batches(
+    items: Iterable[_Item], size_of: Callable[[_Item], int], batch_bytes: int, max_items: int | None = None
+) -> Iterator[list[_Item]]:
+    """Group items for writing. A batch ends with the item that brings it to ``batch_bytes`` or ``max_items``."""
+    batch: list[_Item] = []
+    size = 0
+    for item in items:
+        batch.append(item)
+        size += size_of(item)
+        if size >= batch_bytes or len(batch) == max_items:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 def remove_if_exists(files: Files, path: str) -> None:

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Final
 
 from ayder.runtime import platform
-from ayder.storage.files import NO_SPACE, Files
+from ayder.storage.files import NO_SPACE, REAL_FILES, Files
 
 _AHEAD_BYTES: Final = 256 << 10
 _RESERVE: Final = "reserve"
@@ -118,7 +118,7 @@ class DataFile:
 def use_reserve(directory: str) -> None:
     """If the disk is full, free enough of the ``reserve`` file for the node to start once. Raises ``OSError``."""
     path = f"{directory}/{_RESERVE}"
-    if os.path.exists(path) and _free_bytes(directory) < _LOW_SPACE_BYTES:
+    if os.path.exists(path) and REAL_FILES.free_bytes(directory) < _LOW_SPACE_BYTES:
         os.truncate(path, max(0, os.stat(path).st_size - _BYTES_PER_START))
 
 
@@ -127,7 +127,7 @@ def fill_reserve(directory: str) -> bool:
     path = f"{directory}/{_RESERVE}"
     if os.path.exists(path) and os.stat(path).st_size >= _RESERVE_BYTES:
         return True
-    if _free_bytes(directory) < 16 * _LOW_SPACE_BYTES:
+    if REAL_FILES.free_bytes(directory) < 16 * _LOW_SPACE_BYTES:
         return False
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
@@ -137,11 +137,6 @@ def fill_reserve(directory: str) -> bool:
     finally:
         os.close(fd)
     return True
-
-
-def _free_bytes(directory: str) -> int:
-    usage = os.statvfs(directory)
-    return usage.f_bavail * usage.f_frsize
 
 
 def is_out_of_space(path: str) -> bool:

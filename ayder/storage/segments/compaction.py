@@ -16,7 +16,6 @@ from __future__ import annotations
 import struct
 import time
 from array import array
-from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
@@ -53,7 +52,7 @@ from ayder.storage.segments.footer import (
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
 from ayder.storage.segments.packing import Body, ChunkWriter, pack_records
 from ayder.storage.segments.retained import Retained, count_retained
-from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, POSITION, RUN_ENTRY_WORDS
+from ayder.storage.segments.run_index import BASE_OFFSET, LENGTH, POSITION, RUN_ENTRY_WORDS, PackedRuns, first_after
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
 from ayder.storage.segments.segment import PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
 
@@ -88,14 +87,6 @@ def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained
     frames = min(retained.runs, blocks) * (FRAME_HEADER_BYTES + BLOCK_HEADER_BYTES + ELEMENT_BYTES[BLOCKS])
     indexes = retained.runs * (COMMAND_HEADER_BYTES + ELEMENT_BYTES[RUNS]) + partitions * ELEMENT_BYTES[DIRECTORY]
     return retained.run_bytes + frames + indexes + SEGMENT_HEADER_BYTES + TRAILER_BYTES
-
-
-def _first_live(words: memoryview, first: int, stop: int, log_start: int) -> int:
-    """Return the number of the first index entry whose batch has a record at or after offset ``log_start``, or else ``stop``.
-
-    ``words`` is a segment's offset index as a flat array of integers. Only entries ``first`` to ``stop - 1`` are searched.
-    """
-    return bisect_right(range(stop), log_start, lo=first, key=lambda i: words[_STEP * i + BASE_OFFSET] + words[_STEP * i + COUNT])
 
 
 class _IndexedRuns:
@@ -204,7 +195,8 @@ class _LiveRuns:
             log_start = log_starts.get(end.uid)
             if log_start is not None and end.end_offset > log_start:
                 stop = end.first_run + end.runs
-                live[end.uid] = range(_first_live(words, end.first_run, stop, log_start), stop)
+                table = PackedRuns(words[_STEP * end.first_run : _STEP * stop].tobytes())
+                live[end.uid] = range(end.first_run + first_after(table, log_start), stop)
         lengths = array("q", words[LENGTH::_STEP].tobytes())
         return cls(segment, words, live, array("q", [0]) * len(lengths), lengths, mask)
 

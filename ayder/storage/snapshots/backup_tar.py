@@ -85,7 +85,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return manifest
 
 
-class _Version(msgspec.Struct):
+class ManifestVersion(msgspec.Struct):
     format: int
 
 
@@ -228,7 +228,7 @@ class Archive:
         if len(text) != size:
             raise self._damage(f"{MANIFEST} is truncated")
         try:
-            version = msgspec.json.decode(text, type=_Version).format
+            version = msgspec.json.decode(text, type=ManifestVersion).format
             if version != FORMAT_VERSION:
                 raise CorruptLog(
                     f"{self.path} is a backup of format version {version}, but this release reads version {FORMAT_VERSION}"

@@ -29,6 +29,7 @@ from ayder.storage.files import (
     Files,
     FreshReads,
     Poison,
+    in_batches,
     open_file,
     read_if_readable,
     replace_file,
@@ -49,11 +50,6 @@ _NAME = re.compile(r"checkpoint-([0-9a-fA-F]{16})\.ckp")
 
 def checkpoint_name(index: LogIndex) -> str:
     return f"checkpoint-{index:016x}.ckp"
-
-
-def _index_of(name: str) -> LogIndex | None:
-    match = _NAME.fullmatch(name)
-    return int(match[1], 16) if match else None
 
 
 class FileCheckpointStore:
@@ -80,8 +76,8 @@ class FileCheckpointStore:
 
     def _indexes(self) -> list[LogIndex]:
         """Return the log indexes of all checkpoints, newest first."""
-        indexes = (_index_of(name) for name in self._files.listdir(self._directory))
-        return sorted((index for index in indexes if index is not None), reverse=True)
+        matches = map(_NAME.fullmatch, self._files.listdir(self._directory))
+        return sorted((int(match[1], 16) for match in matches if match), reverse=True)
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
         """Return the newest valid checkpoint.
@@ -197,12 +193,7 @@ class FileCheckpointStore:
 
 def _parts(pieces: Sequence[bytes]) -> Iterator[bytes]:
     """Join pieces into parts of about ``_PART_BYTES``."""
-    first = size = 0
-    for end, piece in enumerate(pieces, 1):
-        size += len(piece)
-        if size >= _PART_BYTES or end == len(pieces):
-            yield b"".join(pieces[first:end])
-            first, size = end, 0
+    return map(b"".join, in_batches(pieces, len, _PART_BYTES))
 
 
 def write_checkpoint(index: LogIndex, state: bytes, keys_mark: int = 0) -> bytes:
