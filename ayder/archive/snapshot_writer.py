@@ -78,7 +78,8 @@ class SnapshotWriter:
         """
         number = len(self._done)
         if number == len(self._backup.parts):
-            self._finish()
+            manifest = SnapshotManifest(FORMAT_VERSION, self._backup, self._clock_ms(), tuple(self._done))
+            self._catalog.write(manifest_name(self._history_id, self.name), manifest.encode())
             return False
         part = self._backup.parts[number]
         if not self._pieces:
@@ -117,10 +118,6 @@ class SnapshotWriter:
         if not is_segment(part.name) or part.size < TRAILER_BYTES:
             return ""
         return segment_identity(self._pinned.read(number, part.size - TRAILER_BYTES, TRAILER_BYTES))
-
-    def _finish(self) -> None:
-        manifest = SnapshotManifest(FORMAT_VERSION, self._backup, self._clock_ms(), tuple(self._done))
-        self._catalog.write(manifest_name(self._history_id, self.name), manifest.encode())
 
 
 def _segments_among(files: Iterable[tuple[BackupPart, FilePieces]]) -> KnownSegments:

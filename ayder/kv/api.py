@@ -83,9 +83,9 @@ class KvApi:
 
     def __init__(self, log: Log, callbacks: CallbackGuard = UNGUARDED) -> None:
         self._log = log
-        self._store: KvStateMachine = log.state.kv
+        self.store: KvStateMachine = log.state.kv
         self._watches = Watches(callbacks)
-        self._store.on_change, self._store.on_begin = self._watches.notify, self._watches.end_all
+        self.store.on_change, self.store.on_begin = self._watches.notify, self._watches.end_all
         self._config = log.config.kv
         self._capacity_checked_at: LogIndex = -1
         """The applied index at which ``check_capacity`` last succeeded."""
@@ -100,11 +100,6 @@ class KvApi:
         """
         self.was_erased: Callable[[bytes], bool] = lambda stored: False
         """A function that returns whether a user has asked to erase this key, which is given with its namespace prefix."""
-
-    @property
-    def store(self) -> KvStateMachine:
-        """The KV state machine, which holds the state as of the last applied log entry."""
-        return self._store
 
     # -- writing --------------------------------------------------------------------------------------------------
     def put(
@@ -142,7 +137,7 @@ class KvApi:
         so it is logged without its value. If the key no longer exists, the put is logged without the key too. It then refers to
         the empty key, which never exists, so the client gets the same error.
         """
-        store, stored = self._store, self.stored_key(namespace, key)
+        store, stored = self.store, self.stored_key(namespace, key)
         if expected > store.revision or not self.was_erased(stored):  # a future version may exist when the put is applied
             return body
         try:
@@ -180,7 +175,7 @@ class KvApi:
         if retry_key:
             self._submit_once(namespace, retry_key, KV_DELETE, body, waiter, logged=body)
         else:
-            self._check_overlay(self._store.overlay_bytes)
+            self._check_overlay()
             self._log.submit(KV_DELETE, body, waiter)
 
     def delete_body(self, namespace: str, key: bytes, *, expected: int | None = None) -> bytes:
@@ -210,7 +205,7 @@ class KvApi:
         """Return whether ``identity``, an idempotency key with its namespace prefix, is unused. Raises ``AyderError``."""
         try:
             window_ms = self._log.config.topics.idempotency_window_ms
-            return not is_remembered(self._store, identity, window_ms, self._store.log_time_ms)
+            return not is_remembered(self.store, identity, window_ms, self.store.log_time_ms)
         except KvDamaged as damage:
             raise self.unreadable(damage) from damage
 
@@ -219,35 +214,31 @@ class KvApi:
 
         Only applied commands use space in LMDB, so a successful check stays valid until the next entry is applied.
         """
-        backend = self._store.backend
-        if backend.shortage and backend.reusable_bytes < _COPIES * (self._store.overlay_bytes + size_bytes):
+        backend = self.store.backend
+        if backend.shortage and backend.reusable_bytes < _COPIES * (self.store.overlay_bytes + size_bytes):
             raise AyderError(ErrorCode.STORAGE_FULL, f"{backend.shortage}; deletions are accepted")
-        if self._capacity_checked_at == self._store.applied_index:
+        if self._capacity_checked_at == self.store.applied_index:
             return
-        waiting_bytes = self._store.overlay_bytes
-        if self._fill_ratio(waiting_bytes) >= _FULL_RATIO:
+        if self.fill_ratio() >= _FULL_RATIO:
             raise AyderError(
                 ErrorCode.KV_FULL,
                 f"the KV store has used {_FULL_RATIO:.0%} of kv.map_bytes; delete keys or increase kv.map_bytes",
                 map_bytes=self._config.map_bytes,
             )
-        self._check_overlay(waiting_bytes)
-        self._capacity_checked_at = self._store.applied_index
+        self._check_overlay()
+        self._capacity_checked_at = self.store.applied_index
 
-    def _check_overlay(self, waiting_bytes: int) -> None:
-        if waiting_bytes > self._config.max_overlay_bytes:
+    def _check_overlay(self) -> None:
+        if self.store.overlay_bytes > self._config.max_overlay_bytes:
             raise AyderError(
                 ErrorCode.OVERLOADED,
                 "the KV store has too many changes waiting to be flushed to disk; retry shortly",
                 retry_after=1,
             )
 
-    def _fill_ratio(self, waiting_bytes: int) -> float:
-        return self._store.backend.fill_ratio() + waiting_bytes / self._config.map_bytes
-
     def fill_ratio(self) -> float:
         """Return the fraction of ``kv.map_bytes`` in use, including unflushed changes."""
-        return self._fill_ratio(self._store.overlay_bytes)
+        return self.store.backend.fill_ratio() + self.store.overlay_bytes / self._config.map_bytes
 
     # -- reading --------------------------------------------------------------------------------------------------
     def get(self, namespace: str, key: bytes) -> KvFound:
@@ -258,10 +249,10 @@ class KvApi:
         """
         stored = self.stored_key(namespace, key)
         try:
-            entry = self._store.get(stored)
+            entry = self.store.get(stored)
             if entry is not None:
                 return KvFound(key, entry.value, entry.version, self._left_ms(entry))
-            expired = self._store.has_expired(stored)
+            expired = self.store.has_expired(stored)
         except KvDamaged as damage:
             raise self.unreadable(damage) from damage
         self._require_reliable(stored)
@@ -269,12 +260,12 @@ class KvApi:
 
     def _require_reliable(self, stored: bytes) -> None:
         """Raise ``AyderError`` if the store is damaged and might give a wrong result for this key."""
-        if self._store.damage and not self._store.is_certain(stored):
-            raise self.unreadable(KvDamaged(self._store.damage))
+        if self.store.damage and not self.store.is_certain(stored):
+            raise self.unreadable(KvDamaged(self.store.damage))
 
     def unreadable(self, damage: KvDamaged) -> AyderError:
         """Trigger a repair of the store and return the error for the client. Another node may have an intact copy."""
-        self._store.report(damage)
+        self.store.report(damage)
         if not self._log.driver.ready:
             return self._log.not_ready()
         return AyderError(
@@ -287,7 +278,7 @@ class KvApi:
         """Return a page of unexpired keys with ``prefix`` that sort after ``after``, in byte order. Raises ``AyderError``."""
         space = self._prefix(namespace)
         try:
-            page = self._store.page(space + prefix, space + after if after else b"", limit, max_bytes)
+            page = self.store.page(space + prefix, space + after if after else b"", limit, max_bytes)
         except KvDamaged as damage:
             raise self.unreadable(damage) from damage
         next_after = None if page.next_after is None else page.next_after[len(space) :]
@@ -300,7 +291,7 @@ class KvApi:
         first = prefix_end(self._prefix(after)) if after else b""
         try:
             while first is not None and len(names) < limit:
-                key = self._store.key_from(first)
+                key = self.store.key_from(first)
                 if key is None:
                     break
                 name, _ = split_key(key)
@@ -317,7 +308,7 @@ class KvApi:
         """Return changes after revision ``since``. Raises ``AyderError``, such as revision_compacted with ``oldest_revision``."""
         space = self._prefix(namespace)
         try:
-            stored_changes, reached = self._store.changes_since(since, space + prefix, limit, max_bytes)
+            stored_changes, reached = self.store.changes_since(since, space + prefix, limit, max_bytes)
         except KvDamaged as damage:
             raise self.unreadable(damage) from damage
         changes = [
@@ -332,7 +323,7 @@ class KvApi:
             )
             for change in stored_changes
         ]
-        return KvChanges(changes, reached, self._store.revision)
+        return KvChanges(changes, reached, self.store.revision)
 
     def watch(self, namespace: str, prefix: bytes = b"", *, one_key: bool = False) -> Watch:
         """Start watching the keys with ``prefix``, or exactly that key if ``one_key``. Call ``unwatch`` when done."""
@@ -346,11 +337,11 @@ class KvApi:
         self._watches.end_all()
 
     def _left_ms(self, entry: KvEntry) -> int:
-        return entry.expires_at_ms - self._store.log_time_ms if entry.expires_at_ms else 0
+        return entry.expires_at_ms - self.store.log_time_ms if entry.expires_at_ms else 0
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
         """Register the store's gauges, which are evaluated at each metrics scrape."""
-        store = self._store
+        store = self.store
         supply("ayder_kv_keys", lambda: store.keys)
         supply("ayder_kv_ttl_keys", lambda: store.ttl_keys)
         supply("ayder_kv_live_bytes", lambda: store.live_bytes)

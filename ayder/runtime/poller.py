@@ -29,10 +29,6 @@ _FD_SETSIZE: Final = 1024
 """``select`` accepts only descriptors below this number. The poller uses ``select`` for waits under a millisecond."""
 
 
-def _nothing() -> None:
-    """Do nothing. This is the default for ``iteration_ended``."""
-
-
 def _raise(error: Exception) -> None:
     raise error
 
@@ -44,7 +40,7 @@ class Poller:
     """
 
     def __init__(self) -> None:
-        self.iteration_ended: Callable[[], None] = _nothing
+        self.iteration_ended: Callable[[], None] = lambda: None
         """Called at the end of an iteration if ``end_iteration`` was called during or before it."""
         self.report: Callable[[Exception], None] = _raise
         self._poll_set = platform.open_poll_set()

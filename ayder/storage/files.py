@@ -112,6 +112,7 @@ class RealFiles:
     link = staticmethod(os.link)
     unlink = staticmethod(os.unlink)
     listdir = staticmethod(os.listdir)
+    forget_pages = staticmethod(platform.drop_cache)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
         flags = os.O_RDWR if write else os.O_RDONLY
@@ -136,9 +137,6 @@ class RealFiles:
 
     def size(self, fd: int) -> int:
         return os.fstat(fd).st_size
-
-    def forget_pages(self, fd: int, position: int, length: int) -> None:
-        platform.drop_cache(fd, position, length)
 
     def fsync_dir(self, path: str) -> None:
         platform.sync_directory(path)

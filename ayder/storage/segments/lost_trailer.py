@@ -81,7 +81,10 @@ def _derived_trailer(reader: SegmentReader, read: Callable[[int, int], bytes], s
     if trailer.packed:
         with suppress(CorruptLog):
             located, stops = _with_indexes(trailer, read, size)
-            if not _overlaps(reader, stops, later):
+            # After an interrupted merge, a later segment repeats these records. Only the lost trailer said that such a segment
+            # is a leftover, so its records must not be indexed twice.
+            overlaps = any(_begins_before(reader, segment_name(segment_id), stops) for segment_id in later)
+            if not overlaps:
                 return located
     return trailer
 
@@ -130,14 +133,6 @@ def _with_indexes(trailer: Trailer, read: Callable[[int, int], bytes], size: int
     footer.decode_page(read(length, position), part, 0, chain)
     empty = Part(end, 0, 0, 0)
     return attrs.evolve(trailer, frames_end=end, own_chain=chain, parts=(empty, empty, runs, directory)), stops
-
-
-def _overlaps(reader: SegmentReader, stops: dict[int, int], later: Sequence[int]) -> bool:
-    """Return whether a later segment repeats records before ``stops``, as it does after an interrupted merge.
-
-    Only the lost trailer said that such a segment is a leftover, so its records must not be indexed twice.
-    """
-    return any(_begins_before(reader, segment_name(segment_id), stops) for segment_id in later)
 
 
 def _begins_before(reader: SegmentReader, name: str, stops: dict[int, int]) -> bool:

@@ -12,7 +12,7 @@ that it passes to the next segment (``chain_out``), so no other segment has to c
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import attrs
@@ -35,13 +35,12 @@ _BLOCK_WORDS = ELEMENT_BYTES[BLOCKS] // 8
 
 def is_changed(segment: SealedSegment, change: Change) -> bool:
     """Return whether ``change`` modifies any payload in the segment. Raises ``CorruptLog``."""
-    return any(change(frame, payload) != payload for frame, payload in _blocks(segment))
-
-
-def _blocks(segment: SealedSegment) -> Iterator[tuple[Frame, bytes]]:
     for frame in segment.frames():
         if frame.kind == EntryKind.BLOCK:
-            yield frame, segment.read(frame.length, frame.position + FRAME_HEADER_BYTES)
+            payload = segment.read(frame.length, frame.position + FRAME_HEADER_BYTES)
+            if change(frame, payload) != payload:
+                return True
+    return False
 
 
 def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Change) -> None:
@@ -101,9 +100,8 @@ class _MovedFrames:
         """The file position of the next frame."""
         self.blocks = array("q", segment.part(BLOCKS))
         self.runs = array("q", segment.part(RUNS))
-        positions = self.runs[POSITION::RUN_ENTRY_WORDS]
-        self._old = positions
-        self._by_position = sorted(range(len(positions)), key=positions.__getitem__)
+        self._old = self.runs[POSITION::RUN_ENTRY_WORDS]
+        self._by_position = sorted(range(len(self._old)), key=self._old.__getitem__)
         self._next_run = self._next_block = 0
 
     def add(self, frame: Frame, old: bytes, new: bytes) -> bytes:
