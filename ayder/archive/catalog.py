@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
 
 import attrs
+import msgspec
 
 from ayder.archive.bucket import Bucket, MissingObject, ObjectInfo
 from ayder.archive.cursor import HistorySummary
-from ayder.archive.layout import LOG, SNAPSHOTS, HistoryId, SnapshotId, log_index_of, log_name, manifest_name
+from ayder.archive.layout import HEADS, LOG, SNAPSHOTS, HistoryId, SnapshotId, log_index_of, log_name, manifest_name
 from ayder.archive.log_object import LogObject
 from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.model.entries import LogIndex
@@ -16,6 +19,9 @@ from ayder.model.errors import CorruptLog
 
 if TYPE_CHECKING:
     from ayder.archive.envelope import Envelope
+
+
+_HEAD_NAME: Final = re.compile(r".*/[0-9a-f]{16}-[0-9a-f]{12}")
 
 
 @attrs.frozen
@@ -97,3 +103,33 @@ def log_of(bucket: Bucket, history_id: HistoryId, after: LogIndex) -> list[Objec
     listed = bucket.objects(f"{history_id}/{LOG}", log_name(history_id, after))
     newest = {log_index_of(info.name): info for info in listed}  # a later revision sorts after an earlier one
     return [info for index, info in newest.items() if index is not None and index > after]
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True):
+    """A marker saying that at ``log_time_ms`` the archive was complete, and its last entry was ``index``.
+
+    The archived entries alone cannot distinguish an idle cluster from an archive whose end is missing. Each history has its own
+    heads, and only the newest matters. A history that release 0.2.0 wrote has none.
+    """
+
+    index: LogIndex
+    log_time_ms: int
+    correction_ms: int
+    """The difference between record timestamps and log time when the head was written."""
+    written_ms: int
+    """The writer's wall-clock time when the head was written."""
+
+
+def write_head(catalog: ArchiveCatalog, history_id: HistoryId, head: Head) -> None:
+    """Store a head, which marks the time up to which a history is complete. Raises ``BucketError``."""
+    name = f"{history_id}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
+    catalog.write(name, msgspec.msgpack.encode(head))
+
+
+def newest_head(catalog: ArchiveCatalog, history_id: HistoryId) -> Head | None:
+    """Return a history's newest readable head (completeness marker), or ``None``. May raise ``BucketError``."""
+    names = [info.name for info in catalog.bucket.objects(f"{history_id}/{HEADS}") if _HEAD_NAME.fullmatch(info.name)]
+    for name in reversed(names[-8:]):  # if all of these fail, the encryption key is wrong, and the rest would fail too
+        with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):
+            return msgspec.msgpack.decode(catalog.read_content(name), type=Head)
+    return None

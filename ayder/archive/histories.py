@@ -20,8 +20,7 @@ from contextlib import suppress
 from functools import cached_property
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.catalog import ArchiveCatalog, histories_of, log_of, snapshots_of
-from ayder.archive.heads import newest_head
+from ayder.archive.catalog import ArchiveCatalog, histories_of, log_of, newest_head, snapshots_of
 from ayder.archive.layout import BEFORE_ALL, LOG, EntryId, HistoryId, SnapshotId, log_index_of
 from ayder.archive.log_object import LogObject
 from ayder.archive.piece_files import ArchivedFiles, opened_segment

@@ -14,10 +14,9 @@ from typing import Final
 
 import attrs
 
-from ayder.archive.catalog import ArchiveCatalog
+from ayder.archive.catalog import ArchiveCatalog, Head, write_head
 from ayder.archive.cursor import ArchiveCursor, HistorySummary, SnapshotSchedule
 from ayder.archive.erasure.pending import ErasureList, archived_erasure, erasures_in
-from ayder.archive.heads import Head, write_head
 from ayder.archive.layout import BEFORE_ALL, EntryId, HistoryId, Position, log_name
 from ayder.archive.log_object import LogObject
 from ayder.broker.state.timestamps import correction_at

@@ -21,8 +21,8 @@ import attrs
 
 from ayder.model.entries import HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.storage.damage_markers import is_damage_marker
 from ayder.storage.files import TEMPORARY_SUFFIX, open_file, remove_if_exists
+from ayder.storage.known_damage import is_damage_marker
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
     DROPPED_FILE,

@@ -20,9 +20,8 @@ import msgspec
 
 from ayder.archive.bucket import MissingObject, ObjectInfo
 from ayder.archive.catalog import ArchiveCatalog, histories_of, snapshots_of
-from ayder.archive.erasure.damaged import erase_damaged_segment
 from ayder.archive.erasure.entries import ArchivedErasure, EntryMasks
-from ayder.archive.erasure.files import clear_kv_checksum, erase_file
+from ayder.archive.erasure.files import clear_kv_checksum, erase_damaged_segment, erase_file
 from ayder.archive.layout import (
     LOG,
     PIECES,
