@@ -22,8 +22,7 @@ class ArchivedNode(Protocol):
         """Whether this node is the leader and has applied the log that it started with."""
 
     @property
-    def term(self) -> int:
-        """This node's current Raft term."""
+    def term(self) -> int: ...
 
     async def still_leads(self, term: int) -> bool:
         """Return whether a majority confirms that this node has been the leader without interruption since ``term``."""

@@ -24,8 +24,6 @@ EntryLookup = Callable[[LogIndex], EntryId | None]
 
 @attrs.frozen
 class HistorySummary:
-    """The last entry, snapshots and size of one history."""
-
     name: HistoryId
     end: EntryId
     """The last archived entry."""

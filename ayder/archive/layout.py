@@ -91,8 +91,6 @@ class HistoryId:
 
 @attrs.frozen(slots=True, order=True)
 class SnapshotId:
-    """The id of an archived snapshot."""
-
     index: LogIndex
     """The index of the last entry that the snapshot includes."""
     timestamp_ms: int

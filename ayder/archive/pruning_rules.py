@@ -1,7 +1,5 @@
 """Decides which archive objects are no longer needed.
 
-An erasure writes a new version of each archived object that contains erased data.
-
 Any point in the last ``keep_ms`` must be restorable, so a history keeps its newest snapshot from before that period and all
 the log after it. A history that is no longer written is deleted once its last write is older than ``keep_ms`` and the current
 history has a complete snapshot. Pieces are deleted when no remaining snapshot references them.
@@ -27,8 +25,6 @@ GRACE_PERIOD_MS: Final = 24 * 3600 * 1000
 
 @attrs.frozen
 class HistoryListing:
-    """The listed objects of one history."""
-
     name: HistoryId
     snapshots: Sequence[SnapshotId]
     log: Sequence[ObjectInfo]
@@ -36,7 +32,6 @@ class HistoryListing:
 
     @property
     def last_written_ms(self) -> int:
-        """The time of the last write to this history."""
         snapshot_times = [snapshot.timestamp_ms for snapshot in self.snapshots]
         object_times = [info.modified_ms for info in (*self.log, *self.heads)]
         return max(self.name.began_ms, *snapshot_times, *object_times, 0)

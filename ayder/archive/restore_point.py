@@ -30,8 +30,6 @@ class NotRestorable(CorruptLog):
 
 @attrs.frozen
 class RestorePoint:
-    """The history, snapshots and time from which to restore."""
-
     history: History
     snapshots: list[SnapshotRef]
     """The snapshots that the restore can start from, newest first."""

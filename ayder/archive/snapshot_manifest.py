@@ -28,8 +28,6 @@ class FilePieces(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Describes an archived snapshot of one node."""
-
     format: int
     backup: BackupManifest
     """The same metadata as in a backup."""

@@ -40,8 +40,6 @@ class _Correction(NamedTuple):
 
 
 class Timeline:
-    """The mapping between timestamps and log time in one history."""
-
     def __init__(self, history: History) -> None:
         self.history = history
         ends = read_ahead(history.snapshots, self._last_entry_of)
@@ -66,7 +64,6 @@ class Timeline:
             # The last log object is unreadable. Assume that it reaches up to its modification time, so that a restore gets far
             # enough to report the damage.
             ends.append(_Correction(history.log[-1].modified_ms - ends[0].by_ms, ends[0].by_ms))
-        # A head is a marker that says that an entry was still the last one at a later time (``catalog.Head``).
         if history.head is not None and history.head.index >= history.end.index:
             ends.append(_Correction(history.head.log_time_ms, history.head.correction_ms))
         return max(reversed(ends), key=lambda end: end.since_ms)

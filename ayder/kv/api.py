@@ -55,8 +55,6 @@ class KvListing(NamedTuple):
 
 
 class KvChange(NamedTuple):
-    """One change of one key."""
-
     revision: int
     kind: ChangeKind
     key: bytes

@@ -105,8 +105,7 @@ class KvBackend(Protocol):
         """The oldest revision in the history, or ``stats.revision + 1`` if it is empty."""
 
     @property
-    def history_bytes(self) -> int:
-        """The size of the history in bytes."""
+    def history_bytes(self) -> int: ...
 
     @property
     def shortage(self) -> str:

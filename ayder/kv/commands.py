@@ -168,8 +168,6 @@ class KvRepeated(NamedTuple):
 
 
 class KvExpired(NamedTuple):
-    """The result of an expiry, with the number of keys removed."""
-
     removed: int
 
 

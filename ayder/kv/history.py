@@ -17,10 +17,7 @@ _first_revision = attrgetter("first_revision")
 
 
 class ChangeRing:
-    """A buffer of the latest KV changes, oldest first, grouped by the log entry that made them.
-
-    The buffer exceeds ``max_bytes`` only to hold changes that are not yet flushed.
-    """
+    """A buffer of the latest KV changes, oldest first, grouped by the log entry that made them."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes

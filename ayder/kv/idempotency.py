@@ -59,8 +59,7 @@ class InternalItems(Protocol):
     def keep(self, key: bytes, value: bytes | None) -> None:
         """Set an internal item, or remove it if ``value`` is ``None``. Watchers are not notified."""
 
-    def apply(self, tag: int, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
-        """Apply a command."""
+    def apply(self, tag: int, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult: ...
 
 
 class Window(NamedTuple):

@@ -43,8 +43,6 @@ _SMALL_BYTES: Final = 4096
 
 
 class ChangeKind(enum.IntEnum):
-    """How a key changed."""
-
     PUT = 1
     DELETE = 2
     EXPIRE = 3

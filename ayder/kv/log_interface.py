@@ -13,11 +13,8 @@ from ayder.storage.interface import LogStore
 
 
 class _State(Protocol):
-    """The applied state of this node."""
-
     @property
-    def kv(self) -> KvStateMachine:
-        """The KV state machine."""
+    def kv(self) -> KvStateMachine: ...
 
     @property
     def log_time_ms(self) -> int:
@@ -25,8 +22,6 @@ class _State(Protocol):
 
 
 class _Driver(Protocol):
-    """The Raft driver of this node."""
-
     @property
     def ready(self) -> bool:
         """Whether this node is the leader and has applied all previously committed entries."""
@@ -36,24 +31,20 @@ class Log(Protocol):
     """A replicated log that accepts commands, together with the state that results from applying them."""
 
     @property
-    def config(self) -> Config:
-        """Settings of the node."""
+    def config(self) -> Config: ...
 
     @property
     def clock_ns(self) -> Callable[[], int]:
         """The monotonic clock on which deadlines are measured."""
 
     @property
-    def state(self) -> _State:
-        """The applied state."""
+    def state(self) -> _State: ...
 
     @property
-    def driver(self) -> _Driver:
-        """The Raft driver, which reports whether this node is ready to act as the leader."""
+    def driver(self) -> _Driver: ...
 
     @property
-    def store(self) -> LogStore:
-        """The log on disk."""
+    def store(self) -> LogStore: ...
 
     def not_ready(self) -> AyderError:
         """Return the error for a read that must be retried later or on another node."""

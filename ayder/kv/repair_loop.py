@@ -1,6 +1,4 @@
-"""The task that repairs a damaged KV store while the node keeps serving the intact keys.
-
-The store is rebuilt from its last export and the log entries after it.
+"""The task that repairs a damaged KV store while the node keeps serving the intact keys (see ``repair.py``).
 
 Nothing is written to the store's files until the repair is done. Changes accumulate in memory, and writes are rejected if there
 are too many. If the repair takes long, a cluster's leader transfers leadership, since the other nodes have intact copies.
@@ -31,16 +29,13 @@ _TRANSFER_LEADERSHIP_AFTER_S: Final = 1.0
 
 
 class Writing(Protocol):
-    """The operations that a repair needs from the task that flushes KV changes to disk."""
+    """The operations that a repair needs from ``KvFlusher``, which documents them."""
 
-    def paused(self) -> AbstractAsyncContextManager[None]:
-        """Wait for any flush or export in progress, and block new ones for the duration of the context."""
+    def paused(self) -> AbstractAsyncContextManager[None]: ...
 
-    def wait_for_writer(self) -> None:
-        """Block until the current batch is written."""
+    def wait_for_writer(self) -> None: ...
 
-    def retire(self, backend: KvBackend) -> None:
-        """Schedule a replaced backend to be closed once it is no longer in use."""
+    def retire(self, backend: KvBackend) -> None: ...
 
 
 class RepairLoop:

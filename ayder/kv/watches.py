@@ -48,8 +48,6 @@ class Watch:
 
 
 class Watches:
-    """All active watches of one store."""
-
     def __init__(self, callbacks: CallbackGuard = UNGUARDED) -> None:
         self._callbacks = callbacks
         self._of_keys: dict[bytes, Watch] = {}

@@ -27,20 +27,16 @@ _SLACK: Final = 100_000
 class Collector(Protocol):
     """The part of the ``gc`` module that ``SurvivorFreezer`` uses."""
 
-    def freeze(self) -> None:
-        """Move all tracked objects to the permanent generation."""
+    def freeze(self) -> None: ...
 
-    def unfreeze(self) -> None:
-        """Move the permanent objects to the oldest generation."""
+    def unfreeze(self) -> None: ...
 
     def get_freeze_count(self) -> int:
         """Return the number of frozen objects. This visits all of them."""
 
-    def get_objects(self, generation: int | None = None) -> list[Any]:
-        """Return the objects in a generation."""
+    def get_objects(self, generation: int | None = None) -> list[Any]: ...
 
-    def get_stats(self) -> list[dict[str, int]]:
-        """Return statistics for each generation, including its number of ``collections``."""
+    def get_stats(self) -> list[dict[str, int]]: ...
 
 
 class SurvivorFreezer:

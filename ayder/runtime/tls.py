@@ -10,8 +10,6 @@ Two invariants let callers ignore TLS:
   complete record that it has read, and a ``close_notify`` leaves the socket readable, as a FIN does.
 * Whenever ciphertext is still buffered, the caller knows that it must send again. In that case ``send`` reports one byte less
   than it has encrypted. The caller passes that byte again, and ``send`` skips it and flushes the buffer.
-
-``TlsStream`` adapts a ``TlsSocket`` to Trio's stream interface.
 """
 
 from __future__ import annotations

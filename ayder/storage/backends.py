@@ -32,8 +32,6 @@ _BUILT_IN = {"aof": "ayder.storage.aof:AofLogStore", "memory": "ayder.storage.me
 
 @attrs.frozen
 class LogStoreBackend:
-    """A log store class together with its options class."""
-
     store: LogStoreClass
     options: type[Any]
 

@@ -43,8 +43,7 @@ class Files(Protocol):
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
         """Open a file and return its descriptor. It is read-only if ``write`` is false. With ``create``, it must not exist."""
 
-    def close(self, fd: int) -> None:
-        """Close the file descriptor."""
+    def close(self, fd: int) -> None: ...
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
         """Read ``length`` bytes, or fewer if the end of the file is reached."""
@@ -64,8 +63,7 @@ class Files(Protocol):
     def fallocate(self, fd: int, position: int, length: int) -> None:
         """Allocate disk space, extending the file with zeros."""
 
-    def ftruncate(self, fd: int, length: int) -> None:
-        """Set the length of the file."""
+    def ftruncate(self, fd: int, length: int) -> None: ...
 
     def size(self, fd: int) -> int:
         """Return the length of the file in bytes."""
@@ -82,8 +80,7 @@ class Files(Protocol):
     def link(self, old: str, new: str) -> None:
         """Create a hard link called ``new``, which must not exist yet."""
 
-    def unlink(self, path: str) -> None:
-        """Remove a directory entry."""
+    def unlink(self, path: str) -> None: ...
 
     def fsync_dir(self, path: str) -> None:
         """Make the directory's entries durable."""
@@ -99,8 +96,6 @@ class Files(Protocol):
 
 
 class RealFiles:
-    """The ``Files`` implementation that makes real system calls."""
-
     close = staticmethod(os.close)
     fsync = staticmethod(platform.fsync)
     fdatasync = staticmethod(platform.fdatasync)

@@ -49,8 +49,6 @@ class _ClockFile(msgspec.Struct):
 
 
 class OtherMember(msgspec.Struct, frozen=True):
-    """Another member's ID, peer address and client URL."""
-
     node_id: str
     advertise_addr: str
     http_url: str

@@ -99,8 +99,6 @@ class TermStarts:
 
 @attrs.define
 class Recovered:
-    """The log as recovered from the directory."""
-
     sealed: list[SealedSegment] = attrs.field(factory=list)
     unsealed: list[UnsealedSegment] = attrs.field(factory=list)
     terms: TermStarts = attrs.field(factory=TermStarts)

@@ -66,8 +66,6 @@ class HighWater:
 
 @attrs.frozen
 class PeerRecord:
-    """The recorded state of one peer."""
-
     run_id: int = 0
     """The random ID of the peer process that reported most recently, or 0 if none has."""
     seen: HighWater = HighWater()

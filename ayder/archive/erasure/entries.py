@@ -4,8 +4,7 @@ A restore applies archived entries again, so each entry keeps all its commands a
 revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
 
 An erasure applies to the entries that precede it. Within the erasure's own history, "precede" is decided by log index. Indexes
-cannot be compared across histories, so in the others it is decided by timestamp. An entry's timestamp is its log time plus
-``correction_ms``, which accounts for changes of the wall clock.
+cannot be compared across histories, so in the others it is decided by timestamp.
 
 In a packed segment, records no longer have a log index.
 """

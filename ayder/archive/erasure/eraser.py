@@ -63,7 +63,6 @@ class ArchiveEraser:
         """The reason that the last scan of the archive failed, or empty if it succeeded."""
 
     def is_due(self, cursor: ArchiveCursor) -> bool:
-        """Return whether a scan of the archive for erased data should start or continue now."""
         return trio.current_time() >= self._retry_at and (self._active is not None or bool(self._ready(cursor)))
 
     def _ready(self, cursor: ArchiveCursor) -> list[str]:

@@ -3,8 +3,6 @@
 An erasure is *pending* while the archive may still hold its data. A restore reads the pending erasures and leaves their data out.
 ``eraser.py`` removes the data from the archive and then deletes the list. A list is always uploaded before the log entries that
 contain its erasures.
-
-``history_id`` names one continuous archived log. ``correction_ms`` converts the time in a log entry to wall-clock time.
 """
 
 from __future__ import annotations

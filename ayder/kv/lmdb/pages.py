@@ -47,8 +47,6 @@ _FAR: Final = 1 << 62
 
 
 class Meta(NamedTuple):
-    """The contents of a meta page."""
-
     page_bytes: int
     free_root: int
     main_root: int

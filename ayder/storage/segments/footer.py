@@ -94,12 +94,10 @@ class Trailer:
 
     @property
     def compacted(self) -> bool:
-        """Whether the segment was rewritten with only its retained records."""
         return bool(self.flags & COMPACTED)
 
     @property
     def packed(self) -> bool:
-        """Whether the segment holds compressed groups of records instead of log entries."""
         return bool(self.flags & PACKED)
 
     @property

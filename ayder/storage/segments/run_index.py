@@ -39,8 +39,7 @@ class RunTable(Protocol):
     def word(self, i: int, field: int) -> int:
         """Return one field of entry ``i``."""
 
-    def entry(self, i: int) -> RunEntry:
-        """Return entry ``i``."""
+    def entry(self, i: int) -> RunEntry: ...
 
 
 class PackedRuns:

@@ -1,10 +1,7 @@
-"""Seals a full segment by writing its footer of indexes and then the trailer that marks it as sealed.
+"""Seals a full segment by writing its footer of indexes (``footer.py``) and then the trailer that marks it as sealed.
 
 The footer is written after the frames, and the file is truncated to that length and fsynced. Only then is the trailer written
 and fsynced. A crash in between leaves the segment unsealed.
-
-``footer.py`` describes the indexes, or *parts*. For each partition, the footer also stores the log time of its newest run
-(``last_time_ms``) and the bytes appended before that run (``last_bytes_before``).
 """
 
 from __future__ import annotations
