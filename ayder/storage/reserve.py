@@ -43,7 +43,7 @@ It is several blocks, so that one is still free when the write is retried, howev
 """
 _MAX_STEP_BYTES: Final = 1 << 20
 _PIECE_BYTES: Final = 128 << 10
-"""Maximum bytes per allocation. Space is allocated in pieces, because a failed allocation keeps nothing."""
+"""The reserve grows in pieces of at most this many bytes, because a failed allocation keeps nothing."""
 _SMALL_RESERVE_BYTES: Final = 1 << 20
 """A reserve configured to be larger than this many bytes is capped at half of the free disk space."""
 _MIN_SEGMENT_BYTES: Final = 512 << 10
@@ -282,8 +282,12 @@ class ReserveFiles:
         return self.pwrite(fd, b"".join(buffers), position)
 
     def fallocate(self, fd: int, position: int, length: int) -> None:
-        """Allocate space in pieces. After a failure, part of the range may be allocated."""
+        """Allocate space in small pieces. After a failure, part of the range may be allocated.
+
+        Another program can take released space faster than a large piece is allocated. Every attempt would then fail and keep
+        nothing, until that program had the whole reserve.
+        """
         end = position + length
-        for start in range(position, end, _PIECE_BYTES):
-            allocate = partial(self._files.fallocate, fd, start, min(_PIECE_BYTES, end - start))
+        for start in range(position, end, _MIN_STEP_BYTES):
+            allocate = partial(self._files.fallocate, fd, start, min(_MIN_STEP_BYTES, end - start))
             self._reserve.draw(allocate, end - start, self._floor)

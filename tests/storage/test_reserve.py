@@ -195,3 +195,18 @@ def test_the_reserve_keeps_its_configured_size_on_a_large_disk() -> None:
     log.disk.capacity = 1 << 30
     log.store.has_room()
     assert len(log.disk.tree()["/d/reserve"]) == RESERVE
+
+
+def test_an_allocation_progresses_although_another_program_takes_most_of_each_release():
+    class ContestedDisk(SharedDisk):
+        def ftruncate(self, fd, length):
+            super().ftruncate(fd, length)
+            self.taken += max(0, self.free_bytes() - 64 * KIB)
+
+    disk = ContestedDisk(8 << 20)
+    held = reserve.Reserve(disk, "/log", 1024 * KIB)
+    held.refill()
+    disk.fill()
+    fd = disk.open("/log/keys", create=True)
+    held.for_copies.fallocate(fd, 0, 192 * KIB)
+    assert disk.size(fd) == 192 * KIB and held.held_bytes > 512 * KIB
