@@ -28,15 +28,20 @@ class Validity(NamedTuple):
     ends_s: int
 
 
+def validities(pem: str) -> list[Validity]:
+    """Return the validity period of each certificate in a PEM file. Raises ``ValueError`` if one is malformed."""
+    try:
+        return [validity_of_der(base64.b64decode(certificate)) for certificate in _PEM.findall(pem)]
+    except binascii.Error as error:
+        raise ValueError(f"a certificate is not valid base64: {error}") from error
+
+
 def common_validity(pem: str) -> Validity:
     """Return the period in which all certificates in a PEM file are valid.
 
     Raises ``ValueError`` if the file has no certificate or a malformed one.
     """
-    try:
-        periods = [validity_of_der(base64.b64decode(certificate)) for certificate in _PEM.findall(pem)]
-    except binascii.Error as error:
-        raise ValueError(f"a certificate is not valid base64: {error}") from error
+    periods = validities(pem)
     if not periods:
         raise ValueError("the file contains no certificate")
     return Validity(max(period.begins_s for period in periods), min(period.ends_s for period in periods))

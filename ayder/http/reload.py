@@ -24,7 +24,7 @@ import trio
 from ayder.config import launch
 from ayder.config.secret_keys import read_secret_keys
 from ayder.config.settings import Config, HttpConfig, StartedWith, settings
-from ayder.formats.x509 import common_validity
+from ayder.formats.x509 import common_validity, validities
 from ayder.http.auth import Authenticator
 from ayder.http.connection.listener import HttpServer, read_tls_files, tls_context
 from ayder.http.webhooks.registry import Webhooks
@@ -200,8 +200,7 @@ class _Certificate(Credential):
 
     def read(self) -> Callable[[], bool]:
         path = self.files[0]
-        with open(path, encoding="ascii", errors="replace") as file:
-            pem = file.read(_MAX_CERTIFICATE_CHARACTERS)
+        pem = _read_pem(path)
         validity, now_s = common_validity(pem), wall_clock_ms() // 1000
         # An expired certificate is rejected only on a reload, when there is a previous one to keep.
         if self._pem and not validity.begins_s <= now_s < validity.ends_s:
@@ -224,11 +223,20 @@ class _Certificate(Credential):
         """Build the TLS context in a worker thread, and return a function that installs it."""
 
     def warnings(self) -> list[str]:
-        warnings = super().warnings()
-        left_s = self._ends_s - wall_clock_ms() // 1000
-        if self._pem and left_s < _EXPIRY_WARNING_S:
-            warnings.append(f"{self.name} {'expires' if left_s > 0 else 'expired'} on {_day(self._ends_s)}")
-        return warnings
+        return super().warnings() + _expiry_warnings(self.name, self._ends_s)
+
+
+def _read_pem(path: str) -> str:
+    with open(path, encoding="ascii", errors="replace") as file:
+        return file.read(_MAX_CERTIFICATE_CHARACTERS)
+
+
+def _expiry_warnings(name: str, ends_s: int) -> list[str]:
+    """``ends_s`` is 0 if no certificate has been read."""
+    left_s = ends_s - wall_clock_ms() // 1000
+    if not ends_s or left_s >= _EXPIRY_WARNING_S:
+        return []
+    return [f"{name} {'expires' if left_s > 0 else 'expired'} on {_day(ends_s)}"]
 
 
 def _day(seconds: int) -> str:
@@ -261,6 +269,8 @@ class PeerCertificate(_Certificate):
     def __init__(self, network: Callable[[], PeerNetwork | None], node_id: NodeId, metrics: Metrics) -> None:
         super().__init__("the certificate between nodes", metrics, "ayder_peer_certificate_expires_seconds")
         self._network, self._node_id = network, node_id
+        self._ca_ends_s = 0
+        """When the last of the trusted CAs expires. An earlier one may be a leftover of a rotation."""
 
     @property
     def files(self) -> Sequence[str]:
@@ -272,7 +282,18 @@ class PeerCertificate(_Certificate):
         network = self._network()
         assert network is not None and network.tls is not None, "only called when there are files to read"
         contexts = network.tls.verified_contexts(self._node_id)
-        return lambda: network.use_contexts(contexts)
+        ca_ends_s = max((period.ends_s for period in validities(_read_pem(network.tls.ca))), default=0)
+
+        def use() -> None:
+            network.use_contexts(contexts)
+            self._ca_ends_s = ca_ends_s
+            if ca_ends_s:
+                self._metrics.supply("ayder_peer_ca_expires_seconds", lambda: ca_ends_s)
+
+        return use
+
+    def warnings(self) -> list[str]:
+        return super().warnings() + _expiry_warnings("the CA certificate in cluster.tls_ca", self._ca_ends_s)
 
 
 # -- secret files -------------------------------------------------------------------------------------------------------

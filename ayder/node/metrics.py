@@ -182,6 +182,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_http_frontend_memory_bytes": "Resident memory of the frontend processes",
     "ayder_http_certificate_expires_seconds": "Unix time at which the HTTP certificate expires",
     "ayder_peer_certificate_expires_seconds": "Unix time at which the peer certificate expires",
+    "ayder_peer_ca_expires_seconds": "Unix time at which the last trusted CA certificate expires",
     "ayder_ready": "1 when the node is ready for reads and writes",
     "ayder_tick_lateness_seconds": "Delay of the most recent Raft tick",
     "ramforge_ha_role": "0 leader, 1 follower, 2 candidate, 3 learner",

@@ -53,8 +53,10 @@ spec:
           expr: ayder_kv_fill_ratio > 0.8
           annotations: {summary: "the KV store is over 80% full and rejects writes at 90%; raise kv.map_bytes on {{ $labels.instance }}"}
         - alert: AyderCertificateEnds
-          expr: ayder_http_certificate_expires_seconds - time() < 14 * 86400 or ayder_peer_certificate_expires_seconds - time() < 14 * 86400
-          annotations: {summary: "a certificate of {{ $labels.instance }} expires within 14 days; replace its files"}
+          expr: >-
+            ayder_http_certificate_expires_seconds - time() < 14 * 86400 or ayder_peer_certificate_expires_seconds - time() < 14 * 86400
+            or ayder_peer_ca_expires_seconds - time() < 14 * 86400
+          annotations: {summary: "a certificate of {{ $labels.instance }} expires within 14 days; its /ready says which"}
         - alert: AyderRenewalFails
           expr: ayder_renewals_failing > 0
           for: 5m
