@@ -70,6 +70,7 @@ def test_a_pipeline_that_dead_letters_most_records_raises_an_alert(tmp_path: Pat
     pipelines = {
         "broken": ("0+10x40", "0x20 9+9x19"),
         "short": ("_x35 10x5", "_x35 9x5"),
+        "on-a-dead-leader": ("_x30 10x2 stale", "_x30 9x2 stale"),
         "healthy": ("0+10x40", "0+1x40"),
         "repaired": ("900+1x40", "900x40"),
     }
@@ -78,7 +79,23 @@ def test_a_pipeline_that_dead_letters_most_records_raises_an_alert(tmp_path: Pat
         for group, counters in pipelines.items()
         for name, values in zip(("records", "dead_letters"), counters, strict=True)
     ]
-    firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("broken", "short")]
+    firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("broken", "short", "on-a-dead-leader")]
+    check = {"eval_time": "40m", "expr": 'count by (group) (ALERTS{alertstate="firing"})', "exp_samples": firing}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
+    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
+@pytest.mark.parametrize("counter", ["dead", "removed"])
+def test_a_queue_alerts_for_losses_before_its_first_scrape_but_not_for_old_ones(counter, tmp_path):
+    nodes = {"old": "1x40", "new": "_x35 1x5"}
+    queues = [("first", "old", "_x35 1x5"), ("more", "old", "5x35 6x4"), ("past", "old", "5x40"), ("past", "new", "_x35 5x5")]
+    series = [{"series": f'ayder_ready{{instance="{node}"}}', "values": values} for node, values in nodes.items()]
+    for group, node, values in queues:
+        series.append({"series": f'ayder_queue_{counter}_records_total{{group="{group}",instance="{node}"}}', "values": values})
+    firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("first", "more")]
     check = {"eval_time": "40m", "expr": 'count by (group) (ALERTS{alertstate="firing"})', "exp_samples": firing}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))

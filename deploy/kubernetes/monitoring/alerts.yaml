@@ -107,18 +107,26 @@ spec:
             unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
           for: 5m
           annotations: {summary: "a worker of {{ $labels.group }} has held a record of {{ $labels.topic }} for over an hour"}
+        # `increase` ignores the first value of a series, so the remaining rules count a new one in full. A queue's counters cover its
+        # whole life, so they are new only if the node was scraped without them before.
         - alert: AyderQueueRecordsRemoved
-          expr: max by (cluster, namespace, job, group, topic) (increase(ayder_queue_removed_records_total{group!~".+[.]redrive"}[15m]) > 0)
+          expr: >-
+            max by (cluster, namespace, job, group, topic) (increase(ayder_queue_removed_records_total{group!~".+[.]redrive"}[15m]) > 0
+            or (ayder_queue_removed_records_total{group!~".+[.]redrive"} > 0 unless last_over_time(ayder_queue_removed_records_total[1h] offset 15m))
+            and on (cluster, namespace, job, instance) ayder_ready offset 15m == 1)
           annotations: {summary: "retention deleted records of {{ $labels.topic }} before {{ $labels.group }} finished them"}
         - alert: AyderDeadLetters
-          expr: max by (cluster, namespace, job, group, topic) (increase(ayder_queue_dead_records_total[15m]) > 0)
+          expr: >-
+            max by (cluster, namespace, job, group, topic) (increase(ayder_queue_dead_records_total[15m]) > 0
+            or (ayder_queue_dead_records_total > 0 unless last_over_time(ayder_queue_dead_records_total[1h] offset 15m))
+            and on (cluster, namespace, job, instance) ayder_ready offset 15m == 1)
           annotations: {summary: "{{ $labels.group }} dead-lettered records of {{ $labels.topic }}"}
-        - alert: AyderPipelineDeadLetters # a new series counts in full, because `increase` ignores its first value
+        - alert: AyderPipelineDeadLetters
           expr: >-
             sum by (cluster, namespace, job, group, topic) (
-            ayder_pipeline_dead_letters_total unless last_over_time(ayder_pipeline_dead_letters_total[1h] offset 15m)
+            last_over_time(ayder_pipeline_dead_letters_total[15m]) unless last_over_time(ayder_pipeline_dead_letters_total[1h] offset 15m)
             or increase(ayder_pipeline_dead_letters_total[15m]))
             > 0.5 * sum by (cluster, namespace, job, group, topic) (
-            ayder_pipeline_records_total unless last_over_time(ayder_pipeline_records_total[1h] offset 15m)
+            last_over_time(ayder_pipeline_records_total[15m]) unless last_over_time(ayder_pipeline_records_total[1h] offset 15m)
             or increase(ayder_pipeline_records_total[15m]))
           annotations: {summary: "the pipeline {{ $labels.group }} dead-letters most records of {{ $labels.topic }}"}
