@@ -22,6 +22,7 @@ from ayder.cli.runner import Options, value_of
 from ayder.client import AyderError
 
 _CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
+_UNFINISHED: Final = ("ayder_queue_ready_records", "ayder_queue_in_flight_records", "ayder_queue_delayed_records")
 _RATES: Final = {"records_in": "in", "records_out": "out", "bytes_in": "bytes_in", "bytes_out": "bytes_out"}
 _TIMEOUT_S: Final = 5.0
 
@@ -91,13 +92,25 @@ def _size(node: Node, topic: str) -> dict[str, int]:
     }
 
 
+def _lags(sample: Sample) -> dict[tuple[str, str], float]:
+    """Return the lag by group and topic. A queue that has acknowledged nothing may have only the metrics of a queue."""
+    groups, queues = dict[tuple[str, str], float](), dict[tuple[str, str], float]()
+    for (name, labels), records in sample.values.items():
+        if name == "ayder_group_lag_records" or name in _UNFINISHED:
+            lags = queues if name in _UNFINISHED else groups
+            key = labels_of(labels)["group"], labels_of(labels)["topic"]
+            lags[key] = lags.get(key, 0) + records
+    return queues | groups
+
+
 def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
     groups: list[dict[str, Any]] = []
-    for (name, labels), lag in now.values.items():
+    earlier = _lags(before)
+    for (group, topic), lag in _lags(now).items():
         # A redrive group only tracks dead letters, and has no consumer that could catch up.
-        if name == "ayder_group_lag_records" and not labels_of(labels)["group"].endswith(".redrive"):
-            change = (lag - before.values.get((name, labels), lag)) / (now.taken_at - before.taken_at)
-            groups.append({**labels_of(labels), "lag": int(lag), "change": change})
+        if not group.endswith(".redrive"):
+            change = (lag - earlier.get((group, topic), lag)) / (now.taken_at - before.taken_at)
+            groups.append({"group": group, "topic": topic, "lag": int(lag), "change": change})
     return sorted(groups, key=lambda group: (-group["lag"], group["group"]))[:limit]
 
 
