@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from ayder.http.messages import Response
 from ayder.http.openapi.builder import document
 from ayder.http.parsing.params import Query
@@ -149,3 +151,13 @@ def test_a_warning_is_escaped_and_added_once() -> None:
         KnownParameters(()).add_warning(b'forward="%0D%0A', response)
     assert response.headers == ((b"ayder-warning", b"forward=%22%0D%0A was ignored; use 1 or 0"),)
     assert response.body.count(b"%22%0D%0A") == 1
+
+
+@pytest.mark.parametrize("path", ["/kv/n", "/kv/n/k"])
+async def test_the_options_of_a_watch_get_a_warning_in_other_reads(path):
+    async with running() as client:
+        await client.call("PUT", "/kv/n/k", b"v")
+        read, watch = [await client.call("GET", f"{path}?since=0{more}") for more in ("", "&watch=1")]
+        assert read.status == watch.status == 200
+        assert b"needs watch=1" in dict(read.headers)[b"ayder-warning"]
+        assert b"ayder-warning" not in dict(watch.headers)

@@ -25,6 +25,7 @@ _LENIENT: Final = {
     b"redirect": (b"1", b"0"),
     b"timing": (b"1", b"0", b"true", b"false"),
 }
+_ONLY_WITH_WATCH: Final = (b"since", b"start_event", b"wait_ms")
 _MAX_EXAMINED: Final = 32
 _MAX_QUOTED_BYTES: Final = 40
 
@@ -34,7 +35,9 @@ class KnownParameters:
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = [name.encode() for name in dict.fromkeys((*names, *_EVERYWHERE))]
-        pairs = [b"%b=(?:%b)" % (name, b"|".join(_LENIENT.get(name, [b"[^&]*+"]))) for name in self._names if name != b"timing"]
+        self._need_watch = _ONLY_WITH_WATCH if b"watch" in self._names else ()
+        ordinary = [name for name in self._names if name not in (b"timing", *self._need_watch)]
+        pairs = [b"%b=(?:%b)" % (name, b"|".join(_LENIENT.get(name, [b"[^&]*+"]))) for name in ordinary]
         self.is_ordinary = re.compile(b"(?:(?:%b)(?:&|$))*+" % b"|".join(pairs)).fullmatch
         """Matches a query string that certainly adds no header to the response: neither a warning nor ``Server-Timing``."""
 
@@ -47,6 +50,8 @@ class KnownParameters:
             name, value = map(unquote_to_bytes, part.partition(b"=")[::2])
             if name not in self._names:
                 names.append(b"%b is not a parameter of this endpoint" % _quoted(name))
+            elif name in self._need_watch and b"watch=" not in query:
+                names.append(b"%b was ignored; it needs watch=1" % name)
             elif value and name in _LENIENT and value.lower() not in _LENIENT[name]:
                 values.append(b"%b=%b was ignored; use %b" % (name, _quoted(value), b" or ".join(_LENIENT[name])))
         if names or values:
