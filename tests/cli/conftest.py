@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import math
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,6 +14,7 @@ import attrs
 import pytest
 
 from ayder.__main__ import main
+from ayder.cli.output import progress
 from tests.support.server import Server
 
 
@@ -40,6 +42,7 @@ Cli = Callable[..., Said]
 def cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cli:
     """Return a function such as ``cli("topic", "ls", stdin=b"…")`` that runs a command without any user settings."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(progress, "_SILENT_S", math.inf)  # or a slow command would add its rate to the summary
 
     def run(*words: str, stdin: bytes = b"") -> Said:
         source = tmp_path / "stdin"

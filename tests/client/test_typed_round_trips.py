@@ -10,7 +10,7 @@ from typing import Annotated, Any, Generic, Literal, TypeVar
 import attrs
 import pydantic
 import pytest
-from hypothesis import given
+from hypothesis import given, reject
 from hypothesis import strategies as st
 from pydantic.alias_generators import to_camel
 
@@ -102,7 +102,10 @@ LOSSY = [
 @st.composite
 def values_of(draw, leaves, makers):
     types = st.recursive(st.sampled_from(leaves), lambda children: nested(children, makers), max_leaves=3)
-    return draw(draw(in_class(types, makers))[1])
+    try:
+        return draw(draw(in_class(types, makers))[1])
+    except pydantic.ValidationError:  # unlike a dataclass, a model cannot be built with a value of the wrong type
+        reject()
 
 
 @pytest.mark.slow

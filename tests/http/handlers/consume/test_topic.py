@@ -250,18 +250,18 @@ async def test_a_commit_takes_either_a_cursor_or_a_partition() -> None:
 
 
 # -- long polls -------------------------------------------------------------------------------------------------
-async def test_a_long_poll_wakes_for_any_partition_and_times_out_on_schedule(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_long_poll_wakes_for_any_partition_and_times_out_on_schedule() -> None:
     async with running() as client:
         await filled(client, 1, 1, 1)
         cursor = (await client.get(RECORDS))["next_cursor"]
         before = trio.current_time()
         assert (await client.get(f"{RECORDS}?wait_ms=5000&cursor={cursor}"))["count"] == 0
-        assert 5 <= trio.current_time() - before < 6
+        assert 5 <= round(trio.current_time() - before, 6) < 6
         async with trio.open_nursery() as nursery:
 
             async def wait() -> None:
                 page = await client.get(f"{RECORDS}?wait_ms=20000&cursor={cursor}")
-                assert values(page) == ["late"] and trio.current_time() - before < 20, "the clock jumps while the disk writes"
+                assert values(page) == ["late"] and trio.current_time() - before < 8
 
             nursery.start_soon(wait)
             await trio.sleep(2)

@@ -33,6 +33,7 @@ class Jobs(Feature):
         self.dead_letters = {group: [] for group in QUEUES}
         """Each queue's dead letters that have not been redriven. They outlive the topic."""
         self.dead_cursor = self.erasure = None
+        self.erasures = 0
         self.seen_dead_letters = set()
         self.results = []
         """The values that transactions have written to the topic ``results``."""
@@ -140,6 +141,7 @@ class Jobs(Feature):
         self.note("  key:", key)
         await self.collect_dead_letters()
         self.erasure = await self.client.erase(key, topics=TOPIC)
+        self.erasures += 1
         self.app.erasure_began()
         for entry in self.topic.entries:
             entry.is_erased |= entry.key == key
@@ -427,7 +429,7 @@ class Jobs(Feature):
     async def read_with_cursor(self):
         """Process a page exactly once: a second consumer that read the same page must fail to commit it."""
         group, topic, cursor = "cursor-reader", self.topic, self.reader_cursor
-        erasure, last_erasure = self.erasure, (await self.api("GET", PATH)).get("last_erasure", 0)
+        erasures, last_erasure = self.erasures, (await self.api("GET", PATH)).get("last_erasure", 0)
         page = await self.api("GET", f"{PATH}/records", group=group, cursor=cursor, limit=self.random.choice([2, 5, 1000]))
         places = [(message["partition"], message["offset"]) for message in page["messages"]]
         self.note(" ", places, "truncated:", page["truncated"])
@@ -440,10 +442,10 @@ class Jobs(Feature):
         body = {"operations": [{"produce": {"topic": "results", "value": result}}, {"commit": commit}]}
         if self.topic is topic:
             checked = {"operations": [*body["operations"], {"check": {"topic": TOPIC, "last_erasure": last_erasure}}]}
-            if self.erasure is not erasure:
+            if self.erasures > erasures:
                 with pytest.raises(Refused, match="erased"):
                     await self.api("POST", "/broker/transaction", checked)
-            await self.api("POST", "/broker/transaction", checked if self.erasure is erasure else body)
+            await self.api("POST", "/broker/transaction", checked if self.erasures == erasures else body)
             self.results.append(result)
             self.positions[group], self.reader_cursor = reached, page["next_cursor"]
         if cursor or self.topic is not topic:
