@@ -375,12 +375,11 @@ class SnapshotReceiver:
         logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(received)})
         for number, part in enumerate(manifest.parts):
             await self._receive_part(manifest, number, part, received[number])
-        try:
-            await trio.to_thread.run_sync(self._prepare, manifest)
-        except CorruptLog as error:
+        error = await trio.to_thread.run_sync(self._try_prepare, manifest)
+        if error is not None:
             if not isinstance(error, DamagedParts):
                 await trio.to_thread.run_sync(self._incoming.discard)
-            raise
+            raise error
         await self._pass_to_consensus(data)
 
     async def _require_space(self, offer: InstallSnapshot, manifest: Manifest, missing_bytes: int) -> None:
@@ -397,10 +396,14 @@ class SnapshotReceiver:
             self._lacks_space_at = (manifest.index, text)
             raise StorageFull(text)
 
-    def _prepare(self, manifest: Manifest) -> None:
-        """Verify and decode a fully received snapshot, in a worker thread. Raises ``CorruptLog`` if it is invalid."""
-        self._incoming.check(manifest)
-        self._holder.prepare(self._incoming, manifest)
+    def _try_prepare(self, manifest: Manifest) -> CorruptLog | None:
+        """Verify and decode a fully received snapshot, in a worker thread. Return the error if it is invalid."""
+        try:
+            self._incoming.check(manifest)
+            self._holder.prepare(self._incoming, manifest)
+        except CorruptLog as error:
+            return error
+        return None
 
     async def _pass_to_consensus(self, data: bytes) -> None:
         """Pass the offer for a received snapshot to consensus, and wait until the log is replaced.
