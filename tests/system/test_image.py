@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +21,7 @@ import pytest
 
 from tests.support.contained_failures import watch_log
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 from tests.system.deploy_files import DEPLOY, ROOT
 
 BUILD_S = 900
@@ -117,10 +119,9 @@ def token_in(log: Path, url: str, run: subprocess.Popen[bytes]) -> str:
         assert run.poll() is None, log.read_text()
         try:
             with urllib.request.urlopen(f"{url}/ready", timeout=5):
-                found = re.search(r"^token: (\S+)", log.read_text(), re.MULTILINE)
-                assert found is not None, log.read_text()
-                return found[1]
-        except OSError:
+                # buildah relays the node's output, so the token can reach the log later.
+                return wait_for(lambda: re.search(r"^token: (\S+)\s", log.read_text(), re.MULTILINE), "no token was printed")[1]
+        except (urllib.error.URLError, ConnectionError):
             time.sleep(0.1)
     raise AssertionError(f"not ready: {log.read_text()}")
 
