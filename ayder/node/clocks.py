@@ -171,8 +171,13 @@ class NodeClocks:
         self._expects_correction = is_pending
 
     def _follow_leader(self) -> None:
-        report = self._recent_reports().get(self._driver.consensus.leader_id or "")
-        if report is not None and report is not self._followed:
+        """Adopt the log time that the leader has reported in its current term.
+
+        A report from before its election, or from after it lost its log, may have a log time that is only its wall clock.
+        """
+        consensus = self._driver.consensus
+        report = self._recent_reports().get(consensus.leader_id or "")
+        if report is not None and report is not self._followed and report.last_term == consensus.current_term:
             self._followed = report
             elapsed_ms = 0 if self._log_clock.paused else _age_ms(report)
             self._log_clock.follow(report.log_time_ms + elapsed_ms)

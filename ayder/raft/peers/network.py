@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import attrs
 import trio
 
-from ayder.model.entries import LogIndex, NodeId
+from ayder.model.entries import LogIndex, NodeId, Term
 from ayder.raft.messages import Message, PeerReport
 from ayder.raft.peers.handshake import CLUSTER_ID_BYTES, NEWEST_VERSION, OLDEST_VERSION, Hello
 from ayder.raft.peers.inbound import InboundPeers
@@ -45,6 +45,8 @@ class PeerClocks:
     log_time_ms: int
     at_ns: int
     """This node's ``CLOCK_BOOTTIME`` in nanoseconds when the report arrived."""
+    last_term: Term
+    """The term of the peer's last entry, or 0 if the peer had lost data."""
 
 
 @attrs.frozen(slots=True)
@@ -231,7 +233,8 @@ class PeerNetwork:
     def reported(self, report: PeerReport) -> None:
         """Record, for ``status``, a peer's clock readings and the latest data erasure that it has completed."""
         if report.sender in self._outbound:
-            clocks = PeerClocks(report.wall_clock_ms, report.log_time_ms, system_clocks.boot_clock_ns())
+            last_term = 0 if report.damaged else report.last_term
+            clocks = PeerClocks(report.wall_clock_ms, report.log_time_ms, system_clocks.boot_clock_ns(), last_term)
             self._clocks[report.sender] = clocks
             self._erased[report.sender] = report.erased_index
 
