@@ -84,14 +84,12 @@ class Eraser:
         """The key of that cache: the erasure's index, and how often this node's files had been replaced by a snapshot."""
         self._parts_since: float | None = None
         """When a partial snapshot was first seen on this node."""
-        self._sent_after: LogIndex = 0
-        """The newest erasure that every other node had completed before the partial snapshot was sent."""
         self._next_parts_check = 0.0
 
     async def load(self) -> None:
         """Load the erasure progress that was saved before the node restarted. Call this once, before ``run``."""
         if self._directory:
-            self._erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
+            self._erased.has_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
             self._erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
 
     async def run(self) -> None:
@@ -141,21 +139,24 @@ class Eraser:
 
     async def _check_partial_snapshot(self, index: LogIndex) -> None:
         """Note whether a partly received snapshot may predate the erasure at ``index``, and if so, delete it after a while."""
-        now, snapshots = trio.current_time(), self._driver.snapshots
+        now, snapshots, erased = trio.current_time(), self._driver.snapshots, self._erased
         if snapshots is None:
-            self._erased.has_stale_partial_snapshot = False
+            erased.has_partial_snapshot = False
             return
         if now < self._next_parts_check:
             return
         self._next_parts_check = now + _PARTS_CHECK_INTERVAL_S
         others_done = min(self._peer_progress().values(), default=0)
-        if not await trio.to_thread.run_sync(has_received, self._directory):
-            self._parts_since, self._sent_after = None, others_done
+        received_bytes = snapshots.counts.received_bytes
+        has_files = await trio.to_thread.run_sync(has_received, self._directory)
+        is_receiving = snapshots.receiver.installing or snapshots.counts.received_bytes != received_bytes
+        erased.has_partial_snapshot = has_files or is_receiving
+        if not erased.has_partial_snapshot:
+            self._parts_since, erased.snapshot_done_index = None, others_done
         elif self._parts_since is None:
             self._parts_since = now
-        elif now - self._parts_since > _KEPT_PARTS_S and self._erased.has_stale_partial_snapshot:
+        elif now - self._parts_since > _KEPT_PARTS_S and erased.snapshot_done_index < index:
             snapshots.receiver.discard_partial()
-        self._erased.has_stale_partial_snapshot = self._parts_since is not None and self._sent_after < index
 
     async def _older_copies_released(self) -> None:
         """Wait until backups, the archive and snapshot transfers have released the files that predate the erasure."""
@@ -182,7 +183,7 @@ class Eraser:
                     extra={"reason": str(error)},
                 )
             self._next_parts_check = 0.0
-            await self._check_partial_snapshot(index)  # a transfer may have started since the last check
+            await self._check_partial_snapshot(index)  # an earlier transfer may have left no files
         if erased.replacements != replacements:
             return False
         erased.reach(index)

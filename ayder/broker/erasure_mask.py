@@ -32,8 +32,10 @@ class ErasedRecords:
         """The digests of the erased KV keys, by salt."""
         self.done_index: LogIndex = 0
         """No file on this node contains data from erasures up to this log index."""
-        self.has_stale_partial_snapshot = False
-        """Whether this node holds a partial snapshot that a leader sent before it had finished erasing."""
+        self.has_partial_snapshot = False
+        """Whether this node may hold files of a snapshot that it has not installed."""
+        self.snapshot_done_index: LogIndex = 0
+        """The newest erasure that every other node had completed before those files were sent."""
         self.replacements = 0
         """How many times this node's files have been replaced, for example by a snapshot."""
         self.kv_rewritten_for: LogIndex = 0
@@ -65,8 +67,12 @@ class ErasedRecords:
 
     @property
     def clean_index(self) -> LogIndex:
-        """``done_index`` as reported to other nodes. It is 0 while a partly received snapshot may still hold erased data."""
-        return 0 if self.has_stale_partial_snapshot else self.done_index
+        """``done_index`` as reported to other nodes. It excludes erasures whose data a partial snapshot may hold."""
+        return min(self.done_index, self.snapshot_done_index) if self.has_partial_snapshot else self.done_index
+
+    def expect_snapshot(self) -> None:
+        """Note that a snapshot transfer is about to write files."""
+        self.has_partial_snapshot = True
 
     def forget(self, erasures: Sequence[Erasure]) -> None:
         """Start hiding the data of these erasures by evicting it from caches and from the KV history."""

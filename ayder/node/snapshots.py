@@ -85,6 +85,7 @@ class NodeSnapshots:
         """Start exchanging snapshots with peers. If the driver is already running, the caller must run the returned object."""
         driver = self._broker.driver
         streams = SnapshotStreams(driver.consensus, self, incoming, network, driver.step)
+        streams.receiver.before_transfer = self._broker.erased.expect_snapshot
         driver.exchange_snapshots(streams)
         return streams
 

@@ -293,6 +293,7 @@ class SnapshotReceiver:
         """Whether the offer has been passed to consensus and the log is being replaced."""
         self._arriving, self._chunks = trio.open_memory_channel[SnapshotChunk](WINDOW)
         self.installing = False
+        self.before_transfer: Callable[[], None] = lambda: None
         self._lacks_space_at: tuple[LogIndex, str] = (0, "")
         """The index of the last snapshot that did not fit on the disk, and an explanation for the operator."""
 
@@ -348,6 +349,7 @@ class SnapshotReceiver:
             assert offer is not None
             if self._consensus.wants_snapshot(offer):
                 self.installing = True
+                self.before_transfer()
                 with trio.CancelScope() as self._transfer:
                     await self._try_to_install()
                 self.installing = False
