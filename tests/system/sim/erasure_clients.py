@@ -222,6 +222,8 @@ class ErasingClients:
                     continue
                 content = revealed(bytes(inodes.get(inode, b"")))
                 left = gone.intersection(VALUE.findall(content))
+                if left:  # a flipped bit can turn a retained value into an erased one
+                    left &= set(VALUE.findall(revealed(self._world.decay.without_flips(inodes[inode]))))
                 assert not left, ("T-3: erased data remains in a file after completion", node, where, name, left)
 
 
