@@ -118,6 +118,7 @@ def test_supported_types_are_read_back_equal(value):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # for a dataclass with a wrong value inside a model
 @drawn(100)
 @given(values_of(LOSSY, [as_dataclass, as_model, as_aliased_model]))
 def test_no_value_is_read_back_changed(value):
