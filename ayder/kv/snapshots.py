@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Sequence
 from functools import partial
 
 from ayder.config.settings import KvConfig
@@ -55,6 +56,10 @@ class KvSnapshots:
                 "export will be written"
             )
         return []
+
+    def is_current(self, names: Sequence[str], index: LogIndex) -> bool:
+        _, path = self._exports.newest_until(index) or (0, "")
+        return os.path.basename(path) in names
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         """Build a KV store from a received snapshot, next to the store in use."""

@@ -9,10 +9,10 @@ and the state are switched in a single event-loop step. The term, vote, node id 
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import attrs
 
@@ -34,6 +34,9 @@ from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, prepare_switch
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet, SnapshotSets
 
+_Result = TypeVar("_Result")
+_MAX_RETRIES = 5
+
 
 class SnapshotCompanion(Protocol):
     """A part of the state, such as the KV store, that is kept in its own files next to the checkpoint."""
@@ -44,6 +47,9 @@ class SnapshotCompanion(Protocol):
         Runs in a worker thread. Names have the form ``<word>-<16 hex digits>.<suffix>``. Raises ``LookupError`` if there are
         no such files, in which case no snapshot can be made at present.
         """
+
+    def is_current(self, names: Sequence[str], index: LogIndex) -> bool:
+        """Return whether ``names``, which were chosen for an earlier index, include the files for ``index``. Reads no file."""
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         """Load this component's state from a fully received snapshot, using ``incoming.path(name)``.
@@ -105,19 +111,39 @@ class NodeSnapshots:
         Runs in a worker thread, and verifies every file that no earlier call has read, or all with ``reread``. Raises
         ``LookupError`` if there is no checkpoint, ``CorruptLog`` or ``OSError``.
         """
-        index, data = self._newest_checkpoint()
+        return self._with_newest(partial(self._pin, reread=reread))
+
+    def _pin(self, index: LogIndex, data: bytes, names: list[str], *, reread: bool) -> PinnedSet:
         term, log_time_ms, membership = self._known_position(index) or _decoded_position(data)
         membership = membership or Membership(voters=self._founders).encode()
-        return self._sets.pin(self._store, index, term, log_time_ms, membership, self._companion_files(index), reread=reread)
+        return self._sets.pin(self._store, index, term, log_time_ms, membership, names, reread=reread)
+
+    def _with_newest(self, use: Callable[[LogIndex, bytes, list[str]], _Result]) -> _Result:
+        """Call ``use`` with the newest checkpoint's index and data, and the names of its companions' verified files.
+
+        Verification can take so long that the log cleaner replaces the checkpoint and removes its files. The call is then
+        repeated for the new checkpoint, which is quick because it usually has the same companion files.
+        """
+        index, data = self._newest_checkpoint()
+        names: list[str] = []
+        retries = 0
+        while True:
+            try:
+                if not names or not all(companion.is_current(names, index) for companion in self.companions):
+                    names = [name for companion in self.companions for name in companion.names(index)]
+                return use(index, data, names)
+            except (LookupError, FileNotFoundError):
+                failed_index = index
+                index, data = self._newest_checkpoint()
+                if index == failed_index or retries == _MAX_RETRIES:
+                    raise
+                retries += 1
 
     def _newest_checkpoint(self) -> tuple[LogIndex, bytes]:
         newest = self._checkpoints.newest()
         if newest is None:
             raise LookupError("there is no valid checkpoint")
         return newest
-
-    def _companion_files(self, index: LogIndex) -> list[str]:
-        return [name for companion in self.companions for name in companion.names(index)]
 
     def _known_position(self, index: LogIndex) -> tuple[Term, int, bytes] | None:
         """Return the term, log time and membership at ``index``, or ``None`` if the checkpoint must be decoded to get them.
@@ -139,8 +165,10 @@ class NodeSnapshots:
 
     def measure(self) -> tuple[LogIndex, int]:
         """Return the index and size in bytes of the snapshot that ``pin`` would pin. Blocks and raises like ``pin``."""
-        index, state = self._newest_checkpoint()
-        sizes = [os.stat(f"{self._data_directory}/checkpoints/{name}").st_size for name in self._companion_files(index)]
+        return self._with_newest(self._measure)
+
+    def _measure(self, index: LogIndex, state: bytes, names: list[str]) -> tuple[LogIndex, int]:
+        sizes = [os.stat(f"{self._data_directory}/checkpoints/{name}").st_size for name in names]
         segments = [info.size_bytes for info in self._broker.store.segments() if info.sealed and info.end_index <= index]
         return index, len(state) + sum(sizes) + sum(segments)
 
