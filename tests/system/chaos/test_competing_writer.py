@@ -154,7 +154,9 @@ def test_deleted_keys_free_their_part_of_the_log(disk: Path, tmp_path: Path) -> 
         assert produce(client, "c") == 200
         for number in range(100):
             assert client.request("PUT", f"/kv/n/{number}", RECORD).status == 200
+        resize(disk, "96m")  # the KV files vary in size, and the reserve takes at most half of the space that they leave
         time.sleep(3)
+        assert produce(client, "c") == 200  # an idle node does not resize its reserve
         wait_for_reserve(disk)
         with competitor(disk):
             use_up_preallocated_space(client)

@@ -10,6 +10,7 @@ import http.client
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,9 @@ from tests.system.chaos.http_client import Blocking
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark.xdist_group("more than memory")]
 
-LIMIT_BYTES = 160 << 20
+LIMIT_BYTES = 192 << 20
 STACK_BYTES = 1 << 20
-LOG_BYTES = 9 * LIMIT_BYTES // 8  # the KV store gets the same amount; the interpreter alone uses half of the limit
+LOG_BYTES = 9 * LIMIT_BYTES // 8  # the KV store gets the same amount; the interpreter alone uses a third of the limit
 VALUE_BYTES = 256 << 10
 BATCH = 12
 LIMITED = ["prlimit", f"--data={LIMIT_BYTES}", f"--stack={STACK_BYTES}", sys.executable, "-m", "ayder"]
@@ -62,14 +63,12 @@ def check(client: Blocking, count: int) -> None:
 
 
 def download(url: str, path: Path) -> None:
-    connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=300)
-    connection.request("GET", "/admin/backup", headers={"Authorization": "Bearer dev"})
-    answer = connection.getresponse()
-    assert answer.status == 200, answer.read()
-    with path.open("wb") as file:
+    with closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=300)) as connection, path.open("wb") as file:
+        connection.request("GET", "/admin/backup", headers={"Authorization": "Bearer dev"})
+        answer = connection.getresponse()
+        assert answer.status == 200, answer.read()
         while piece := answer.read(1 << 20):
             file.write(piece)
-    connection.close()
 
 
 def limited(directory: Path, **settings: object) -> Server:
