@@ -70,6 +70,9 @@ class ModelQueue:
             for record in (self.records[offset] for offset in offsets if offset in self.records):
                 record.until = op.ms if (record.until, record.lease) == (op.lease, 0) else record.until
             return ()
+        is_return = op.kind in (QueueOpKind.NACK, QueueOpKind.RELEASE, QueueOpKind.POSTPONE)
+        if is_return and not any(self.refusal(offset, op.lease) for offset in offsets):
+            offsets = offsets[::-1]  # a batch that is still held is returned as a whole, so no record ends another's lease
         refused = []
         for offset in offsets:
             reason = self.refusal(offset, op.lease)

@@ -55,3 +55,15 @@ def test_the_state_hash_of_queue_operations_is_that_of_release_0_2() -> None:
 
 
 TestAgainstTheModel = QueueStateMachine.TestCase
+
+
+@pytest.mark.parametrize("kind", [QueueOpKind.NACK, QueueOpKind.RELEASE, QueueOpKind.POSTPONE])
+def test_a_batch_is_returned_as_a_whole_in_a_queue_ordered_by_partition(kind):
+    """Returning a record ends the leases after it, but not those in the same operation."""
+    machine = QueueStateMachine()
+    machine.begin(order="partition")
+    machine.produce(count=3)
+    machine.read_on(count=3, kind=QueueOpKind.LEASE, ms=1000)
+    machine.ops(QueueOp(kind, 0, 0, 2, 1, 30))
+    machine.same_as_the_model()
+    assert [record.attempts for record in machine.model.records.values()] == ([1, 1, 0] if kind == QueueOpKind.NACK else [0] * 3)
