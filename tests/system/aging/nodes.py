@@ -120,7 +120,10 @@ class Nodes:
             return False
         last_index = self.running[leader].node.broker.store.last_index
         return all(
-            node.driver.consensus.leader_id == leader and node.broker.applied_index == last_index and not node.starting_reasons
+            node.driver.consensus.leader_id == leader
+            and node.broker.applied_index == last_index
+            and not node.starting_reasons
+            and node.driver.consensus.may_vote
             for node in (running.node for running in self.running.values())
         )
 
