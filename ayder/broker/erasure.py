@@ -147,7 +147,7 @@ class Eraser:
             return
         self._next_parts_check = now + _PARTS_CHECK_INTERVAL_S
         others_done = min(self._peer_progress().values(), default=0)
-        received_bytes = snapshots.counts.received_bytes
+        received_bytes = snapshots.counts.received_bytes  # a short transfer may start and fail during the listing
         has_files = await trio.to_thread.run_sync(has_received, self._directory)
         is_receiving = snapshots.receiver.installing or snapshots.counts.received_bytes != received_bytes
         erased.has_partial_snapshot = has_files or is_receiving
