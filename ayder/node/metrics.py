@@ -174,6 +174,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_raft_voters": "Voting members of the cluster",
     "ayder_raft_learners": "Non-voting members of the cluster",
     "ayder_raft_joint": "1 while a membership change is in progress",
+    "ayder_raft_stalled_seconds": "Seconds for which writes have made no progress (leader only)",
     "ayder_raft_damaged": "1 while this node has lost data and cannot vote until it is repaired",
     "ayder_raft_snapshots_installing": "1 while this node is receiving or installing a snapshot",
     "ayder_raft_snapshots_pinned_index": "Log index of the snapshot pinned for followers; 0 if there is none",

@@ -84,6 +84,7 @@ class BatchWriter:
         self._in_flight: Ready | None = None
         """The batch being written, or ``None`` during log maintenance."""
         self._began = 0.0
+        self._calls_begun = 0
         self.has_sent_responses = False
         """Whether responses were just sent, so that the sockets must be polled once more before the next write."""
         self._client_deadline = 0.0
@@ -95,6 +96,11 @@ class BatchWriter:
         self._idle.set()
         self._calls: deque[Callable[[], None]] = deque()
         """Calls queued to run between two writes."""
+
+    @property
+    def maintenance_call(self) -> int | None:
+        """The serial number of the running call, or ``None`` if the thread is idle or is writing a batch."""
+        return self._calls_begun if self._is_busy and self._in_flight is None else None
 
     def start(self) -> None:
         """Start the writer thread. The caller must also run the poller."""
@@ -188,6 +194,7 @@ class BatchWriter:
 
     def _begin(self, thread: LogWriter, call: Callable[[], object], batch: Ready | None) -> None:
         self._is_busy, self._in_flight, self._began = True, batch, time.perf_counter()
+        self._calls_begun += 1
         blocks_for_write = self.may_wait and self.last_append_s < _FAST_WRITE_S
         self.poller.wait_for_more(_FAST_WRITE_S if blocks_for_write else 0.0)
         thread.begin(call)

@@ -23,6 +23,12 @@ DASHBOARD = DEPLOY / "grafana" / "dashboards" / "ayder.json"
 needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 
 
+def check_rules(tmp_path, test):
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
+    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_prometheus_scrapes_the_nodes_of_compose() -> None:
     (job,) = read_yaml(DEPLOY / "prometheus.yml")["scrape_configs"]
     assert job["metrics_path"] == "/metrics"
@@ -60,9 +66,16 @@ def test_a_healthy_cluster_does_not_hide_one_without_a_leader(tmp_path: Path) ->
     alert = {"exp_labels": {"cluster": "west"}, "exp_annotations": {"summary": "the cluster has no leader, so writes fail"}}
     check = {"eval_time": "3m", "alertname": "AyderNoLeader", "exp_alerts": [alert]}
     test = {"interval": "1m", "input_series": series, "alert_rule_test": [check]}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
-    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
-    assert done.returncode == 0, done.stdout + done.stderr
+    check_rules(tmp_path, test)
+
+
+@needs_promtool
+def test_only_a_lasting_stall_raises_an_alert(tmp_path):
+    stalls = {"slow": "2x5", "stopped": "0+60x5"}
+    series = [{"series": f'ayder_raft_stalled_seconds{{cluster="{name}"}}', "values": values} for name, values in stalls.items()]
+    firing = [{"labels": '{cluster="stopped"}', "value": 1}]
+    check = {"eval_time": "2m", "expr": 'count by (cluster) (ALERTS{alertstate="firing"})', "exp_samples": firing}
+    check_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": [check]})
 
 
 @needs_promtool
@@ -82,9 +95,7 @@ def test_a_pipeline_that_dead_letters_most_records_raises_an_alert(tmp_path: Pat
     firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("broken", "short", "on-a-dead-leader")]
     check = {"eval_time": "40m", "expr": 'count by (group) (ALERTS{alertstate="firing"})', "exp_samples": firing}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
-    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
-    assert done.returncode == 0, done.stdout + done.stderr
+    check_rules(tmp_path, test)
 
 
 @needs_promtool
@@ -98,9 +109,7 @@ def test_a_queue_alerts_for_losses_before_its_first_scrape_but_not_for_old_ones(
     firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("first", "more")]
     check = {"eval_time": "40m", "expr": 'count by (group) (ALERTS{alertstate="firing"})', "exp_samples": firing}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
-    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
-    assert done.returncode == 0, done.stdout + done.stderr
+    check_rules(tmp_path, test)
 
 
 @needs_promtool

@@ -20,6 +20,9 @@ spec:
           expr: sum by (cluster, namespace, job) (ayder_raft_role == bool 0) == 0
           for: 1m
           annotations: {summary: "the cluster has no leader, so writes fail"}
+        - alert: AyderWritesStalled
+          expr: max by (cluster, namespace, job) (ayder_raft_stalled_seconds > 30)
+          annotations: {summary: "the cluster has a leader but completes no writes; see the leader's /ready"}
         - alert: AyderPeerAway
           expr: ayder_raft_peer_connected == 0
           for: 5m

@@ -121,7 +121,7 @@ def expected_metrics(cluster):
         "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 4),
         "raft_commit_index": index, "raft_applied_index": index, "raft_peer_match_index": 2 * index,
         "raft_peer_sent_bytes_total": between(2 * payload, 1e7), "raft_peer_received_bytes_total": SOME,
-        "tick_lateness_seconds": between(0, 5), "log_clock_behind_seconds": between(0, 1),
+        "tick_lateness_seconds": between(0, 5), "log_clock_behind_seconds": between(0, 1), "raft_stalled_seconds": between(0, 5),
 
         "log_first_index": 1, "log_last_index": index, "log_collectable_index": between(0, index), "log_payload_bytes": payload,
         "log_segments": len(segments), "aof_files_total": len(segments), "aof_generation": len(segments),

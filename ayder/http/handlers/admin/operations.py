@@ -194,6 +194,7 @@ def _gauges(context: Context) -> dict[str, float]:
         "ayder_raft_snapshots_installing": int(snapshots is not None and snapshots.receiver.installing),
         "ayder_raft_snapshots_pinned_index": 0 if snapshots is None else snapshots.sender.pinned_index or 0,
         "ayder_ready": int(not context.node.starting_reasons),
+        "ayder_raft_stalled_seconds": broker.driver.stalls.seconds,
         "ayder_tick_lateness_seconds": broker.driver.tick_lateness_s,
         "ayder_aof_files_total": len(segments),
         "ayder_aof_generation": segments[-1].segment_id if segments else 0,

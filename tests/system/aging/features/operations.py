@@ -10,6 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from ayder.client import NotFound
 from ayder.node.point_in_time import restore_from_archive
 from ayder.node.restore import restore
+from tests.support.hung_disks import hung_disk
+from tests.support.waiting import until
 from tests.system.aging.application import Feature
 from tests.system.aging.nodes import ENTRY
 
@@ -92,6 +94,7 @@ class Members(Feature):
             self.transfer: 1.5,
             self.stop_or_start_a_member: 2,
             self.lose_a_disk: 0.5,
+            self.hang_the_leaders_disk: 0.3,
             self.replace_a_member: 0.3,
             self.lose_the_majority: 0.3,
         }
@@ -139,6 +142,16 @@ class Members(Feature):
         assert (watch.status, watch.json()["error"]) == (503, "no_quorum")
         await nodes.start()
         self.app.effects.add("isolation")
+        self.app.leader_changed()
+
+    async def hang_the_leaders_disk(self):
+        nodes = self.app.nodes
+        await nodes.start()
+        await nodes.settle()
+        name = nodes.leader
+        with hung_disk(nodes.running[name].node):
+            await until(lambda: nodes.leader not in (None, name), "a leader with a hung disk was not replaced")
+        await nodes.settle()
         self.app.leader_changed()
 
     async def lose_a_disk(self):

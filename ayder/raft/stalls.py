@@ -1,0 +1,68 @@
+"""Detects a leader that keeps its quorum but completes no write, whatever the cause.
+
+Heartbeats need no disk, so Raft keeps a leader even if most disks hang or are full, or if the majority needs a follower that
+cannot catch up. Two waits are therefore timed: that of the oldest entry that is not both committed and synced, and that of a
+maintenance call on the writer thread, during which no client command is proposed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from ayder.raft.consensus import Consensus
+
+STALLED_S: Final = 5.0
+
+
+@attrs.define
+class _Wait:
+    """Measures how long consecutive samples have found the same work pending."""
+
+    _work: int | None = None
+    _since: float = 0.0
+    seconds: float = 0.0
+
+    def sample(self, work: int | None, now: float) -> None:
+        if work is None or work != self._work:
+            self._work, self._since = work, now
+        self.seconds = now - self._since
+
+
+class Stalls:
+    """Is sampled at each tick, on followers too, so that a stall is noticed even if leadership keeps moving."""
+
+    def __init__(self, consensus: Consensus) -> None:
+        self._consensus = consensus
+        self._entry = _Wait()
+        self._maintenance = _Wait()
+
+    def sample(self, maintenance_call: int | None, now: float) -> None:
+        consensus = self._consensus
+        next_index = min(consensus.commit_index, consensus.persisted_index) + 1
+        self._entry.sample(next_index if next_index <= consensus.last_index else None, now)
+        self._maintenance.sample(maintenance_call, now)
+
+    @property
+    def seconds(self) -> float:
+        """How long writes have made no progress. Always 0 on a node that is not the leader."""
+        return 0.0 if self._consensus.leadership is None else max(self._entry.seconds, self._maintenance.seconds)
+
+    @property
+    def is_maintenance_stalled(self) -> bool:
+        return self._maintenance.seconds >= STALLED_S
+
+    def warnings(self) -> list[str]:
+        consensus, lead = self._consensus, self._consensus.leadership
+        if lead is None or self.seconds < STALLED_S:
+            return []
+        suspects = set()
+        if consensus.commit_index < consensus.last_index:
+            suspects = {name for name, peer in lead.progress.items() if peer.damaged or peer.match_index < consensus.last_index}
+        if self.is_maintenance_stalled or consensus.persisted_index < consensus.last_index:
+            suspects.add(consensus.node_id)
+        names = ", ".join(sorted(suspects.intersection(consensus.membership.all_voters)))
+        if not names:  # the stall has ended since the last sample
+            return []
+        return [f"writes have been stalled for {self.seconds:.0f} s; check the disk, connection and log messages of {names}"]
