@@ -161,3 +161,12 @@ async def test_the_options_of_a_watch_get_a_warning_in_other_reads(path):
         assert read.status == watch.status == 200
         assert b"needs watch=1" in dict(read.headers)[b"ayder-warning"]
         assert b"ayder-warning" not in dict(watch.headers)
+
+
+async def test_public_endpoints_warn_too_unless_another_protocol_defines_their_parameters():
+    async with running() as client:
+        for path in ("/health", "/ready", "/metrics", "/metrics_ha", "/metrics/history", "/openapi.json"):
+            reply = await client.call("GET", f"{path}?colour=1", ok=200)
+            assert reply.headers[b"ayder-warning"] == b"colour is not a parameter of this endpoint"
+        for method, target in (("GET", "/?Action=ListQueues"), ("POST", "/hooks/shop?colour=1")):
+            assert b"ayder-warning" not in (await client.call(method, target)).headers
