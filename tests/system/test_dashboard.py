@@ -99,13 +99,13 @@ def test_a_pipeline_that_dead_letters_most_records_raises_an_alert(tmp_path: Pat
 
 
 @needs_promtool
-@pytest.mark.parametrize("counter", ["dead", "removed"])
-def test_a_queue_alerts_for_losses_before_its_first_scrape_but_not_for_old_ones(counter, tmp_path):
+@pytest.mark.parametrize("counter", ["queue_dead", "queue_removed", "group_removed"])
+def test_losses_before_a_groups_first_scrape_raise_an_alert_but_old_ones_do_not(counter, tmp_path):
     nodes = {"old": "1x40", "new": "_x35 1x5"}
     queues = [("first", "old", "_x35 1x5"), ("more", "old", "5x35 6x4"), ("past", "old", "5x40"), ("past", "new", "_x35 5x5")]
     series = [{"series": f'ayder_ready{{instance="{node}"}}', "values": values} for node, values in nodes.items()]
     for group, node, values in queues:
-        series.append({"series": f'ayder_queue_{counter}_records_total{{group="{group}",instance="{node}"}}', "values": values})
+        series.append({"series": f'ayder_{counter}_records_total{{group="{group}",instance="{node}"}}', "values": values})
     firing = [{"labels": f'{{group="{group}"}}', "value": 1} for group in ("first", "more")]
     check = {"eval_time": "40m", "expr": 'count by (group) (ALERTS{alertstate="firing"})', "exp_samples": firing}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}

@@ -83,9 +83,6 @@ spec:
             unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
           for: 5m
           annotations: {summary: "{{ $labels.group }} has stopped or is over 15 minutes behind on {{ $labels.topic }}"}
-        - alert: AyderGroupRecordsRemoved
-          expr: max by (cluster, namespace, job, group, topic) (increase(ayder_group_removed_records_total[15m]) > 0)
-          annotations: {summary: "records of {{ $labels.topic }} were deleted before {{ $labels.group }} processed them"}
         - alert: AyderWebhookFailing
           expr: max by (cluster, namespace, job, group, topic) (ayder_webhook_failing > 0)
           for: 5m
@@ -110,8 +107,14 @@ spec:
             unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
           for: 5m
           annotations: {summary: "a worker of {{ $labels.group }} has held a record of {{ $labels.topic }} for over an hour"}
-        # `increase` ignores the first value of a series, so the remaining rules count a new one in full. A queue's counters cover its
-        # whole life, so they are new only if the node was scraped without them before.
+        # `increase` ignores the first value of a series, so the remaining rules count a new one in full. The counters of groups
+        # and queues include old losses, so they are new only if the node was scraped without them before.
+        - alert: AyderGroupRecordsRemoved
+          expr: >-
+            max by (cluster, namespace, job, group, topic) (increase(ayder_group_removed_records_total[15m]) > 0
+            or (ayder_group_removed_records_total > 0 unless last_over_time(ayder_group_removed_records_total[1h] offset 15m))
+            and on (cluster, namespace, job, instance) ayder_ready offset 15m == 1)
+          annotations: {summary: "records of {{ $labels.topic }} were deleted before {{ $labels.group }} processed them"}
         - alert: AyderQueueRecordsRemoved
           expr: >-
             max by (cluster, namespace, job, group, topic) (increase(ayder_queue_removed_records_total{group!~".+[.]redrive"}[15m]) > 0
