@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from ayder.cli.commands.admin.status import leader_url
 from ayder.cli.environment import is_terminal
 from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
-from ayder.cli.output.progress import amount, bytes_text
+from ayder.cli.output.progress import amount, bytes_text, say
 from ayder.cli.parsing.metrics_text import labels_of, samples
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.direct import NoResponse, get
@@ -53,11 +53,15 @@ def run(options: Options) -> None:
         if now.url != before.url:  # the leader has changed, and the counters of two nodes are unrelated
             before = now
             continue
-        topics, groups = _topics(node, before, now, options.topics), _groups(before, now, options.topics)
+        all_topics, all_groups = _topics(before, now), _groups(before, now)
+        topics = [topic | _size(node, topic["topic"]) for topic in all_topics[: options.topics]]
+        groups = all_groups[: options.topics]
         if options.output == "json":
             print_json([*topics, *groups])
         else:
             _draw(topics, groups)
+        if omitted := len(all_topics) - len(topics) + len(all_groups) - len(groups):
+            say(f"{omitted} more not shown; raise --topics to see them")
         before, shown = now, shown + 1
 
 
@@ -70,15 +74,15 @@ def _sample(node: Node) -> Sample:
         raise CommandExit(UNAVAILABLE, str(error)) from None
 
 
-def _topics(node: Node, before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
+def _topics(before: Sample, now: Sample) -> list[dict[str, Any]]:
     rates: dict[str, dict[str, Any]] = {}
     for (name, labels), value in now.values.items():
         kind = name.removeprefix("ayder_topic_").removesuffix("_total")
         if kind in _RATES and name.startswith("ayder_topic_"):
             rate = max(0.0, value - before.values.get((name, labels), 0.0)) / (now.taken_at - before.taken_at)
             rates.setdefault(labels_of(labels)["topic"], {})[_RATES[kind]] = rate
-    busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))[:limit]
-    return [{"topic": topic, **rates[topic], **_size(node, topic)} for topic in busiest]
+    busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))
+    return [{"topic": topic, **rates[topic]} for topic in busiest]
 
 
 def _size(node: Node, topic: str) -> dict[str, int]:
@@ -103,7 +107,7 @@ def _lags(sample: Sample) -> dict[tuple[str, str], float]:
     return queues | groups
 
 
-def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
+def _groups(before: Sample, now: Sample) -> list[dict[str, Any]]:
     groups: list[dict[str, Any]] = []
     earlier = _lags(before)
     for (group, topic), lag in _lags(now).items():
@@ -111,7 +115,7 @@ def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
         if not group.endswith(".redrive"):
             change = (lag - earlier.get((group, topic), lag)) / (now.taken_at - before.taken_at)
             groups.append({"group": group, "topic": topic, "lag": int(lag), "change": change})
-    return sorted(groups, key=lambda group: (-group["lag"], group["group"]))[:limit]
+    return sorted(groups, key=lambda group: (-group["lag"], group["group"]))
 
 
 def _draw(topics: list[dict[str, Any]], groups: list[dict[str, Any]]) -> None:
