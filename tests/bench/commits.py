@@ -42,7 +42,13 @@ def batches(lines: int) -> tuple[str, Load]:
 
 
 # Pages come before the batches, which would evict their records from the cache.
-ONE: Sequence[tuple[str, Load]] = (("pages of 100, base64 JSON, 8 connections", page), app(1), batches(100), batches(1000))
+ONE: Sequence[tuple[str, Load]] = (
+    ("pages of 100, base64 JSON, 8 connections", page),
+    app(1),
+    app(64),
+    batches(100),
+    batches(1000),
+)
 THREE = tuple((f"three nodes, {what}", load) for what, load in (app(1), app(64), batches(1000)))
 
 
