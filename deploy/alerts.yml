@@ -26,9 +26,11 @@ groups:
         expr: ayder_raft_peer_lag_entries > 1000 and deriv(ayder_raft_peer_lag_entries[10m]) > 0
         for: 10m
         annotations: {summary: "replication lag of {{ $labels.peer }} is growing"}
-      - alert: AyderDiskDamaged
-        expr: ayder_raft_damaged == 1 or ayder_scrub_damaged_files > 0 or increase(ayder_scrub_damages_total[1h]) > 0
-        annotations: {summary: "the disk of {{ $labels.instance }} has corrupted data; replace it"}
+      - alert: AyderDiskDamaged # the empty disks of a new cluster count as damaged until all its nodes have started
+        expr: >-
+          (ayder_raft_damaged == 1 unless ayder_raft_term == 0)
+          or ayder_scrub_damaged_files > 0 or increase(ayder_scrub_damages_total[1h]) > 0
+        annotations: {summary: "the disk of {{ $labels.instance }} has corrupted or lost data; replace it, unless it is new"}
       - alert: AyderRecordsUnreadable
         expr: ayder_damaged_records > 0
         for: 5m

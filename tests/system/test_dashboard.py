@@ -70,6 +70,18 @@ def test_a_healthy_cluster_does_not_hide_one_without_a_leader(tmp_path: Path) ->
 
 
 @needs_promtool
+def test_a_cluster_before_its_first_election_has_no_damaged_disk(tmp_path):
+    series = [
+        {"series": f'ayder_raft_{name}{{instance="{node}"}}', "values": f"{value}x5"}
+        for node, term in {"new": 0, "truncated": 4}.items()
+        for name, value in {"damaged": 1, "term": term}.items()
+    ]
+    firing = [{"labels": '{instance="truncated"}', "value": 1}]
+    check = {"eval_time": "2m", "expr": 'count by (instance) (ALERTS{alertstate="firing"})', "exp_samples": firing}
+    check_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+
+
+@needs_promtool
 def test_only_a_lasting_stall_raises_an_alert(tmp_path):
     stalls = {"slow": "2x5", "stopped": "0+60x5"}
     series = [{"series": f'ayder_raft_stalled_seconds{{cluster="{name}"}}', "values": values} for name, values in stalls.items()]
