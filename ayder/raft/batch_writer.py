@@ -98,9 +98,9 @@ class BatchWriter:
         """Calls queued to run between two writes."""
 
     @property
-    def maintenance_call(self) -> int | None:
-        """The serial number of the running call, or ``None`` if the thread is idle or is writing a batch."""
-        return self._calls_begun if self._is_busy and self._in_flight is None else None
+    def running_call(self) -> int | None:
+        """The serial number of the call that the thread is running, or ``None`` if it is idle."""
+        return self._calls_begun if self._is_busy else None
 
     def start(self) -> None:
         """Start the writer thread. The caller must also run the poller."""

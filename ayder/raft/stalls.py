@@ -1,8 +1,8 @@
 """Detects a leader that keeps its quorum but completes no write, whatever the cause.
 
 Heartbeats need no disk, so Raft keeps a leader even if most disks hang or are full, or if the majority needs a follower that
-cannot catch up. Two waits are therefore timed: that of the oldest entry that is not both committed and synced, and that of a
-maintenance call on the writer thread, during which no client command is proposed.
+cannot catch up. Two waits are therefore timed: that of the oldest entry that is not both committed and synced, and that of the
+call on the writer thread. No client command is proposed during such a call, so the log alone may show nothing pending.
 """
 
 from __future__ import annotations
@@ -31,36 +31,38 @@ class _Wait:
 
 
 class Stalls:
-    """Is sampled at each tick, on followers too, so that a stall is noticed even if leadership keeps moving."""
+    """The waits of one node. Followers sample them too, so that a stall is noticed even if leadership keeps moving."""
 
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
         self._entry = _Wait()
-        self._maintenance = _Wait()
+        self._disk = _Wait()
 
-    def sample(self, maintenance_call: int | None, now: float) -> None:
+    def sample(self, running_call: int | None, now: float) -> None:
         consensus = self._consensus
         next_index = min(consensus.commit_index, consensus.persisted_index) + 1
         self._entry.sample(next_index if next_index <= consensus.last_index else None, now)
-        self._maintenance.sample(maintenance_call, now)
+        self._disk.sample(running_call, now)
 
     @property
     def seconds(self) -> float:
         """How long writes have made no progress. Always 0 on a node that is not the leader."""
-        return 0.0 if self._consensus.leadership is None else max(self._entry.seconds, self._maintenance.seconds)
+        return 0.0 if self._consensus.leadership is None else max(self._entry.seconds, self._disk.seconds)
 
     @property
-    def is_maintenance_stalled(self) -> bool:
-        return self._maintenance.seconds >= STALLED_S
+    def is_disk_stalled(self) -> bool:
+        return self._disk.seconds >= STALLED_S
 
     def warnings(self) -> list[str]:
         consensus, lead = self._consensus, self._consensus.leadership
+        if lead is None and self.is_disk_stalled:
+            return [f"this node's disk has not responded for {self._disk.seconds:.0f} s"]
         if lead is None or self.seconds < STALLED_S:
             return []
         suspects = set()
         if consensus.commit_index < consensus.last_index:
             suspects = {name for name, peer in lead.progress.items() if peer.damaged or peer.match_index < consensus.last_index}
-        if self.is_maintenance_stalled or consensus.persisted_index < consensus.last_index:
+        if self.is_disk_stalled or consensus.persisted_index < consensus.last_index:
             suspects.add(consensus.node_id)
         names = ", ".join(sorted(suspects.intersection(consensus.membership.all_voters)))
         if not names:  # the stall has ended since the last sample

@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import trio
 
+from ayder.cli.commands.admin.diagnosis import findings
 from tests.http.scrapes import only, scrape
 from tests.support.hung_disks import hung_disk
 from tests.support.in_process import running
@@ -58,6 +59,22 @@ async def test_writes_resume_if_most_disks_work_and_the_stall_is_reported_otherw
         assert not any([await stall_warnings(client) for client in clients])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("after_calls", range(15))
+async def test_a_leader_is_replaced_whichever_call_hangs(after_calls, tmp_path):
+    """An append is followed by maintenance calls, and by a batch without entries that updates the file ``starts``."""
+    async with three_nodes(tmp_path, **TIMERS) as cluster:
+        leader = cluster.leader
+        assert await can_write(leader)
+        await trio.sleep(3.55)
+        with hung_disk(leader.node, after_calls):
+            await can_write(leader)
+            await trio.sleep(12)
+            assert cluster.leader is not leader and await can_write(cluster.leader)
+            assert "disk has not responded" in str((await leader.call("GET", "/ready")).json()["warnings"])
+        await cluster.settle()
+
+
 async def test_the_warning_names_the_voters_that_lack_the_next_entry():
     async with three_nodes(**TIMERS) as cluster:
         leader, followers = cluster.leader, cluster.followers
@@ -69,6 +86,7 @@ async def test_the_warning_names_the_voters_that_lack_the_next_entry():
         await trio.sleep_until(began + 7)
         (warning,) = await stall_warnings(leader)
         assert [client for client in cluster.clients.values() if name_of(client) in warning] == followers
+        assert [finding.state for finding in findings({"ready": await leader.get("/ready")})] == ["problem"]
         assert only(await scrape(leader), METRIC) == pytest.approx(7, abs=0.5)
         assert only(await scrape(followers[0]), METRIC) == 0
 

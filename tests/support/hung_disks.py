@@ -1,13 +1,15 @@
 """A disk that stops responding, for nodes in the test process."""
 
+import itertools
 from contextlib import contextmanager
 
 
 @contextmanager
-def hung_disk(node):
-    """Hold back the log writer's next call until the block exits. No thread blocks, so virtual time keeps running."""
+def hung_disk(node, after_calls=0):
+    """Hold back a call of the log writer until the block exits. No thread blocks, so virtual time keeps running."""
     thread, held = node.driver._writer._writer, []
-    thread.begin = held.append
+    begin, numbers = thread.begin, itertools.count()
+    thread.begin = lambda call: begin(call) if next(numbers) < after_calls else held.append(call)
     try:
         yield
     finally:
