@@ -169,7 +169,8 @@ class AofDisk:
         return self.rotten and self._alone
 
     def _open(self) -> None:
-        self._lives += 1
+        # One recovery can raise the incarnation twice. A real node's clock stays ahead of it, so this counter must too.
+        self._lives = max(self._lives, self._incarnation) + 1
         self._checkpoints = FileCheckpointStore(self.checkpoint_directory, self.switch)
         self._store = AofLogStore.open(
             self.log_directory, self._options, monotonic_ns=self._monotonic_ns, files=self.switch, node_id=self.name,
