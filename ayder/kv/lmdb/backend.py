@@ -21,6 +21,7 @@ The environment has four databases:
 from __future__ import annotations
 
 import errno
+import os
 import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -93,6 +94,9 @@ class LmdbKv:
         self._trace: CrashTrace | None = None
         self._has_reserve = False
         self.check_free_space()
+        # py-lmdb identifies an open store by its inode numbers, and forgets them only after closing the files. While a deleted
+        # store is being closed, this descriptor stops a new store from getting the same number and being refused as already open.
+        self._lock_fd = os.open(f"{directory}/lock.mdb", os.O_RDONLY | os.O_CLOEXEC)
 
     @classmethod
     def open(cls, directory: str, *, map_bytes: int, history_revisions: int, history_bytes: int) -> LmdbKv:
@@ -359,6 +363,7 @@ class LmdbKv:
     def close(self) -> None:
         self._env.close()
         self._file.close()
+        os.close(self._lock_fd)
         self.trust()
         if self._trace is not None:
             self._trace.end()
