@@ -172,9 +172,14 @@ async def test_public_endpoints_warn_too_unless_another_protocol_defines_their_p
             assert b"ayder-warning" not in (await client.call(method, target)).headers
 
 
-async def test_a_valid_parameter_gets_no_warning_on_a_rocket_topic():
+async def test_only_unknown_parameters_get_a_warning_on_a_rocket_topic():
     async with running() as client:
         await client.post("/broker/topics", {"name": "fast", "storage": "rocket"})
         for endpoint in ("produce", "produce-ndjson"):
             reply = await client.call("POST", f"/broker/topics/fast/{endpoint}?partition=0", b"x", ok=200)
             assert b"ayder-warning" not in reply.headers
+            for query in ("timing=1", f"epoch={reply.json()['epoch']}", "receipt=1"):
+                reply = await client.call("POST", f"/broker/topics/fast/{endpoint}?{query}", b"x", ok=200)
+                assert b"ayder-warning" not in reply.headers
+            reply = await client.call("POST", f"/broker/topics/fast/{endpoint}?colour=1", b"x", ok=200)
+            assert reply.headers[b"ayder-warning"] == b"colour is not a parameter of this endpoint"

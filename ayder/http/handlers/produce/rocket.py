@@ -33,8 +33,8 @@ from ayder.http.router import Match, Route
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_one, encode_records
 
-_RECORD_ROUTE: Final = Match(Route("", "/broker/topics/{topic}/produce (rocket)", lambda *_: Response(404), None), ())
-_BATCH_ROUTE: Final = Match(Route("", "/broker/topics/{topic}/produce-ndjson (rocket)", lambda *_: Response(404), None), ())
+_RECORD_ROUTE: Final = Match(Route("POST", "/broker/topics/{topic}/produce (rocket)", lambda *_: Response(404), None), ())
+_BATCH_ROUTE: Final = Match(Route("POST", "/broker/topics/{topic}/produce-ndjson (rocket)", lambda *_: Response(404), None), ())
 
 
 def store_one(context: Context, request: Request, topic: Topic, head: ProduceHead) -> Deferred:
