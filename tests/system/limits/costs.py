@@ -15,6 +15,7 @@ import random
 import re
 import socket
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -113,6 +114,7 @@ class CostRunner:
     def measure(self, sample: Sample, copies: int = 1) -> Cost:
         """Send copies of a request at once, and check what that costs."""
         wire = sample.wire()
+        self._wait_for_kv_flush()
         self.api.close()  # it would time out meanwhile, and it reconnects by itself
         self._report()
         with ThreadPoolExecutor(copies) as pool:
@@ -156,6 +158,13 @@ class CostRunner:
             for field in body if isinstance(body, dict) else ():
                 filled = compact(body | {field: "@filler"}).replace(b'"@filler"', text)
                 self.measure(sample.with_body(f"{name} in {field}", filled))
+
+    def _wait_for_kv_flush(self) -> None:
+        """Earlier changes are flushed in the background, and that memory must not be charged to the next request."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while not re.search(rb"(?m)^ayder_kv_overlay_bytes 0(\.0)?$", self.api.send("GET", "/metrics").body):
+            assert time.monotonic() < deadline, "the KV changes were not flushed"
+            time.sleep(0.05)
 
     def _send(self, wire: bytes) -> int:
         with socket.create_connection(("127.0.0.1", self._port), TIMEOUT_S) as connection:
