@@ -111,6 +111,9 @@ def truncate_to_valid_prefix(
     """
     verified_from = _first_suspect(reader.files, reader.directory) if thorough else math.inf
     end = _valid_end(reader, ids, dropped, meta.state.cluster_id, verified_from)
+    while end.complete and not end.compacted and 0 < end.segment_id < verified_from:
+        verified_from = end.segment_id  # recovery reads all of the last kept segment, so a valid trailer is not enough
+        end = _valid_end(reader, ids, dropped, meta.state.cluster_id, verified_from)
     if not end.segment_id or end.compacted:
         return False
     files, directory = reader.files, reader.directory

@@ -65,6 +65,16 @@ def test_the_log_is_truncated_before_a_corrupt_entry(index: int) -> None:
     assert not open_store(files, incarnation=8).damaged
 
 
+@pytest.mark.parametrize("index", [5, 6, 8])
+def test_damage_in_the_last_two_segments_keeps_the_entries_before_it(index: int) -> None:
+    """The second segment's trailer is valid, so its damage only matters once it has become the end of the log."""
+    files, entries = three_segments()
+    damage(files, segment(3), 10)
+    damage(files, segment(2), frame_of(files, entries, index))
+    store = open_store(files, incarnation=6)
+    assert store.damaged and everything(store) == entries[: index - 1]
+
+
 def test_lost_files_are_removed_before_the_damaged_flag_is_cleared() -> None:
     """Otherwise a kill in between would leave them on disk forever, with records that may be erased later."""
     survived = 0
