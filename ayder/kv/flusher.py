@@ -176,8 +176,11 @@ class KvFlusher:
         backend = self._store.backend
         if self.repair is not None and self._store.damage:
             return [f"the KV store is damaged, {self.repair.progress}: {self._store.damage}"]
-        limit = f"KV puts can only reuse the space of deleted keys ({backend.reusable_bytes} bytes)"
-        return [f"{backend.shortage}: {limit}"] if backend.shortage else []
+        if backend.shortage:
+            return [f"{backend.shortage}: KV puts can only reuse the space of deleted keys ({backend.reusable_bytes} bytes)"]
+        if self._store.overlay_bytes > self._config.max_overlay_bytes:
+            return ["unflushed KV changes exceed kv.max_overlay_bytes, at which a leader rejects puts; check this node's disk"]
+        return []
 
     async def flush(self) -> LogIndex:
         """Write all applied changes to the backend, and return the log index that it has reached.

@@ -414,6 +414,16 @@ async def test_a_full_store_accepts_only_deletes_and_reads() -> None:
         assert (await client.call("DELETE", "/kv/app/0", ok=200)).json()["deleted"] is True
 
 
+async def test_ready_warns_while_unflushed_changes_make_puts_fail() -> None:
+    async with running(kv__max_overlay_bytes=1 << 20) as client:
+        async with client.node.kv_flusher.paused():
+            statuses = [(await client.call("PUT", f"/kv/app/{number}", bytes(600_000))).status for number in range(3)]
+            assert statuses == [200, 200, 503]
+            assert "kv.max_overlay_bytes" in str(await client.get("/ready"))
+        await client.node.kv_flusher.flush()
+        assert "kv.max_overlay_bytes" not in str(await client.get("/ready"))
+
+
 # -- hash collisions and concurrency ----------------------------------------------------------------------------
 async def test_keys_with_colliding_hashes_are_distinct() -> None:
     """Put colliding keys and many others, read them all, then delete every second one."""
