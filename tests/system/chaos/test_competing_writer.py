@@ -84,8 +84,12 @@ def write_three_topics(client: Blocking, disk: Path, *, interleaved: bool = Fals
 def wait_for_reserve(disk: Path) -> None:
     """Wait until the reserve has its full size. It is resized only every few seconds, and a smaller one may not suffice."""
     log = disk / "data/log"
-    largest = max(path.stat().st_size for path in log.glob("seg-*.log"))
-    wait_for(lambda: (log / "reserve").stat().st_size > largest, "the reserve grows with the segments")
+
+    def largest_segment_bytes() -> int:
+        # A segment's file includes preallocated space until it is sealed, and the newest segment is never sealed.
+        return max(path.stat().st_size for path in sorted(log.glob("seg-*.log"))[:-1])
+
+    wait_for(lambda: (log / "reserve").stat().st_size > largest_segment_bytes(), "the reserve grows with the segments")
 
 
 def first_segment(disk: Path) -> Path:
