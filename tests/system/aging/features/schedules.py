@@ -16,6 +16,11 @@ class Schedules(Feature):
         """The offset of the current schedule's first record."""
         self.before_pause = 0
         """The number of its occurrences before it was last paused."""
+        self.missed_before_pause = 0
+        self.wrong_clock_ms = 0
+        """The latest time that a wrong clock has shown."""
+        self.may_miss_until_ms = 0
+        """A schedule that is created within a day after the clock was set back may skip to the earlier clock's time."""
         await self.put()
 
     def steps(self):
@@ -31,14 +36,16 @@ class Schedules(Feature):
 
     async def recreate(self):
         self.first_offset += (await self.caught_up())["occurrences"]
-        self.before_pause = 0
+        self.before_pause = self.missed_before_pause = 0
+        self.may_miss_until_ms = self.wrong_clock_ms + DAY_MS
         assert await self.client.schedule("reminder").delete()
         await self.put()
 
     async def pause_and_run(self):
         await self.check()
         schedule = self.client.schedule("reminder")
-        self.before_pause = (await schedule.pause())["occurrences"]
+        paused = await schedule.pause()
+        self.before_pause, self.missed_before_pause = paused["occurrences"], paused["missed"]
         await self.app.pass_time(6)
         assert (await schedule.run())["offset"] == self.first_offset + self.before_pause
         self.first_offset += 1
@@ -59,16 +66,19 @@ class Schedules(Feature):
         await self.caught_up()
 
     async def clock_set(self, change_ms):
+        self.wrong_clock_ms = max(self.wrong_clock_ms, self.now)
         await self.check()
 
     async def check(self):
         status = await self.caught_up()
         assert await self.client.schedules() == ["reminder"]
-        assert (status["value"], status["missed"]) == (self.value, 0)
+        assert status["value"] == self.value
         latest_ms = self.now + EVERY_MS + 1000  # registering a schema advances log time, although the clocks stand still
         assert bool(status["problem"]) == (status["next_at_ms"] > latest_ms), "it waits only after a clock change"
         offset = self.first_offset + self.before_pause
         page = await self.api("GET", "/broker/topics/reminders/0/records", offset=offset, limit=10_000)
         times = [parse_time(record["headers"]["ayder-scheduled-at"]) for record in page["messages"]]
-        first_ms = status["next_at_ms"] - (status["occurrences"] - self.before_pause) * EVERY_MS
-        assert times == list(range(first_ms, status["next_at_ms"], EVERY_MS)), "an occurrence is missing or repeated"
+        produced, missed = status["occurrences"] - self.before_pause, status["missed"] - self.missed_before_pause
+        due = range(status["next_at_ms"] - (produced + missed) * EVERY_MS, status["next_at_ms"], EVERY_MS)
+        expected = [time_ms for time_ms in due if time_ms > self.may_miss_until_ms or time_ms in times]
+        assert times == expected and len(times) == produced, "an occurrence is missing or repeated"
