@@ -51,6 +51,9 @@ class Feature:
     async def time_passed(self):
         """Update the model after log time has moved."""
 
+    async def finish_erasure(self):
+        """Wait for an erasure that a step has left running."""
+
     async def clock_set(self, change_ms):
         """Update the model after timestamps have followed a change of the wall clock."""
 

@@ -149,6 +149,11 @@ class Jobs(Feature):
             letters[:] = [one for one in letters if one.key != key]
         del self.topic.counts[key]
 
+    async def finish_erasure(self):
+        if self.erasure:
+            await self.app.wait_until_erased(self.erasure.id)
+            self.erasure = None
+
     async def delete_before(self):
         partition = self.random.randrange(len(self.topic.ends))
         offset = self.random.randint(0, self.topic.ends[partition])
@@ -188,9 +193,7 @@ class Jobs(Feature):
     async def check_query(self):
         status = await self.wait_for("/streams/counts", lambda status: status["state"] == "failed" or not status["lag"])
         assert status["state"] != "failed", status
-        if self.erasure:  # a query drops erased keys in the background
-            await self.app.wait_until_erased(self.erasure.id)
-            self.erasure = None
+        await self.finish_erasure()  # a query drops erased keys in the background
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
         counts = {row["group"]["user"]: row["count"] for row in rows}
         assert counts == self.topic.counts, f"the query counted {counts}, not {self.topic.counts}: {status}"

@@ -73,7 +73,13 @@ class Keys(Feature):
             with pytest.raises(NotFound):
                 await self.api("GET", f"{PATH}/{name}")
 
+    async def wait_for_erasures(self):
+        """Until it is done, an erasure that affects a query's table may discard the history that a watch needs."""
+        for feature in self.app.features:
+            await feature.finish_erasure()
+
     async def watch(self):
+        await self.wait_for_erasures()
         name = self.random.choice(NAMES)
         revision = (await self.api("GET", PATH, limit=1))["revision"]
         await self.put_one(name)
@@ -110,6 +116,7 @@ class Keys(Feature):
             del self.items[name]
 
     async def let_a_key_expire(self):
+        await self.wait_for_erasures()
         cas = (await self.api("PUT", "/kv/sessions/session", "x", ttl_ms=HALF_HOUR_MS))["cas"]
         await self.app.pass_time(1)
         await self.app.wait_for(f"/kv/sessions?watch=1&since={cas}&wait_ms=1000", lambda page: page["changes"])
