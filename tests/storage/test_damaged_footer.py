@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ayder.model.errors import CorruptLog
 from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.segments.footer import DIRECTORY, TRAILER_BYTES, Trailer
@@ -41,6 +43,27 @@ def rotten(incarnation: int = 0) -> tuple[RecordingFiles, AofLogStore, Applied]:
     for index in range(251, ENTRIES):
         note(store, applied.by_index[index])
     return files, store, applied
+
+
+@pytest.mark.parametrize("damaged", [{1}, {2}, {3}, {4}, {5}, {2, 3}, {1, 3, 5}], ids=str)
+def test_a_damaged_directory_hides_only_the_records_of_its_own_segment(damaged: set[int]) -> None:
+    files = RecordingFiles()
+    store = open_store(files, 0)
+    applied = replay(store, fill(store, 1251))
+    for number in range(1, 6):
+        store.seal(number, applied.ends_at[250 * number])
+    store.close()
+    for path in map(segment, damaged):
+        damage(files, path, Trailer.decode(files.tree()[path][-TRAILER_BYTES:]).parts[DIRECTORY].position + 30)
+    store = open_store(files, 0)
+    for index in range(1, 1251):
+        ((uid, run),) = applied.by_index[index]
+        if (index - 1) // 250 + 1 in damaged:
+            with pytest.raises(CorruptLog):
+                store.read_runs(uid, run.base_offset, max_records=3, max_bytes=1 << 20)
+        else:
+            found = [read.data for read in store.read_runs(uid, run.base_offset, max_records=3, max_bytes=1 << 20)]
+            assert found and found == [one.data for one in applied.runs[uid][run.base_offset :][: len(found)]]
 
 
 def test_a_standalone_node_keeps_sealing_and_finds_the_unaffected_runs() -> None:
