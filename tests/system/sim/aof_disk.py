@@ -142,17 +142,13 @@ class AofDisk:
         self.switch.countdown = kill_after
         try:
             self._alive(self._open)
-        except Crash:
-            self._store = None  # the pending write belongs to the previous process and must not be resumed
-            raise
         except CorruptLog as damage:
             assert self.may_refuse, ("S-1: a crash alone made the log unreadable", self.name, damage)
             raise Refused(str(damage)) from damage
-        except StorageFull as full:
-            raise Crash from full
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
+        except (Crash, StorageFull, OSError) as error:
+            if not isinstance(error, Crash | StorageFull) and error.errno != errno.ENOSPC:
                 raise
+            self._store = None  # the pending write belongs to the previous process and must not be resumed
             raise Crash from error
         self.switch.countdown = -1
         if self._writing is not None and self._writing.repaired and not self.index.damaged:
