@@ -54,7 +54,7 @@ async def measure(directory, megabytes):
         partition = leader.node.broker.state.catalogue.by_name["t"].partitions[0]
         target = f"/broker/topics/t/0/records?offset={offset}&limit=1&encoding=b64"
         expected = (await cluster.followers[0].get(f"{target}&consistency=local"))["messages"]
-        segment, entry = next(_runs_from(store._views.current, partition.uid, offset))
+        segment, entry = next(_runs_from(store._views.current, partition.uid, offset, print))
         with (Path(leader.node.config.storage.data_dir) / "log" / segment.name).open("r+b") as file:
             file.seek(entry.position + entry.length // 2)
             byte = file.read(1)[0]

@@ -45,8 +45,8 @@ def rotten(incarnation: int = 0) -> tuple[RecordingFiles, AofLogStore, Applied]:
     return files, store, applied
 
 
-@pytest.mark.parametrize("damaged", [{1}, {2}, {3}, {4}, {5}, {2, 3}, {1, 3, 5}], ids=str)
-def test_a_damaged_directory_hides_only_the_records_of_its_own_segment(damaged: set[int]) -> None:
+def with_damaged_directories(damaged: set[int]) -> tuple[AofLogStore, Applied]:
+    """Return a store with five sealed segments of 250 entries each."""
     files = RecordingFiles()
     store = open_store(files, 0)
     applied = replay(store, fill(store, 1251))
@@ -55,7 +55,30 @@ def test_a_damaged_directory_hides_only_the_records_of_its_own_segment(damaged: 
     store.close()
     for path in map(segment, damaged):
         damage(files, path, Trailer.decode(files.tree()[path][-TRAILER_BYTES:]).parts[DIRECTORY].position + 30)
-    store = open_store(files, 0)
+    return open_store(files, 0), applied
+
+
+@pytest.mark.parametrize("method", ["find_run", "read_runs"])
+def test_a_search_that_gets_past_a_damaged_directory_reports_it(method: str) -> None:
+    store, applied = with_damaged_directories({3})
+    ((uid, run),) = applied.by_index[1]
+    limits = {"max_records": 1, "max_bytes": 1} if method == "read_runs" else {}
+    assert not store.known_damage.files
+    assert getattr(store, method)(uid, run.base_offset, **limits)
+    assert set(store.known_damage.segments()) == {3}
+
+
+def test_a_read_that_is_shortened_by_damage_reports_it() -> None:
+    store, applied = with_damaged_directories({4})
+    ((uid, run),) = applied.by_index[1]
+    assert store.find_run(uid, run.base_offset) and not store.known_damage.files
+    assert store.read_runs(uid, run.base_offset, max_records=2000, max_bytes=1 << 20)
+    assert set(store.known_damage.segments()) == {4}
+
+
+@pytest.mark.parametrize("damaged", [{1}, {2}, {3}, {4}, {5}, {2, 3}, {1, 3, 5}], ids=str)
+def test_a_damaged_directory_hides_only_the_records_of_its_own_segment(damaged: set[int]) -> None:
+    store, applied = with_damaged_directories(damaged)
     for index in range(1, 1251):
         ((uid, run),) = applied.by_index[index]
         if (index - 1) // 250 + 1 in damaged:
