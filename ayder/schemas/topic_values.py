@@ -31,6 +31,7 @@ from ayder.schemas.version_codecs import VersionCodecs
 
 _MAX_SCHEMA_IDS: Final = 64
 _MAX_CHARACTERS: Final = 16 << 20
+_MAX_INLINE_CHARACTERS: Final = 1 << 20
 _LONG_NAME_CHARACTERS: Final = 250
 """With shorter names, the codecs' limits on the number of values keep a decoded value below ``_MAX_CHARACTERS``."""
 _NAME_DELIMITERS: Final = re.compile('[";]')
@@ -134,6 +135,7 @@ class TopicValues:
         """The codec for the records of ``_period``."""
         self._by_id: dict[int, Codec | None] = {}
         self._encode: Callable[[object], bytes] = _to_json
+        self._has_long_names = False
 
     @property
     def has_schema(self) -> bool:
@@ -152,17 +154,24 @@ class TopicValues:
         reason = ""
         if self._codec is not None:
             try:
-                return await decode_any_size(self._codec, value, self._encode)
+                return await self._convert(self._codec, value)
             except Undecodable as error:
                 reason = str(error)
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
             try:
-                return await decode_any_size(framed, value, self._encode)
+                return await self._convert(framed, value)
             except Undecodable as error:
                 reason = reason or str(error)
         if len(value) > LARGE_VALUE_BYTES:
             return await in_worker(partial(_plain_json, value, reason))
         return _plain_json(value, reason)
+
+    async def _convert(self, codec: Codec, value: bytes) -> bytes:
+        if not self._has_long_names:
+            return await decode_any_size(codec, value, self._encode)
+        text = await decode_any_size(codec, value, _encode_if_small)
+        # A large value is decoded again, so that it takes no memory while it waits for the thread.
+        return text if text is not None else await in_worker(lambda: _encode(codec.decode(value)))
 
     async def _codec_at(self, versions: VersionCodecs, log_time_ms: int) -> Codec | None:
         try:
@@ -191,8 +200,8 @@ class TopicValues:
     def _choose_encoder(self, schema_text: str) -> None:
         """Switch to a slower JSON encoder if the values of this schema need it."""
         if max(map(len, _NAME_DELIMITERS.split(schema_text))) > _LONG_NAME_CHARACTERS:
-            self._encode = _encode_within_limit
-        elif self._encode is _to_json and ('"float"' in schema_text or '"double"' in schema_text):
+            self._has_long_names = True
+        elif '"float"' in schema_text or '"double"' in schema_text:
             self._encode = _encode
 
 
@@ -211,8 +220,11 @@ def _with_json_numbers(value: object) -> object:
     return json_number(value) if isinstance(value, float) else value
 
 
-def _encode_within_limit(value: object) -> bytes:
-    """Encode a value whose schema has long names. JSON repeats them in every item, so a small payload could take gigabytes."""
+def _encode_if_small(value: object) -> bytes | None:
+    """Encode a value whose schema has long names, or return ``None`` if that needs a thread. Raises ``Undecodable``.
+
+    JSON repeats the names in every item, so a small payload could take gigabytes.
+    """
     characters, pending = 0, [value]
     while pending:
         item = pending.pop()
@@ -222,7 +234,7 @@ def _encode_within_limit(value: object) -> bytes:
             pending += [*item, *item.values()] if isinstance(item, dict) else item
     if characters > _MAX_CHARACTERS:
         raise Undecodable(f"the decoded value has more than {_MAX_CHARACTERS} characters")
-    return _encode(value)
+    return _encode(value) if characters <= _MAX_INLINE_CHARACTERS else None
 
 
 def _plain_json(value: bytes, reason: str) -> bytes:

@@ -6,11 +6,14 @@ import base64
 import datetime
 import io
 import json
+import threading
 from decimal import Decimal
 
 import fastavro
 import pytest
 
+from ayder.http.handlers import schema_values
+from ayder.schemas import topic_values
 from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.avro.encoder import encode_avro
 from ayder.schemas.errors import Undecodable
@@ -152,3 +155,24 @@ async def test_decoded_values_count_against_the_body_budget(virtual_time):
         budget.add(-taken)
         await client.post("/broker/topics/t/decode", body)
         assert budget.held == 0
+
+
+@pytest.mark.parametrize(("items", "is_large"), [(10, False), (1000, True)])
+async def test_the_decoded_size_decides_whether_a_value_is_encoded_in_a_thread(items, is_large, monkeypatch, virtual_time):
+    loop_thread, in_thread = threading.get_ident(), []
+    for module in (topic_values, schema_values):
+
+        def spy(value, encode=module._encode):
+            in_thread.append(threading.get_ident() != loop_thread)
+            return encode(value)
+
+        monkeypatch.setattr(module, "_encode", spy)
+    name = "n" * 1500
+    schema, value, stored = {"type": "array", "items": record("Item", **{name: "int"})}, [{name: 1}] * items, io.BytesIO()
+    fastavro.schemaless_writer(stored, schema, value)
+    async with running() as client:
+        await client.call("PUT", "/schemas/long", {"type": "avro", "schema": json.dumps(schema)}, ok=200)
+        await client.post("/broker/topics", {"name": "t", "schema": {"name": "long", "encoding": "binary"}})
+        response = await client.post("/broker/topics/t/decode", {"values_b64": [base64.b64encode(stored.getvalue()).decode()]})
+    assert [json.loads(outcome["json"]) for outcome in response["values"]] == [value]
+    assert in_thread == [is_large, is_large]
