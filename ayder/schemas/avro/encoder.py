@@ -195,10 +195,15 @@ class AvroEncoder:
                 raise _AmbiguousUnion(f'the value fits both {names}; write it as {{"TYPE": value}}', path)
 
     def _in_branch(self, branches: list[Any], index: int, inner: _Encoded) -> _Encoded:
-        rivals = _KINDS_BY_JSON_TYPE.get(type(inner.json), ()) + (("float", "double") if inner.json in _NOT_FINITE else ())
+        rivals = _KINDS_BY_JSON_TYPE.get(_json_type(inner.json), ()) + (("float", "double") if inner.json in _NOT_FINITE else ())
         has_rival = any(kind_of(resolved(branch, self._definitions)) in rivals for branch in branches[:index])
         needs_name = has_rival or _named_branches(branches, inner.json)
         return _Encoded(zigzag(index) + inner.binary, {branch_name(branches[index]): inner.json} if needs_name else inner.json)
+
+
+def _json_type(value: Any) -> type:
+    """Return the type that a value has when it is read back from JSON. ``Decimal("1.5e1")`` is written as ``15``."""
+    return int if isinstance(value, Decimal) and value.as_tuple().exponent == 0 else type(value)
 
 
 def _named_branches(branches: list[Any], value: Any) -> list[tuple[int, Any]]:
