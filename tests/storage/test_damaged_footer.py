@@ -45,27 +45,42 @@ def rotten(incarnation: int = 0) -> tuple[RecordingFiles, AofLogStore, Applied]:
     return files, store, applied
 
 
-def with_damaged_directories(damaged: set[int]) -> tuple[AofLogStore, Applied]:
+def with_damaged_directories(damaged: set[int], incarnation: int = 0) -> tuple[AofLogStore, Applied]:
     """Return a store with five sealed segments of 250 entries each."""
     files = RecordingFiles()
-    store = open_store(files, 0)
+    store = open_store(files, incarnation)
+    if incarnation:
+        store.mark_repaired()
     applied = replay(store, fill(store, 1251))
     for number in range(1, 6):
         store.seal(number, applied.ends_at[250 * number])
     store.close()
     for path in map(segment, damaged):
         damage(files, path, Trailer.decode(files.tree()[path][-TRAILER_BYTES:]).parts[DIRECTORY].position + 30)
-    return open_store(files, 0), applied
+    return open_store(files, incarnation), applied
 
 
 @pytest.mark.parametrize("method", ["find_run", "read_runs"])
-def test_a_search_that_gets_past_a_damaged_directory_reports_it(method: str) -> None:
-    store, applied = with_damaged_directories({3})
-    ((uid, run),) = applied.by_index[1]
+@pytest.mark.parametrize(("damaged", "index"), [({3}, 1), ({1, 3}, 300), ({1, 2, 3}, 1100)], ids=str)
+def test_a_search_that_gets_past_damaged_directories_reports_each(method: str, damaged: set[int], index: int) -> None:
+    store, applied = with_damaged_directories(damaged)
+    ((uid, run),) = applied.by_index[index]
     limits = {"max_records": 1, "max_bytes": 1} if method == "read_runs" else {}
     assert not store.known_damage.files
     assert getattr(store, method)(uid, run.base_offset, **limits)
+    assert set(store.known_damage.segments()) == damaged
+
+
+@pytest.mark.parametrize("repairable", [True, False])
+def test_a_member_whose_search_gets_past_damage_is_told_to_exit_unless_peers_can_repair_it(repairable: bool) -> None:
+    store, applied = with_damaged_directories({3}, incarnation=5)
+    told: list[bool] = []
+    store.on_rot(lambda: told.append(True))
+    store.repair_when(lambda _segment: repairable)
+    ((uid, run),) = applied.by_index[1]
+    assert store.find_run(uid, run.base_offset)
     assert set(store.known_damage.segments()) == {3}
+    assert told == ([] if repairable else [True])
 
 
 def test_a_read_that_is_shortened_by_damage_reports_it() -> None:
