@@ -32,6 +32,8 @@ from tests.system.limits.measured_node import address_of
 from tests.system.limits.runner import SETTINGS
 
 MAX_STEP_S = 0.1
+REFERENCE_ITERATIONS_PER_S = 12_000_000
+"""The limits on steps are for a CPU that runs the loop in ``_slowdown`` at this rate. They grow in proportion on a slower one."""
 MAX_FACTOR = 20
 AT_ONCE = 8
 SHARED_BUDGET = 192 * MIB
@@ -126,7 +128,11 @@ class CostRunner:
             f"{copies} x {sample.label}: {sample.size // KIB} KiB, {statuses}, {cost.memory // MIB} MiB of {allowed // MIB}, "
             f"step of {cost.step_s * 1000:.0f} ms in {cost.task.rpartition('.')[2]}"
         )
-        is_too_costly = cost.memory > allowed or cost.step_s > _limit(sample, MAX_STEP_S, LONGER_STEPS_S) or 500 in statuses
+        max_step_s = _limit(sample, MAX_STEP_S, LONGER_STEPS_S)
+        if cost.step_s > max_step_s:
+            max_step_s *= _slowdown()
+            summary += f" (limit on this CPU: {max_step_s * 1000:.0f} ms)"
+        is_too_costly = cost.memory > allowed or cost.step_s > max_step_s or 500 in statuses
         print("TOO COSTLY" if is_too_costly else "ok", summary, flush=True)
         if is_too_costly:
             self.findings.append(summary)
@@ -187,6 +193,13 @@ class CostRunner:
 
 def _limit(sample: Sample, usual: float, exceptions: dict[str, float]) -> float:
     return max([usual, *(limit for part, limit in exceptions.items() if part in sample.label)])
+
+
+def _slowdown() -> float:
+    """Return how many times slower than the reference this CPU is now, or 1. A virtual machine's speed changes during a run."""
+    iterations, started = 1_000_000, time.thread_time()
+    sum(number * number for number in range(iterations))
+    return max(1.0, (time.thread_time() - started) * REFERENCE_ITERATIONS_PER_S / iterations)
 
 
 def variants(case: Case) -> list[dict]:

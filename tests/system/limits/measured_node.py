@@ -1,7 +1,7 @@
 """Run ``ayder serve`` in a process that measures itself. Linux only.
 
-Each connection to the process's abstract socket gets the costs since the previous connection, as JSON. Neither depends on the
-load of the machine: a step is measured in CPU time of the event loop's thread, and memory as the growth of the resident set.
+Each connection to the process's abstract socket gets the costs since the previous connection, as JSON. Neither includes other
+processes' work: a step is measured in CPU time of the event loop's thread, and memory as the growth of the resident set.
 """
 
 import ctypes
