@@ -7,8 +7,12 @@ One *iteration* of the poller runs the callbacks of all readable descriptors. It
 asked for that with ``end_iteration``. This lets all records that were received in one iteration be written together. Calling
 ``end_iteration`` between iterations schedules a new one.
 
-Invariants: every readable descriptor is served once before any is served again; an iteration runs at most
-``MAX_CALLBACKS_PER_ITERATION`` callbacks, and other tasks run after at most ``_MAX_CONSECUTIVE_ITERATIONS`` iterations.
+Hundreds of requests that take a few milliseconds each would together delay Raft's heartbeats until the leader is replaced. When
+the poller has run for ``TIME_SLICE_NS``, it therefore postpones the remaining clients, finishes the iteration and lets other
+tasks run. Those clients are the first in the next iteration. Peers and the log writer are never postponed.
+
+Invariants: descriptors are polled in rotation, and clients are served in the order of polling; one poll returns at most
+``MAX_CALLBACKS_PER_ITERATION`` descriptors, and other tasks run after at most ``_MAX_CONSECUTIVE_ITERATIONS`` iterations.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ import select
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from time import monotonic_ns
 from typing import Final
 
 import trio
@@ -25,6 +30,7 @@ from ayder.runtime import platform
 
 MAX_CALLBACKS_PER_ITERATION: Final = 256
 _MAX_CONSECUTIVE_ITERATIONS: Final = 8
+TIME_SLICE_NS: Final = 25_000_000
 _FD_SETSIZE: Final = 1024
 """``select`` accepts only descriptors below this number. The poller uses ``select`` for waits under a millisecond."""
 
@@ -51,6 +57,9 @@ class Poller:
         self._end_callbacks: list[Callable[[], None]] = []
         """One-time callbacks for the end of the current iteration."""
         self._callbacks: dict[int, Callable[[], None]] = {}
+        self._clients: set[int] = set()
+        self._postponed: dict[int, int] = {}
+        """The poll events of the clients that still await their callback, oldest first. Their descriptors remain readable."""
         self._is_serving = False
         self._is_end_wanted = False
         self._end_requested = trio.lowlevel.ParkingLot()
@@ -79,6 +88,11 @@ class Poller:
             self._poll_set.register(descriptor, platform.READABLE)
             self._callbacks[descriptor] = read
 
+    def watch_client(self, descriptor: int, read: Callable[[], None]) -> None:
+        """Like ``watch``, but ``read`` is postponed when the poller has used up its time slice."""
+        self.watch(descriptor, read)
+        self._clients.add(descriptor)
+
     def watch_or_close(self, descriptor: int, read: Callable[[], None], close: Callable[[], None]) -> None:
         """Like ``watch``, but if ``read`` raises, pass the exception to ``report`` and call ``close``, which must unregister."""
         self.watch(descriptor, partial(self._read_or_close, read, close))
@@ -101,6 +115,8 @@ class Poller:
         if not self._poll_set.closed:
             self._poll_set.unregister(descriptor)
             del self._callbacks[descriptor]
+            self._clients.discard(descriptor)
+            self._postponed.pop(descriptor, None)
 
     def end_iteration(self) -> None:
         """Request a call of ``iteration_ended`` at the end of the current iteration, scheduling one if none is running."""
@@ -137,22 +153,29 @@ class Poller:
 
     def _serve(self) -> None:
         """Run one iteration, and more while work is pending or imminent, which is faster than returning to Trio in between."""
+        deadline_ns = monotonic_ns() + TIME_SLICE_NS
         for _ in range(_MAX_CONSECUTIVE_ITERATIONS):
-            self._run_iteration()
+            self._run_iteration(deadline_ns)
+            if monotonic_ns() > deadline_ns:
+                break
             has_more = self._wait_s > 0 and bool(select.select(self._descriptors, (), (), self._wait_s)[0])
             if not has_more and not self._is_end_wanted:
                 return
         if self._is_end_wanted:
             self._end_requested.unpark_all()
 
-    def _run_iteration(self) -> None:
+    def _run_iteration(self, deadline_ns: int) -> None:
         callbacks = self._callbacks
         readable = self._poll_set.poll(0, MAX_CALLBACKS_PER_ITERATION)
+        if self._postponed:
+            readable = list((self._postponed | dict(readable)).items())
+            self._postponed.clear()
         self._is_serving = True
         try:
-            for descriptor, _ in readable:
-                read = callbacks.get(descriptor)
-                if read is not None:  # an earlier callback in this iteration may have unregistered it
+            for descriptor, events in readable:
+                if monotonic_ns() > deadline_ns and descriptor in self._clients:
+                    self._postponed[descriptor] = events
+                elif (read := callbacks.get(descriptor)) is not None:  # an earlier callback may have unregistered it
                     read()
             if self._is_end_wanted:
                 self._is_end_wanted = False

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import errno
+import random
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
+from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -50,6 +53,72 @@ async def test_every_socket_is_served_before_any_is_served_twice_and_other_tasks
     assert {number for number, _ in served[: len(pairs)]} == set(range(len(pairs)))
     busiest = max(sum(turn == one for _, turn in served) for one in range(turns + 1))
     assert busiest <= 2 * 8, "another task had its turn in between"
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The poller's clock, which only the test advances."""
+    clock = SimpleNamespace(ns=0)
+    monkeypatch.setattr(poller, "monotonic_ns", lambda: clock.ns)
+    return clock
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_slow_clients_take_turns_and_delay_neither_peers_nor_tasks(pairs, clock, seed):
+    readiness, rng, served, peer_times, task_times = Poller(), random.Random(seed), [], [0], [0]
+    *clients, (peer, other_node) = pairs
+    max_cost_ns = poller.TIME_SLICE_NS * (seed + 1) // 3
+
+    def read(ours):
+        served.append(ours)
+        ours.recv(1)
+        clock.ns += rng.randrange(max_cost_ns)
+        readiness.end_iteration()
+
+    for ours, theirs in clients:
+        readiness.watch_client(ours.fileno(), partial(read, ours))
+        theirs.send(b"abc")
+    readiness.watch(peer.fileno(), lambda: peer_times.append(clock.ns))
+    other_node.send(b"never read")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readiness.run)
+        while len(served) < 3 * len(clients):
+            await trio.lowlevel.checkpoint()
+            task_times.append(clock.ns)
+        nursery.cancel_scope.cancel()
+    assert len(set(served[: len(clients)])) == len(clients)
+    for ours, _ in clients:  # the few that share a time slice may swap places
+        turns = [at for at, one in enumerate(served) if one is ours]
+        assert [later - earlier for earlier, later in pairwise(turns)] == pytest.approx([len(clients)] * 2, rel=0.1)
+    # The poller has two tasks, and Trio may run both before this one in one batch and after it in the next.
+    for times, steps in [(peer_times, 2), (task_times, 4)]:
+        assert max(later - earlier for earlier, later in pairwise(times)) <= steps * (poller.TIME_SLICE_NS + max_cost_ns)
+
+
+async def test_a_descriptor_that_is_reused_does_not_inherit_a_postponed_call(pairs, clock):
+    readiness, served = Poller(), []
+    (slow, _), (postponed, _) = pairs[:2]
+
+    def read_slowly():
+        served.append(slow.recv(1))
+        clock.ns += 2 * poller.TIME_SLICE_NS
+        if len(served) == 1:
+            readiness.call_at_end(reuse)
+
+    def reuse():
+        postponed.recv(1)
+        readiness.forget(postponed.fileno())
+        readiness.watch(postponed.fileno(), lambda: served.append("new"))
+
+    readiness.watch_client(slow.fileno(), read_slowly)
+    readiness.watch_client(postponed.fileno(), lambda: served.append("old"))
+    pairs[0][1].send(b"ab")
+    pairs[1][1].send(b"x")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readiness.run)
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    assert served == [b"a", b"b"]
 
 
 async def test_no_callback_runs_after_forget_or_after_cancellation(
