@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
@@ -93,6 +94,29 @@ async def test_slow_clients_take_turns_and_delay_neither_peers_nor_tasks(pairs, 
     # The poller has two tasks, and Trio may run both before this one in one batch and after it in the next.
     for times, steps in [(peer_times, 2), (task_times, 4)]:
         assert max(later - earlier for earlier, later in pairwise(times)) <= steps * (poller.TIME_SLICE_NS + max_cost_ns)
+
+
+async def test_a_burst_of_slow_http_requests_is_spread_over_iterations(clock):
+    iterations = []
+
+    class Slow(Toy):
+        def respond(self, request):
+            clock.ns += poller.TIME_SLICE_NS * 2 // 3
+            server.state.poller.end_iteration()
+            return super().respond(request)
+
+    application = Slow()
+    async with serving(application) as server, AsyncExitStack() as stack:
+        streams = [await stack.enter_async_context(await connect(server)) for _ in range(10)]
+        for stream in streams:  # a response shows that the server has registered the connection
+            await stream.send_all(GET)
+            await read_some(stream, 1)
+        application.seen.clear()
+        server.state.poller.iteration_ended = lambda: iterations.append(len(application.seen))
+        for stream in streams:
+            os.write(stream.socket.fileno(), GET)  # without letting the server run
+        assert [(await read_some(stream, 1))[0].status for stream in streams] == [200] * 10
+    assert iterations[-1] == 10 and max(later - earlier for earlier, later in pairwise([0, *iterations])) <= 2
 
 
 async def test_a_descriptor_that_is_reused_does_not_inherit_a_postponed_call(pairs, clock):
