@@ -57,12 +57,17 @@ class Poller:
         self._end_callbacks: list[Callable[[], None]] = []
         """One-time callbacks for the end of the current iteration."""
         self._callbacks: dict[int, Callable[[], None]] = {}
+        self._slice_ends_ns = 0
         self._clients: set[int] = set()
         self._postponed: dict[int, int] = {}
         """The poll events of the clients that still await their callback, oldest first. Their descriptors remain readable."""
         self._is_serving = False
         self._is_end_wanted = False
         self._end_requested = trio.lowlevel.ParkingLot()
+
+    def is_slice_over(self) -> bool:
+        """Return whether a callback that serves several clients should postpone the remaining ones."""
+        return monotonic_ns() > self._slice_ends_ns
 
     def wait_for_more(self, seconds: float) -> None:
         """After each iteration, block for up to ``seconds`` waiting for more input before yielding to other tasks.
@@ -153,10 +158,10 @@ class Poller:
 
     def _serve(self) -> None:
         """Run one iteration, and more while work is pending or imminent, which is faster than returning to Trio in between."""
-        deadline_ns = monotonic_ns() + TIME_SLICE_NS
+        self._slice_ends_ns = monotonic_ns() + TIME_SLICE_NS
         for _ in range(_MAX_CONSECUTIVE_ITERATIONS):
-            self._run_iteration(deadline_ns)
-            if monotonic_ns() > deadline_ns:
+            self._run_iteration()
+            if self.is_slice_over():
                 break
             has_more = self._wait_s > 0 and bool(select.select(self._descriptors, (), (), self._wait_s)[0])
             if not has_more and not self._is_end_wanted:
@@ -164,7 +169,7 @@ class Poller:
         if self._is_end_wanted:
             self._end_requested.unpark_all()
 
-    def _run_iteration(self, deadline_ns: int) -> None:
+    def _run_iteration(self) -> None:
         callbacks = self._callbacks
         readable = self._poll_set.poll(0, MAX_CALLBACKS_PER_ITERATION)
         if self._postponed:
@@ -173,7 +178,7 @@ class Poller:
         self._is_serving = True
         try:
             for descriptor, events in readable:
-                if monotonic_ns() > deadline_ns and descriptor in self._clients:
+                if self.is_slice_over() and descriptor in self._clients:
                     self._postponed[descriptor] = events
                 elif (read := callbacks.get(descriptor)) is not None:  # an earlier callback may have unregistered it
                     read()

@@ -147,10 +147,10 @@ def main() -> int:
     trio.run = instrumented  # type: ignore[assignment]
     serve_sockets = Poller._run_iteration
 
-    def measured(poller: Poller, deadline_ns: int) -> None:
+    def measured(poller: Poller) -> None:
         """Time the poller's own iterations, which run outside Trio's scheduler."""
         turns.after_io_wait(0)
-        serve_sockets(poller, deadline_ns)
+        serve_sockets(poller)
         turns.before_io_wait(0)
         turns.after_io_wait(0)
 

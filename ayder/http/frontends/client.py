@@ -143,7 +143,7 @@ class Client:
     # -- input ----------------------------------------------------------------------------------------------------
     def _watch(self, is_wanted: bool) -> None:
         if is_wanted and not self._is_watched:
-            self._services.poller.watch(self._tcp.fileno(), self._read)
+            self._services.poller.watch_client(self._tcp.fileno(), self._read)
         elif self._is_watched and not is_wanted:
             self._services.poller.forget(self._tcp.fileno())
         self._is_watched = is_wanted

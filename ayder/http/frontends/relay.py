@@ -2,6 +2,9 @@
 
 A connection's *window* is the amount of output that the node may still send before the frontend confirms writing it. Each
 ``Output`` message says whether the connection is between requests, which is when the frontend may handle the next one itself.
+
+One read from a frontend can hold the input of hundreds of connections. Those that do not fit into the poller's time slice are
+postponed, while the frontend's other messages are still handled, so that it does not appear to hang.
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ class Relay:
         """The connections with output or a new state to send at the next flush. ``queued_bytes`` is their total output."""
         self.queued_bytes = 0
         self._numbers = count()
+        self._postponed: dict[_Transport, None] = {}
+        """The connections whose input waits for a later time slice, oldest first."""
 
     async def serve(self, sock: socket.socket, peer: str) -> None:
         """Pass a client to the frontend, and wait until the frontend has closed it or has exited.
@@ -57,6 +62,26 @@ class Relay:
             transport.receive(message)
         if self.queued_bytes >= _FLUSH_BYTES:
             self.channel.flush()
+
+    def deliver_in_turn(self, transport: _Transport) -> None:
+        """Pass a connection its input now, unless the poller's time slice is over or other connections are waiting."""
+        if self._postponed:
+            self._postponed[transport] = None
+        elif self.server.poller.is_slice_over():
+            self._postponed[transport] = None
+            self.server.poller.call_at_end(self._deliver_postponed)
+        else:
+            transport.deliver()
+
+    def _deliver_postponed(self) -> None:
+        """Serve at least one connection, even if other frontends have used up the time slice."""
+        while self._postponed:
+            transport = next(iter(self._postponed))
+            del self._postponed[transport]
+            transport.deliver()
+            if self._postponed and self.server.poller.is_slice_over():
+                self.server.poller.call_at_end(self._deliver_postponed)
+                return
 
     def open_request(self, request: Request) -> int | Response:
         """Count a relayed produce request, and let the application check the head of any request."""
@@ -91,7 +116,7 @@ class _Transport:
             if message.starts_relay:  # the frontend took back any empty line, and sends it again if no request has followed it
                 self.connection.after_blank_line = False
             self._input.append(message.data)
-            self._deliver()
+            self._relay.deliver_in_turn(self)
         elif isinstance(message, wire.Closed):
             self.is_over.set()
             self.connection.lost()
@@ -99,7 +124,7 @@ class _Transport:
             self._window_bytes += message.size_bytes
             self._window_waiters.unpark_all()
 
-    def _deliver(self) -> None:
+    def deliver(self) -> None:
         """Pass the waiting input to the connection, for as long as it is not paused."""
         connection, waiting = self.connection, self._input
         try:
@@ -157,7 +182,7 @@ class _Transport:
 
     def reading_changed(self) -> None:
         if self._input or self.connection.is_between_requests != self._was_between_requests:
-            self._relay.server.poller.call_at_end(self._deliver)
+            self._relay.server.poller.call_at_end(self.deliver)
 
     def shutdown_writing(self) -> None:
         self._ending = "shutdown"
