@@ -59,7 +59,7 @@ SHARED_PARTITION = {
     "keys are ignored": in_shared_partition("_enqueue", lambda _real: lambda self, _key, _offset: True),
     "the next of a key is forgotten": in_shared_partition("_dequeue", lambda _real: lambda self, _key, _offset: None),
     "a record is reserved twice": in_shared_partition(
-        "_make_ready", lambda real: lambda self, first, count: (self._reserved.clear(), real(self, first, count))[1]
+        "_make_ready", lambda real: lambda self, *span: (self._unreserve(list(self._reserved)), real(self, *span))[1]
     ),
     "waiting records are lost": in_shared_partition("waits", lambda _real: lambda self, _first, _count, _until: None),
     "a new leader skips its scan": in_shared_partition(

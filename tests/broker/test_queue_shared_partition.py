@@ -23,6 +23,23 @@ def small_row_groups() -> Any:
 TestSharedPartition = SharedPartitionMachine.TestCase
 
 
+@pytest.mark.parametrize("late", ["nack", "extend"])
+@pytest.mark.parametrize("offset", range(1, 5))
+@pytest.mark.parametrize("limit", [1, 2, 5])
+def test_a_ready_record_that_its_late_worker_postpones_is_selected_once(late, offset, limit):
+    ledger = InFlightRecords(0)
+    shared = SharedPartition(ledger, 0, lambda: None)
+    ledger.add(5, 50, 1, None)
+    assert shared.available_range(60, 1) == (0, 1)
+    if late == "nack":
+        ledger.release(offset, 80)
+    else:
+        ledger.extend(offset, 1, 80)
+    shared.put_back(*shared.available_range(100, limit))
+    ranges = iter(lambda: shared.available_range(100, limit), None)
+    assert sorted(one for first, count in ranges for one in range(first, first + count)) == [1, 2, 3, 4]
+
+
 def test_heap_entries_of_acknowledged_leases_are_dropped() -> None:
     ledger = InFlightRecords(0)
     shared = SharedPartition(ledger, 0, lambda: None)

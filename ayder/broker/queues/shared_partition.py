@@ -120,6 +120,8 @@ class SharedPartition:
         """Ranges that are available now, as (first offset, count)."""
         self._reserved: set[int] = set()
         """Offsets that are in ``_ready`` or in a lease that has not been applied yet."""
+        self._selected: set[int] = set()
+        """Offsets in such a lease. They may also be in ``_ready``, which gets a record twice if its worker nacks it late."""
         self._heads: dict[int, int] = {}
         """Offset of the first unacknowledged record of each key. Keys are represented by their ``key_hash``."""
         self._tails: dict[int, int] = {}
@@ -158,7 +160,7 @@ class SharedPartition:
     # -- Watcher --------------------------------------------------------------------------------------------------
     def waits(self, first: int, count: int, until_ms: int) -> None:
         if self._reserved:
-            self._reserved.difference_update(range(first, first + count))
+            self._unreserve(range(first, first + count))
         self._push(until_ms, first, count, requeue=False)
         if len(self._heap) > 4 * self.records.size + _HEAP_SLACK:
             self._rebuild_heap()
@@ -171,11 +173,15 @@ class SharedPartition:
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
         if self._reserved:
-            self._reserved.difference_update(offsets)
+            self._unreserve(offsets)
         if keys is not None:
             for offset, key in zip(offsets, keys, strict=True):
                 if key:
                     self._dequeue(key, offset)
+
+    def _unreserve(self, offsets: Sequence[int]) -> None:
+        self._reserved.difference_update(offsets)
+        self._selected.difference_update(offsets)
 
     # -- keys -----------------------------------------------------------------------------------------------------
     def _enqueue(self, key: int, offset: int) -> bool:
@@ -240,11 +246,23 @@ class SharedPartition:
                 return None
             first, count = self._ready.popleft()
             for begin, length, until_ms in self._runs(first, count, now_ms):
-                if not until_ms:  # otherwise the lease was extended in the meantime
-                    taken = min(length, limit)
-                    if begin + taken < first + count:
-                        self._ready.appendleft((begin + taken, first + count - begin - taken))
-                    return begin, taken
+                # ``until_ms`` is set if the lease was extended in the meantime.
+                if not until_ms and (taken := self._select(begin, begin + length, limit)):
+                    if taken.stop < first + count:
+                        self._ready.appendleft((taken.stop, first + count - taken.stop))
+                    return taken.start, len(taken)
+
+    def _select(self, start: int, end: int, limit: int) -> range:
+        """Select the first consecutive offsets of a range that no other worker has selected, up to ``limit``."""
+        while start < end and start in self._selected:
+            start += 1
+        stop, end = start, min(end, start + limit)
+        while stop < end and stop not in self._selected:
+            stop += 1
+        offsets = range(start, stop)
+        self._reserved.update(offsets)
+        self._selected.update(offsets)
+        return offsets
 
     def _find_due(self, now_ms: int, limit: int) -> None:
         """Move about ``limit`` due records to ``_ready``. After a long idle period, a million may be due."""
@@ -286,6 +304,7 @@ class SharedPartition:
 
     def put_back(self, first: int, count: int) -> None:
         """Put back records that were taken with ``available_range`` but not leased."""
+        self._selected.difference_update(range(first, first + count))
         self._ready.appendleft((first, count))
 
     def _comes_first(self, key: int, offset: int) -> bool:
