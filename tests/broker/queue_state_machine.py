@@ -121,6 +121,12 @@ class QueueStateMachine(RuleBasedStateMachine):
         reason = b"attempt at %d" % self.now if kind == QueueOpKind.NOTE_FAILURE else b""
         self.ops(QueueOp(kind, 0, first + skipped, count - skipped, lease, ms, data=reason))
 
+    @rule()
+    def nack_with_backoff(self) -> None:
+        """This is how most jobs fail, but ``settle`` rarely draws it with a valid lease."""
+        for first, count, lease in self.leases[-1:]:
+            self.ops(QueueOp(QueueOpKind.NACK, 0, first, count, lease, BACKOFF_MS))
+
     @rule(kind=st.sampled_from([QueueOpKind.CANCEL, QueueOpKind.RUN_NOW]), distance=st.integers(-3, 4), count=st.integers(1, 2))
     def control(self, kind: QueueOpKind, distance: int, count: int) -> None:
         self.ops(QueueOp(kind, 0, max(0, self.model.frontier + distance), count, 0, 0))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -9,7 +11,7 @@ import pytest
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.state import in_flight as ledgers
 from ayder.broker.state.in_flight import InFlightRecords
-from tests.broker.shared_partition_machine import LEASE_MS, SharedPartitionMachine
+from tests.broker.shared_partition_machine import KEYS, LEASE_MS, SharedPartitionMachine
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -21,6 +23,28 @@ def small_row_groups() -> Any:
 
 
 TestSharedPartition = SharedPartitionMachine.TestCase
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+def test_long_histories_with_many_late_workers(keyed):
+    """Hypothesis rarely draws these. The machine asserts its rules at each step."""
+    rng = random.Random(0)
+    data = SimpleNamespace(draw=lambda _strategy: rng.choice(sorted(machine.held)))
+    weights = {
+        lambda: machine.produce(rng.choice(KEYS), rng.choice([0, 0, 30]), rng.randint(1, 3)): 4,
+        lambda: machine.ask(rng.choice([1, 1, 2, 5])): 9,
+        lambda: machine.apply(): 4,
+        lambda: machine.held and machine.settle(data, rng.choice(["ack", "nack", "nack", "extend"])): 9,
+        lambda: machine.wait(rng.choice([10, 60])): 6,
+        lambda: machine.another_leader(): 1,
+    }
+    for _ in range(150):
+        machine = SharedPartitionMachine()
+        machine.begin(keyed)
+        for step in rng.choices(list(weights), list(weights.values()), k=80):
+            step()
+        machine.teardown()
+        assert len(machine.done) == len(machine.records)
 
 
 @pytest.mark.parametrize("late", ["nack", "extend"])
