@@ -157,6 +157,11 @@ def write_receipts(partition: int, first: int, count: int, lease: int) -> list[b
     return [b"%016x%b" % (offset, tail) for offset in range(first, first + count)]
 
 
+def receipt_template(partition: int, lease: int) -> str:
+    """Return a string for which ``template % offset`` is that record's receipt."""
+    return f"%016x{partition << LEASE_BITS | lease:016x}"
+
+
 def read_receipts(receipts: Sequence[str]) -> list[ReceiptRange]:
     """Parse receipts into ranges, preserving their order.
 

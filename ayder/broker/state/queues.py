@@ -28,7 +28,7 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
+from ayder.broker.state.in_flight import ENDED, FINISHED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
@@ -461,6 +461,8 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
     if records.held(op.first, op.count, op.lease) and not (must_be_oldest and records.floor < op.first):
         _settle_held(queue, records, op, op.first, op.count, now_ms)
         return ()
+    if op.first + op.count <= records.floor:  # the usual case for a retry, which needs no lookups
+        return tuple([(offset, FINISHED) for offset in range(op.first, op.first + op.count)])
     rejected = []
     for offset in range(op.first, op.first + op.count):
         if reason := records.refusal(offset, op.lease):

@@ -13,6 +13,7 @@ from botocore.credentials import Credentials
 
 from tests.support.sqs import signed_headers
 from tests.system.limits.api import TYPED
+from tests.system.limits.cases_queues import QUEUE, RECEIPTS, leased
 from tests.system.limits.cases_webhooks import SECRET
 from tests.system.limits.generator import KIB, MIB, PRODUCE_BODY, Case, OneOf, Request, compact
 
@@ -208,3 +209,11 @@ def values_with_a_long_field_name(api, length):
 def decoded_filler(api, filler, size):
     value = b"\n" + FILLERS[filler](size - 1)
     return Request(f"/broker/topics/{api.shared_topic()}/decode", {"values_b64": [base64.b64encode(value).decode()]})
+
+
+@costly(*(f"POST {QUEUE}/{verb}" for verb in ("ack", "nack", "extend", "receive")), count=OneOf(2700, RECEIPTS))
+def stale_receipts(api, count):
+    """The response lists each one. The smaller body is just below the size that is decoded in a thread."""
+    (queue, held), verb = leased(api, count), api.route.rpartition("/")[2]
+    api.ok("POST", f"{queue}/ack", {"receipts": held})
+    return Request(f"{queue}/{verb}", {"ack" if verb == "receive" else "receipts": held}, beyond=True)

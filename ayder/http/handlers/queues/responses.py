@@ -25,7 +25,7 @@ from ayder.http.handlers.queues.encoding import with_receipts
 from ayder.http.messages import Deferred, Response, Work
 from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced, read_receipts, write_receipts
+from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced, read_receipts, receipt_template, write_receipts
 from ayder.model.records import partition_of
 
 Ranges = Sequence[tuple[int, int, int, int]]
@@ -184,13 +184,15 @@ class SettleResponse(PendingResponse):
 
 
 def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:
+    refused: list[dict[str, str]] = []
     if not any(outcomes):
-        return []
-    return [
-        refusal(partition, lease, *rejection)
-        for (partition, _, _, lease), outcome in zip(ranges, outcomes, strict=True)
-        for rejection in outcome or ()  # type: ignore[union-attr]
-    ]
+        return refused
+    for (partition, _, _, lease), outcome in zip(ranges, outcomes, strict=True):
+        if outcome and not isinstance(outcome, int):
+            # A retry can have 10,000 stale receipts, and calling ``refusal`` for each would block the event loop.
+            template = receipt_template(partition, lease)
+            refused += [{"receipt": template % offset, "reason": reason} for offset, reason in outcome]
+    return refused
 
 
 def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
@@ -210,7 +212,7 @@ def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
 
 
 def refusal(partition: int, lease: int, offset: int, reason: str) -> dict[str, str]:
-    return {"receipt": write_receipts(partition, offset, 1, lease)[0].decode(), "reason": reason}
+    return {"receipt": receipt_template(partition, lease) % offset, "reason": reason}
 
 
 def rejected_receipts(result: NackResult) -> list[dict[str, str]]:

@@ -47,6 +47,15 @@ async def test_shuffled_receipts_need_few_operations(monkeypatch, verb):
     assert len(counts) < 10
 
 
+async def test_a_retry_gets_all_its_receipts_back_without_a_lookup_for_each(monkeypatch):
+    async with running() as client:
+        receipts = await shuffled_receipts(client)
+        await client.post(f"{QUEUE}/ack", {"receipts": receipts})
+        monkeypatch.delattr(queues.InFlightRecords, "refusal")
+        response = await client.post(f"{QUEUE}/nack", {"receipts": receipts}, ok=409)
+    assert response["refused"] == [{"receipt": receipt, "reason": "finished"} for receipt in sorted(receipts)]
+
+
 async def test_a_queue_ordered_by_partition_keeps_the_order_of_receipts():
     async with running() as client:
         receipts = await shuffled_receipts(client, order="partition")
