@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterator, Sequence
+from itertools import groupby, repeat
 from typing import Final, NamedTuple
 
 import attrs
@@ -28,7 +29,7 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.in_flight import ENDED, FINISHED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
+from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
@@ -461,16 +462,29 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
     if records.held(op.first, op.count, op.lease) and not (must_be_oldest and records.floor < op.first):
         _settle_held(queue, records, op, op.first, op.count, now_ms)
         return ()
-    if op.first + op.count <= records.floor:  # the usual case for a retry, which needs no lookups
-        return tuple([(offset, FINISHED) for offset in range(op.first, op.first + op.count)])
+    if not in_order:
+        return _settle_unordered(queue, records, op, now_ms)
     rejected = []
-    for offset in range(op.first, op.first + op.count):
+    for offset in range(op.first, op.first + op.count):  # settling a record can change the outcome for the next
         if reason := records.refusal(offset, op.lease):
             rejected.append((offset, reason))
         elif must_be_oldest and records.floor < offset:
             rejected.append((offset, TOO_EARLY))
         else:
             _settle_held(queue, records, op, offset, 1, now_ms)
+    return tuple(rejected)
+
+
+def _settle_unordered(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
+    """Apply an operation to those parts of its range that its lease still holds, and return the rejected receipts."""
+    rejected, first = list[Refused](), op.first
+    for reason, alike in groupby(records.refusals(op.first, op.count, op.lease)):
+        count = len(list(alike))
+        if reason:
+            rejected += zip(range(first, first + count), repeat(reason))
+        else:
+            _settle_held(queue, records, op, first, count, now_ms)
+        first += count
     return tuple(rejected)
 
 
@@ -494,8 +508,7 @@ def _rejections(records: InFlightRecords | None, first: int, count: int, lease: 
         return [(offset, ENDED) for offset in range(first, first + count)]
     if records.held(first, count, lease):
         return []
-    reasons = ((offset, records.refusal(offset, lease)) for offset in range(first, first + count))
-    return [(offset, reason) for offset, reason in reasons if reason]
+    return [(offset, reason) for offset, reason in enumerate(records.refusals(first, count, lease), first) if reason]
 
 
 def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int, count: int, now_ms: int) -> None:
