@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+import trio
 
 from ayder.broker.state import queues
 from ayder.model.queue_ops import coalesced
@@ -54,6 +55,16 @@ async def test_a_retry_gets_all_its_receipts_back_without_a_lookup_for_each(monk
         monkeypatch.delattr(queues.InFlightRecords, "refusal")
         response = await client.post(f"{QUEUE}/nack", {"receipts": receipts}, ok=409)
     assert response["refused"] == [{"receipt": receipt, "reason": "finished"} for receipt in sorted(receipts)]
+
+
+async def test_a_nack_that_overlaps_its_retry_gives_every_dead_letter_its_reason():
+    async with running() as client:
+        body = {"receipts": await shuffled_receipts(client, max_attempts=1, dead_letter="d"), "reason": "failed"}
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(client.call, "POST", f"{QUEUE}/nack", body)
+        letters = (await client.get(f"/broker/topics/d/records?limit={2 * COUNT}"))["messages"]
+    assert [letter["headers"]["ayder-dead-reason"] for letter in letters] == ["failed"] * COUNT
 
 
 async def test_a_queue_ordered_by_partition_keeps_the_order_of_receipts():
