@@ -463,7 +463,7 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
         _settle_held(queue, records, op, op.first, op.count, now_ms)
         return ()
     if not in_order:
-        return _settle_unordered(queue, records, op, now_ms)
+        return _settle_in_parts(queue, records, op, now_ms)
     rejected = []
     for offset in range(op.first, op.first + op.count):  # settling a record can change the outcome for the next
         if reason := records.refusal(offset, op.lease):
@@ -475,7 +475,7 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
     return tuple(rejected)
 
 
-def _settle_unordered(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
+def _settle_in_parts(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
     """Apply an operation to those parts of its range that its lease still holds, and return the rejected receipts."""
     rejected, first = list[Refused](), op.first
     for reason, alike in groupby(records.refusals(op.first, op.count, op.lease)):

@@ -7,6 +7,7 @@ import random
 import pytest
 import trio
 
+from ayder.broker.queues.dead_letters import DeadLetterWriter
 from ayder.broker.state import queues
 from ayder.model.queue_ops import coalesced
 from tests.support.in_process import running
@@ -65,6 +66,24 @@ async def test_a_nack_that_overlaps_its_retry_gives_every_dead_letter_its_reason
                 nursery.start_soon(client.call, "POST", f"{QUEUE}/nack", body)
         letters = (await client.get(f"/broker/topics/d/records?limit={2 * COUNT}"))["messages"]
     assert [letter["headers"]["ayder-dead-reason"] for letter in letters] == ["failed"] * COUNT
+
+
+@pytest.mark.parametrize("order", ["none", "key"])
+async def test_dead_letters_keep_their_reason_when_other_records_are_acknowledged_during_the_move(monkeypatch, order):
+    async with running() as client:
+        receipts = await shuffled_receipts(client, max_attempts=1, dead_letter="d", order=order)
+        interruptions, move = [receipts[:10]], DeadLetterWriter.move_to_dead_letter
+
+        async def acknowledge_first(*args):
+            if interruptions:
+                await client.post(f"{QUEUE}/ack", {"receipts": interruptions.pop()})
+            return await move(*args)
+
+        monkeypatch.setattr(DeadLetterWriter, "move_to_dead_letter", acknowledge_first)
+        response = await client.post(f"{QUEUE}/nack", {"receipts": receipts, "reason": "failed"})
+        letters = (await client.get(f"/broker/topics/d/records?limit={COUNT}"))["messages"]
+    assert [letter["headers"]["ayder-dead-reason"] for letter in letters] == ["failed"] * (COUNT - 10)
+    assert sorted(one["receipt"] for one in response["refused"]) == sorted(receipts[:10])
 
 
 async def test_a_queue_ordered_by_partition_keeps_the_order_of_receipts():
