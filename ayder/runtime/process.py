@@ -4,7 +4,7 @@
 each time the event loop makes a system call. With the default of 5 ms, one event-loop iteration then takes 50 ms.
 
 *Arenas.* glibc gives each thread its own arena, and each arena retains the memory freed in it. Few threads allocate at once
-under the GIL, so all but the main thread share one arena, which saves a tenth of the memory under load.
+under the GIL, so all threads share two arenas, which saves a tenth of the memory under load.
 
 *Open files.* The node exits if it cannot open its next segment, so clients must not take the last descriptors. No counting is
 needed: the kernel assigns the lowest free number, so a high descriptor means that all lower ones are in use.

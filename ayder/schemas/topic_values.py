@@ -18,7 +18,7 @@ from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.avro.encoder import AvroEncoder
-from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size, in_worker
+from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
@@ -28,6 +28,7 @@ from ayder.schemas.protobuf_values import json_number
 from ayder.schemas.registry_codecs import Schemas, codec_of
 from ayder.schemas.subjects import Registered
 from ayder.schemas.version_codecs import VersionCodecs
+from ayder.schemas.worker import in_worker
 
 _MAX_SCHEMA_IDS: Final = 64
 _MAX_CHARACTERS: Final = 16 << 20

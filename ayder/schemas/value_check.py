@@ -20,13 +20,14 @@ import trio
 
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import run_schema_work, without_traceback
+from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
 from ayder.schemas.errors import SchemaRefused, Undecodable
 from ayder.schemas.protobuf import with_path
 from ayder.schemas.registry_codecs import codec_of, is_slow
 from ayder.schemas.subjects import Registered
+from ayder.schemas.worker import call_and_release_memory
 
 SMALL_BYTES: Final = 16 << 10
 """Size in bytes up to which a value is checked on the event loop. Larger values are checked in a worker thread."""
@@ -137,7 +138,7 @@ class SchemaCheck:
             if checker.codec is None and len(value) <= SMALL_BYTES:
                 checker.codec = await run_schema_work(checker.build, checker.registered.content.text)
             if not checker.is_cheap(value):
-                await trio.to_thread.run_sync(without_traceback, partial(checker.check_in_worker, value))
+                await trio.to_thread.run_sync(call_and_release_memory, partial(checker.check_in_worker, value))
                 return
         checker.check(value)
 

@@ -21,11 +21,11 @@ import msgspec
 from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import in_worker
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.registry_codecs import Schemas
 from ayder.schemas.topic_values import plain_encoder, registered_for
 from ayder.schemas.value_check import SchemaCheck
+from ayder.schemas.worker import in_worker
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.rules import FIFTH
