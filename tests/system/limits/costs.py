@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -120,7 +121,8 @@ class CostRunner:
         self.api.close()  # it would time out meanwhile, and it reconnects by itself
         self._report()
         with ThreadPoolExecutor(copies) as pool:
-            statuses = set(pool.map(self._send, [wire] * copies))
+            # The node parses large bodies one at a time, so the last copy waits for all the others.
+            statuses = set(pool.map(partial(self._send, timeout_s=copies * TIMEOUT_S), [wire] * copies))
         cost = Cost(statuses=statuses, **self._report())
         alone = _limit(sample, MAX_FACTOR * sample.size, STATED_BUDGETS)
         allowed = SLACK + min(copies * alone, alone + SHARED_BUDGET)
@@ -172,8 +174,8 @@ class CostRunner:
             assert time.monotonic() < deadline, "the KV changes were not flushed"
             time.sleep(0.05)
 
-    def _send(self, wire: bytes) -> int:
-        with socket.create_connection(("127.0.0.1", self._port), TIMEOUT_S) as connection:
+    def _send(self, wire: bytes, timeout_s: float) -> int:
+        with socket.create_connection(("127.0.0.1", self._port), timeout_s) as connection:
             with contextlib.suppress(ConnectionError):  # the node may reject a body before it is fully sent
                 connection.sendall(wire)
             with contextlib.closing(http.client.HTTPResponse(connection)) as response:

@@ -58,7 +58,7 @@ def test_the_cost_of_representative_requests(tmp_path):
 
 @needs_linux
 @pytest.mark.soak
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("case", ALL_CASES, ids=lambda case: f"{case.name} {case.route}")
 def test_the_cost_of_every_case_in_every_encoding(case, tmp_path):
     with measured_node(tmp_path) as runner:
