@@ -119,6 +119,24 @@ async def test_a_burst_of_slow_http_requests_is_spread_over_iterations(clock):
     assert iterations[-1] == 10 and max(later - earlier for earlier, later in pairwise([0, *iterations])) <= 2
 
 
+async def test_other_tasks_run_after_a_time_slice_even_if_another_iteration_is_requested(clock):
+    readiness, task_times = Poller(), [0]
+
+    def slow_work():
+        clock.ns += 2 * poller.TIME_SLICE_NS
+        readiness.call_at_end(slow_work)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readiness.run)
+        readiness.call_at_end(slow_work)
+        while clock.ns < 100 * poller.TIME_SLICE_NS:
+            await trio.lowlevel.checkpoint()
+            task_times.append(clock.ns)
+        nursery.cancel_scope.cancel()
+    # Trio may run the poller's task after this one in one batch, and before it in the next.
+    assert max(later - earlier for earlier, later in pairwise(task_times)) <= 4 * poller.TIME_SLICE_NS
+
+
 async def test_a_descriptor_that_is_reused_does_not_inherit_a_postponed_call(pairs, clock):
     readiness, served = Poller(), []
     (slow, _), (postponed, _) = pairs[:2]
