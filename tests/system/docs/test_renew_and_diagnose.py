@@ -98,7 +98,9 @@ def test_examples_produce_the_output_shown(page: str, machine: dict[str, str]) -
         if block.shown_as == "json":
             assert fits(documents(block.shown), documents(done.stdout)), f"{where} printed\n{done.stdout}"
         elif block.shown_as:
-            assert text_fits(block.shown, done.stdout), f"{where} printed\n{done.stdout}{done.stderr}"
+            # ``ayder doctor`` rightly warns if the machine that runs this test has little free space.
+            printed = re.sub(r"(?m)^warning(  space .* are free)\. Fix: .*", r"ok     \1", done.stdout)
+            assert text_fits(block.shown, printed), f"{where} printed\n{done.stdout}{done.stderr}"
         for name, value in re.findall(r'^export (\w+)="\$\((.+)\)"$', block.code, re.MULTILINE):  # keep exports for later blocks
             found = subprocess.run(["sh", "-c", value], env=machine, capture_output=True, text=True, check=True)
             kept[name] = found.stdout.strip()
