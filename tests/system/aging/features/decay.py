@@ -242,11 +242,15 @@ class Decay(Feature):
             await self.wait_until_healed()
         await self.finish()
 
+    def reported_damage(self):
+        known = [running.node.broker.known_damage for running in self.app.nodes.running.values()]
+        return [damage.descriptions() for damage in known if damage.files]
+
     async def wait_until_healed(self):
         nodes = self.app.nodes
         await nodes.start()
-        while left := self.rot.remaining() or [one for one in nodes.running.values() if one.node.broker.known_damage.files]:
-            self.note("  waiting for", left[0] if self.rot.remaining() else left[0].node.broker.known_damage.descriptions())
+        while left := self.rot.remaining() or self.reported_damage():
+            self.note("  waiting for", left[0])
             await trio.sleep(20)
         await nodes.settle()
 
