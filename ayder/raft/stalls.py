@@ -7,6 +7,7 @@ call on the writer thread. No client command is proposed during such a call, so 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import attrs
@@ -20,29 +21,39 @@ STALLED_S: Final = 5.0
 class _Wait:
     """Measures how long consecutive samples have found the same work pending."""
 
+    _pending: Callable[[], int | None]
     _work: int | None = None
     _since: float = 0.0
-    seconds: float = 0.0
+    _sampled_at: float = 0.0
 
-    def sample(self, work: int | None, now: float) -> None:
+    def sample(self, now: float) -> None:
+        work = self._pending()
         if work is None or work != self._work:
             self._work, self._since = work, now
-        self.seconds = now - self._since
+        self._sampled_at = now
+
+    @property
+    def seconds(self) -> float:
+        """The length of the wait. It ends with the work, because an idle node may not take another sample soon."""
+        return self._sampled_at - self._since if self._pending() == self._work else 0.0
 
 
 class Stalls:
     """The waits of one node. Followers sample them too, so that a stall is noticed even if leadership keeps moving."""
 
-    def __init__(self, consensus: Consensus) -> None:
+    def __init__(self, consensus: Consensus, running_call: Callable[[], int | None]) -> None:
         self._consensus = consensus
-        self._entry = _Wait()
-        self._disk = _Wait()
+        self._entry = _Wait(self._pending_entry)
+        self._disk = _Wait(running_call)
 
-    def sample(self, running_call: int | None, now: float) -> None:
+    def sample(self, now: float) -> None:
+        self._entry.sample(now)
+        self._disk.sample(now)
+
+    def _pending_entry(self) -> int | None:
         consensus = self._consensus
         next_index = min(consensus.commit_index, consensus.persisted_index) + 1
-        self._entry.sample(next_index if next_index <= consensus.last_index else None, now)
-        self._disk.sample(running_call, now)
+        return next_index if next_index <= consensus.last_index else None
 
     @property
     def seconds(self) -> float:
@@ -65,6 +76,6 @@ class Stalls:
         if self.is_disk_stalled or consensus.persisted_index < consensus.last_index:
             suspects.add(consensus.node_id)
         names = ", ".join(sorted(suspects.intersection(consensus.membership.all_voters)))
-        if not names:  # the stall has ended since the last sample
+        if not names:
             return []
         return [f"writes have been stalled for {self.seconds:.0f} s; check the disk, connection and log messages of {names}"]

@@ -75,6 +75,17 @@ async def test_a_leader_is_replaced_whichever_call_hangs(after_calls, tmp_path):
         await cluster.settle()
 
 
+async def test_the_warning_of_a_hung_disk_ends_when_the_disk_responds(tmp_path):
+    """An idle follower sleeps through ticks, so the end of the warning must not wait for the next one."""
+    async with three_nodes(tmp_path, **TIMERS) as cluster:
+        follower = cluster.followers[0].node
+        with hung_disk(follower):
+            await trio.sleep(12)
+            assert "disk has not responded" in str(follower.warnings)
+        await follower.driver.quiesce()
+        assert "disk has not responded" not in str(follower.warnings)
+
+
 async def test_the_warning_names_the_voters_that_lack_the_next_entry():
     async with three_nodes(**TIMERS) as cluster:
         leader, followers = cluster.leader, cluster.followers
