@@ -47,7 +47,7 @@ class Costs(Feature):
         self.early = await self.measure()
 
     async def measure_old(self):
-        """A cost that grows with age is high every time, whereas a scrub or an archive snapshot spoils one measurement."""
+        """A cost that grows with age is high every time, whereas an archive snapshot spoils one measurement."""
         grown = self.early
         for _ in range(ATTEMPTS):
             late = await self.measure()
@@ -61,10 +61,10 @@ class Costs(Feature):
         await self.app.check()
         await self.work(2)
         await trio.sleep(SETTLE_S)
-        before = _io_bytes()
+        before = self.io_bytes()
         with self.counting_calls() as calls:
             await self.work(ROUNDS)
-        read, written = (after - earlier for after, earlier in zip(_io_bytes(), before, strict=True))
+        read, written = (after - earlier for after, earlier in zip(self.io_bytes(), before, strict=True))
         await self.app.wait_for("/broker/topics/probe", lambda topic: topic["partitions"][0]["bytes"] == 1000)
         self.app.effects.add("retention")
         memory = _reachable_bytes([running.served for running in self.app.nodes.running.values()])
@@ -73,6 +73,11 @@ class Costs(Feature):
         per_node = {name: total // count for name, total in totals.items()}
         self.note("  costs:", per_node)
         return per_node
+
+    def io_bytes(self):
+        """Leave out scrubbing, which reads every file by design. Several nodes can take turns to spoil every measurement."""
+        read, written = _io_bytes()
+        return read - sum(one.node.cleaner.scrubber.bytes_read for one in self.app.nodes.running.values()), written
 
     async def work(self, rounds):
         for _ in range(rounds):
