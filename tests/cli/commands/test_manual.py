@@ -43,7 +43,7 @@ def test_page_names_of_earlier_releases_still_work(release: str, tmp_path: Path,
     for path, last in zip(paths, last_parts, strict=True):
         page = manual.find_file(path)
         assert manual.find_file(path.removeprefix("docs/").removesuffix(".md")) == page
-        is_ambiguous = last_parts.count(last) > 1 or (release == "0.4.0" and last in ("groups", "queues"))  # old names too
+        is_ambiguous = last_parts.count(last) > 1 or (release >= "0.4.0" and last in ("groups", "queues"))  # old names too
         assert is_ambiguous or manual.find_file(last) == page
     assert len({manual.find_file(path) for path in paths}) > len(paths) - 5, "the names lead to their own pages, not to an index"
 

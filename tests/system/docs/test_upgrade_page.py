@@ -13,7 +13,7 @@ import pytest
 
 import ayder
 from ayder.client import Client
-from tests.support.releases import released_source
+from tests.support.releases import COMMITS, released_source
 from tests.system.docs.machines import TOKEN, Machines
 from tests.system.docs.pages import ROOT, examples, text_of
 
@@ -54,7 +54,7 @@ def test_the_page_and_the_changelog_name_this_version():
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.4.0", "0.3.0", "0.2.0", "0.1.0"])
+@pytest.mark.parametrize("release", COMMITS)
 def test_a_rolling_upgrade_installs_the_new_release_and_loses_no_write(release, tmp_path):
     (tmp_path / "source").mkdir()
     old = build_wheel(released_source(release, tmp_path / "source", paths=()), tmp_path)
