@@ -223,7 +223,9 @@ class RetentionEnforcer:
             if not is_too_large and not (ttl_ms and self._may_be_older(partition, horizon_ms)):
                 continue
             keep_from = self._keep_from(partition)
-            if is_too_large or keep_from > partition.log_start_offset:
+            can_trim = is_too_large or keep_from > partition.log_start_offset
+            # Planning also looks up the age of the oldest record, without which the partition would stay near its limit.
+            if can_trim or self._oldest_ms(partition) is None:
                 excess = _Excess(
                     uid=partition.uid,
                     name=self._name(partition),
@@ -264,8 +266,13 @@ class RetentionEnforcer:
 
     def _may_be_older(self, partition: Partition, horizon_ms: int) -> bool:
         """Return whether the oldest retained record is older than ``horizon_ms``, or ``True`` if its time is not cached."""
+        oldest_ms = self._oldest_ms(partition)
+        return oldest_ms is None or oldest_ms < horizon_ms
+
+    def _oldest_ms(self, partition: Partition) -> int | None:
+        """Return the log time of the oldest retained record, or ``None`` if it is not cached."""
         offset, oldest_ms = self._oldest_run_ms.get(partition.uid, (-1, 0))
-        return offset != partition.log_start_offset or oldest_ms < horizon_ms
+        return oldest_ms if offset == partition.log_start_offset else None
 
     def _plan(self, due: list[_Excess]) -> list[TrimPartition]:
         """Return the trims that bring each partition within its limits. Runs in a worker thread."""
@@ -306,6 +313,10 @@ class RetentionEnforcer:
         """Return the offset and byte position of the first record that has not expired."""
         before_start = excess.bytes_taken - excess.retained_bytes
         if not excess.horizon_ms:
+            return excess.log_start_offset, before_start
+        if excess.keep_from <= excess.log_start_offset:  # the oldest record is unfinished, so it stays whatever its age
+            oldest = _located(self._store.find_run, excess.uid, excess.log_start_offset)
+            self._oldest_run_ms[excess.uid] = (excess.log_start_offset, 0 if oldest is None else oldest.log_time_ms)
             return excess.log_start_offset, before_start
         entry = _located(self._store.find_time, excess.uid, excess.horizon_ms)
         if entry is None or entry.base_offset >= excess.next_offset:
