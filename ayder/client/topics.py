@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from ayder.client import tracing
 from ayder.client.batches import batch_call
+from ayder.client.errors import AyderError
 from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
@@ -16,6 +18,7 @@ from ayder.client.retry_policy import Call, json_of, json_with_warning
 from ayder.client.session import Resource, Session, path_segment
 
 T = TypeVar("T")
+logger = logging.getLogger("ayder.client")
 
 _MAX_QUERY_KEY_LENGTH = 1024
 """Maximum length of a key that is sent in the query string. A longer one could exceed the limit on the request line."""
@@ -182,7 +185,8 @@ class Topic(Resource[W]):
 
         Args:
             partitions: The number of partitions.
-            retention: The retention limits.
+            retention: The retention limits. An existing topic keeps its own, and a warning is logged if they differ from
+                those given here. Use ``set_retention`` to change them.
             storage: The storage type.
             write_mode: The write mode.
             schema: The schema that records must match.
@@ -193,14 +197,53 @@ class Topic(Resource[W]):
             ``True`` if the topic was created, ``False`` if it already existed.
 
         Raises:
-            Conflict: The topic exists with different settings.
+            Conflict: The topic exists with another number of partitions or storage type.
         """
         settings = {"retention": retention, "storage": storage, "write_mode": write_mode, "schema": schema}
         given = {name: value for name, value in {"partitions": partitions, **settings}.items() if value is not None}
         body = as_bytes({"name": self.name, **given})
-        return self._session.policy.execute(
-            Call("POST", "/broker/topics", lambda reply: bool(json_of(reply)["created"]), body=body)
-        )
+        request = Call("POST", "/broker/topics", lambda reply: bool(json_of(reply)["created"]), body=body)
+        created = yield from self._session.policy.execute(request)
+        if retention and not created:
+            yield from self._warn_of_other_retention(retention)
+        return created
+
+    def _warn_of_other_retention(self, wanted: Mapping[str, int | None]) -> Plan[None]:
+        try:
+            info = yield from self._session.policy.execute(Call("GET", self._path, json_of, changes=False))
+        except AyderError as error:  # create() itself has succeeded
+            logger.warning("topic %s already exists, and its retention could not be checked: %s", self.name, error)
+            return
+        actual = _retention_of(info)
+        differences = [
+            f"{name} is {actual.get(name)}, not {value}"
+            for name, value in wanted.items()
+            if value is not None and value != actual.get(name)
+        ]
+        if differences:
+            message = "topic %s already exists and keeps its retention (%s); call set_retention() to change it"
+            logger.warning(message, self.name, "; ".join(differences))
+
+    @call
+    def set_retention(
+        self, *, ttl_ms: int | None = None, max_bytes: int | None = None, keep_unfinished: bool | None = None
+    ) -> Plan[None]:
+        """Change the topic's retention. Omitted settings stay as they are. Records beyond a new limit are deleted at once.
+
+        Args:
+            ttl_ms: The age in milliseconds at which records are deleted, or 0 for no limit.
+            max_bytes: The maximum size of each partition, or 0 for no limit.
+            keep_unfinished: Whether ``ttl_ms`` spares the records that a queue has not finished.
+
+        Raises:
+            NotFound: The topic does not exist.
+        """
+        if self.name == "*":  # the endpoint would change the default of all topics
+            raise ValueError("set_retention() changes one topic, and '*' is not a topic's name")
+        settings = {"ttl_ms": ttl_ms, "max_bytes": max_bytes, "keep_unfinished": keep_unfinished}
+        given = {name: value for name, value in settings.items() if value is not None}
+        body = as_bytes({"topic": self.name, **given})
+        return self._session.policy.execute(Call("POST", "/broker/retention", lambda _reply: None, body=body))
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
@@ -211,6 +254,12 @@ class Topic(Resource[W]):
     def delete(self) -> Plan[None]:
         """Delete the topic and all its records."""
         return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
+
+
+def _retention_of(info: Mapping[str, Any]) -> dict[str, int]:
+    """Return a topic's retention. For a limit that the topic does not set, its first partition shows the default."""
+    own = {name: value for name, value in info["retention"].items() if value is not None}
+    return {"keep_unfinished": False, **info["partitions"][0]["retention"], **own}
 
 
 def _fits_in_query(key: bytes) -> bool:
