@@ -46,7 +46,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name.partition("=")[0] in CLIENT_FLAGS:
         print("ayder: no command given, as in `ayder -s URL topic ls`; `ayder --help` lists all commands", file=sys.stderr)
         return 2
-    if name.startswith("-") or name in NODE_COMMANDS:  # flags alone start a node, as in ayder's C predecessor
+    starts_node = name == "serve" or name.startswith("-")  # flags alone start a node, as in ayder's C predecessor
+    if starts_node and argv is None:  # a caller that passes arguments keeps its own signal handlers
+        from ayder.runtime import sighup  # noqa: PLC0415  (each command imports what it needs)
+
+        sighup.ignore_unless_terminal_closed()
+    if starts_node or name in NODE_COMMANDS:
         from ayder.cli.commands.local import serve  # noqa: PLC0415  (imports the settings)
 
         return serve.main(arguments)

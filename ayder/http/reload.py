@@ -33,6 +33,7 @@ from ayder.model.entries import NodeId
 from ayder.node.metrics import Metrics
 from ayder.raft.peers.network import PeerNetwork
 from ayder.runtime.clocks import wall_clock_ms
+from ayder.runtime.sighup import has_terminal
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.renewal")
@@ -367,11 +368,3 @@ async def handle_sighup(received: AsyncIterator[int], *, had_terminal: bool, rel
             signal.raise_signal(signal.SIGTERM)
         else:
             reload()
-
-
-def has_terminal() -> bool:
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
-    except OSError:
-        return False
-    return True

@@ -39,7 +39,6 @@ from ayder.http.reload import (
     Tokens,
     WebhookSecrets,
     handle_sighup,
-    has_terminal,
     sighup_receiver,
 )
 from ayder.http.webhooks.registry import Webhooks
@@ -48,6 +47,7 @@ from ayder.node.logs import set_up_logging
 from ayder.node.node import Node, open_node
 from ayder.runtime.gc_freeze import freeze_survivors
 from ayder.runtime.process import tune_process
+from ayder.runtime.sighup import has_terminal
 from ayder.schemas.value_check import SchemaCheck
 from ayder.supervision import Policy, Task
 

@@ -14,6 +14,7 @@ import sys
 
 from ayder.config.settings import LoggingConfig
 from ayder.formats.printable import printable
+from ayder.runtime.systemd import with_priority
 
 _STANDARD_ATTRIBUTES = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"message", "asctime", "taskName"}
 _INDENT = "    "
@@ -31,7 +32,7 @@ class _TextFormatter(logging.Formatter):
         if record.stack_info:
             trace += f"\n{record.stack_info}"
         indented = [_INDENT + printable(trace_line) for trace_line in trace.split("\n") if trace_line]
-        return "\n".join([printable(line), *indented])
+        return with_priority(record.levelname.lower(), "\n".join([printable(line), *indented]))
 
 
 class _JsonFormatter(logging.Formatter):
@@ -45,7 +46,7 @@ class _JsonFormatter(logging.Formatter):
         event |= _fields(record)
         if record.exc_info:
             event["exception"] = self.formatException(record.exc_info)
-        return json.dumps(event, default=str)
+        return with_priority(record.levelname.lower(), json.dumps(event, default=str))
 
 
 def set_up_logging(config: LoggingConfig) -> None:

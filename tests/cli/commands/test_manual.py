@@ -170,6 +170,20 @@ def test_the_unit_handles_paths_that_are_special_to_systemd(cli: Cli, monkeypatc
 
 
 @pytest.mark.parametrize(
+    ("data", "required"), [("/var/lib/two", "/var/lib/two"), ("/srv/ayder/", "/srv/ayder"), ("/srv/100% $x", '"/srv/100%% $x"')]
+)
+def test_the_unit_requires_the_mount_of_its_data_directory(cli, data, required):
+    unit_section = cli("systemd-unit", "--data", data).out.decode().partition("[Service]")[0]
+    assert directives(unit_section)["RequiresMountsFor"] == required
+
+
+def test_the_unit_requires_the_mount_behind_a_symbolic_link(cli, tmp_path):
+    (tmp_path / "link").symlink_to("/srv/disk")
+    unit = directives(cli("systemd-unit", "--data", f"{tmp_path}/link/data").out.decode())
+    assert unit["RequiresMountsFor"].split() == [f"{tmp_path}/link/data", "/srv/disk/data"]
+
+
+@pytest.mark.parametrize(
     ("url", "writable", "protect_home", "private_tmp"),
     [
         ("file:///srv/my%20archive/", '"-/srv/my archive"', "yes", "yes"),

@@ -49,6 +49,8 @@ def run(options: Options) -> None:
     if archive is not None:
         text = _with(text, "ReadWritePaths", _quoted(f"-{archive}"))
     text = _with(text, "User", options.user)
+    mounted = dict.fromkeys([data, os.path.realpath(data)])  # systemd does not follow symbolic links to find a mount
+    text = _with(text, "RequiresMountsFor", " ".join(_quoted(path) for path in mounted))
     if data.startswith(_STATE):
         text = _with(text, "StateDirectory", _quoted(data.removeprefix(_STATE)))
     else:  # systemd creates state directories only under /var/lib.
