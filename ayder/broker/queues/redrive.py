@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -76,6 +76,8 @@ class RedriveOptions:
     """Mark them as handled without copying them."""
     include_acknowledged: bool = False
     """Also select those that a queue on the dead-letter topic has finished."""
+    discard_with: Callable[[Queue, Sequence[LeasedRecord]], Awaitable[None]] | None = None
+    """Replaces the last step of a discard. It gets the progress queue and the leased dead letters, and may leave some pending."""
 
 
 _PLAIN: Final = RedriveOptions()
@@ -299,6 +301,9 @@ class _Redrive:
         """Move or discard leased dead letters, and return how many of the leading ones are done."""
         if not self._options.discard:
             return await self._writer.move_to_origin(self._progress, letters, self._topic, self._group)
+        if self._options.discard_with is not None:
+            await self._options.discard_with(self._progress, letters)
+            return len(letters)
         # A rejection means that retention or a purge has finished the dead letter already.
         await self._submit([QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters])
         return len(letters)

@@ -13,16 +13,17 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from ayder.broker.queues.dead_letter_index import Position
+from ayder.broker.queues.late_acks import LateAck
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.state.in_flight import FINISHED, GIVEN_BACK, TAKEN_OVER, RecordState
 from ayder.http.errors import PendingResponse, error_response
-from ayder.http.messages import HandlerResult, Response
+from ayder.http.messages import HandlerResult, Response, Work
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import Call, SqsQueue
 from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
 from ayder.http.sqs.queue_attributes import MAX_VISIBILITY_S
 from ayder.model.errors import AyderError
-from ayder.model.queue_ops import QueueOp, QueueOpKind, read_receipts
+from ayder.model.queue_ops import QueueOp, QueueOpKind, ReceiptRange, read_receipts
 from ayder.model.records import partition_uid
 
 _PREFIX_LENGTH: Final = 12
@@ -114,9 +115,19 @@ class _PendingOps(PendingResponse):
 def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: _Build) -> HandlerResult:
     if not ops:
         return build((), ())
+    if ops[0].kind == QueueOpKind.ACK and not queue.is_fifo:
+        ranges = [(op.partition, op.first, op.count, op.lease) for op in ops]
+        if call.context.queues.expired_leases.has_any(ranges):
+            return Work(partial(_delete_late, call, queue, ranges, build))
     pending = _PendingOps(call, queue, ops, build)
     call.context.queues.settle(queue.queue, queue.topic, ops, pending)
     return pending
+
+
+async def _delete_late(call: Call, queue: SqsQueue, ranges: list[ReceiptRange], build: _Build) -> Response:
+    context = call.context
+    outcomes, _ = await LateAck(context.broker, context.fetcher, context.queues, queue.queue, queue.topic).run(ranges)
+    return build(outcomes, ())
 
 
 def _submit_single(call: Call, queue: SqsQueue, change: _Change) -> HandlerResult:
