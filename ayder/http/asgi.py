@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import multiprocessing
 import signal
 import socket
@@ -50,6 +51,7 @@ from hypercorn.utils import LifespanFailureError
 from ayder.config import launch
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.asgi_requests import Receive, Scope, Send, handle_request
+from ayder.http.connection.eviction import MIN_IDLE_SECONDS
 from ayder.http.connection.http1 import MAX_LINGER_BYTES, MAX_READ_BYTES
 from ayder.http.connection.listener import ClientCounter, accept_tls, reject_client
 from ayder.http.connection.server_state import ServerState
@@ -200,6 +202,8 @@ class GuardedServer(TCPServer):
     """A connection that hypercorn accepted: HTTP/1.1 is served by ``connection/http1.py``, other protocols by hypercorn."""
 
     stream: Any  # plain, TLS or ``_Prefixed``; hypercorn declares TLS
+    _last_used = math.inf  # until hypercorn has set up its protocol and read from the client
+    _is_evicted = False
 
     async def run(self) -> None:
         """Serve the connection. Exceptions are logged instead of raised, because they would terminate the process."""
@@ -232,7 +236,7 @@ class GuardedServer(TCPServer):
             peer = str(self._socket().getpeername()[0])
         except (OSError, IndexError):
             peer = ""  # already disconnected, or a UNIX socket
-        if not launch.clients.admit(peer, launch.server.member_addresses):
+        if not await launch.clients.admit_or_evict(peer, launch.server):
             if not isinstance(self.stream, trio.SSLStream):
                 await reject_client(launch.server, self._take_socket())
             return
@@ -258,11 +262,25 @@ class GuardedServer(TCPServer):
                 return
             self.stream = _Prefixed(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), stopped.handover or b"")
         launch.hypercorn_connections.add(self)
+        server.evictor.add(peer, self)
         try:
             with server.poller.task_reads():
                 await super().run()
         finally:
+            server.evictor.remove(peer, self)
             launch.hypercorn_connections.discard(self)
+
+    def idle_since(self) -> float | None:
+        if self._is_evicted or trio.current_time() - self._last_used < MIN_IDLE_SECONDS:
+            return None
+        has_request = self._busy() or self.send_lock.locked()
+        return None if has_request else self._last_used
+
+    async def evict(self) -> bool:
+        self._is_evicted = True
+        self.disconnect()
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        return True
 
     async def _read_data(self) -> None:
         """Read like hypercorn, but close after ``idle_timeout_ms`` without a request, even if bytes trickle in."""
@@ -285,6 +303,7 @@ class GuardedServer(TCPServer):
                 if self._busy():
                     continue
                 break
+            self._last_used = trio.current_time()
             await self.protocol.handle(RawData(bytes(data)))
             if not data:
                 break
@@ -314,6 +333,7 @@ class GuardedServer(TCPServer):
                     await self.stream.send_all(view[start : start + WRITE_PIECE_BYTES])
                 if scope.cancelled_caught:
                     return False
+                self._last_used = trio.current_time()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return False
         return True

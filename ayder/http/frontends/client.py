@@ -6,8 +6,8 @@ A connection starts in the first of these states:
   empty line after a request stays in the input until the next request arrives. The frontend also enforces the idle timeout.
 * **Relaying.** Begins with any other input, or when the node rejects a taken request and may want to redirect or forward it. All
   input goes to the node unparsed. The state is *local* again once the node has consumed it all and has no request in progress.
-* **Closing.** Begins when the node closes its ``Connection``, or at the idle timeout. Nothing more is read, and the socket is
-  closed once the output is written. After a socket error or a write stall it is closed at once.
+* **Closing.** Begins when the node closes its ``Connection``, at the idle timeout, or at an eviction. Nothing more is read, and
+  the socket is closed once the output is written. After a socket error or a write stall it is closed at once.
 
 Invariant: requests take effect, and responses are written, in the order of the input. To ensure this, nothing is taken after a
 request that must be relayed, and the node's rejection of a block also applies to all later ones that have been begun.
@@ -24,6 +24,7 @@ import attrs
 import trio
 
 from ayder.config.settings import HttpConfig
+from ayder.http.connection.eviction import RecentTicks
 from ayder.http.connection.head_templates import HeadTemplate
 from ayder.http.connection.head_writer import HeadWriter
 from ayder.http.connection.http1 import DRAIN_QUIET_SECONDS, LINGER_SECONDS, MAX_BUFFERED_BYTES, MAX_READ_BYTES
@@ -53,6 +54,7 @@ class Services:
     writer: HeadWriter
     now: float
     is_draining: bool = False
+    recent_ticks: RecentTicks = attrs.Factory(RecentTicks)
 
 
 class Client:
@@ -75,6 +77,7 @@ class Client:
         self._relayed_bytes = self._consumed_bytes = self._unreported_bytes = 0
         self._ending: wire.Ending = ""
         self._must_linger = False
+        self._is_reported_idle = False
 
     async def run(self, tls: ssl.SSLContext | None) -> None:
         """Perform the TLS handshake, then write what did not fit into the socket until the connection ends."""
@@ -139,6 +142,26 @@ class Client:
                 self._read()  # a request may have arrived that the busy frontend has not read yet
             if self._active_at != services.now:
                 self._end_output("close")
+        if self._is_open and self._is_idle() != self._is_reported_idle:
+            self._report_idleness()
+
+    def _is_idle(self) -> bool:
+        has_request = self._is_relaying or self._pending or self.unsent or self._input not in (b"", _BLANK_LINE)
+        return not has_request and self._services.recent_ticks.is_idle(self._active_at)
+
+    def _report_idleness(self) -> None:
+        self._is_reported_idle = self._is_idle()
+        seconds = trio.current_time() - self._active_at if self._is_reported_idle else None
+        self._services.channel.send(wire.Idle(self._number, seconds))
+
+    def evict(self) -> None:
+        """Close the connection if it is still idle, and otherwise tell the node that it is not."""
+        if self._is_open and self._is_idle():
+            self._read()  # a request may have arrived that the busy frontend has not read yet
+        if not self._is_idle():
+            self._report_idleness()
+        elif self._is_open:
+            self._end_output("close")
 
     # -- input ----------------------------------------------------------------------------------------------------
     def _watch(self, is_wanted: bool) -> None:

@@ -41,6 +41,7 @@ class _Frontend:
             wire.Progress: self._progress, wire.View: self._view, wire.Ping: self._tick, wire.Open: self._open,
             wire.Output: self._output, wire.TopicUpdate: producer.use_topic, wire.Accepted: producer.accepted,
             wire.Rejected: producer.rejected, wire.Appended: producer.appended, wire.Failed: producer.failed,
+            wire.Evict: self._evict,
         }  # fmt: skip
         self._view(view)
 
@@ -57,6 +58,7 @@ class _Frontend:
     def _tick(self, _ping: wire.Ping) -> None:
         services = self._services
         services.now = trio.current_time()
+        services.recent_ticks.add(services.now)
         services.writer.set_time(time.time())
         services.producer.tick()
         for client in self._clients.values():
@@ -74,6 +76,10 @@ class _Frontend:
             await self._clients[number].run(self._tls)
         finally:
             del self._clients[number]
+
+    def _evict(self, message: wire.Evict) -> None:
+        if (client := self._clients.get(message.client)) is not None:
+            client.evict()
 
     def _output(self, message: wire.Output) -> None:
         if (client := self._clients.get(message.client)) is not None:

@@ -49,15 +49,17 @@ class Relay:
         """
         number = next(self._numbers)
         transport = self.transports[number] = _Transport(self, number, peer)
+        self.server.evictor.add(peer, transport)
         try:
             self.channel.send(wire.Open(number), sock.fileno())
             await transport.is_over.wait()
         finally:
             del self.transports[number]
+            self.server.evictor.remove(peer, transport)
             transport.connection.lost()
             sock.close()
 
-    def receive(self, message: wire.Input | wire.Written | wire.Closed) -> None:
+    def receive(self, message: wire.Input | wire.Written | wire.Closed | wire.Idle) -> None:
         if (transport := self.transports.get(message.client)) is not None:
             transport.receive(message)
         if self.queued_bytes >= _FLUSH_BYTES:
@@ -96,7 +98,7 @@ class Relay:
 
 
 class _Transport:
-    """One relayed connection. Implements ``server_state.Transport``."""
+    """One relayed connection. Implements ``server_state.Transport`` and ``Evictable``."""
 
     def __init__(self, relay: Relay, number: int, peer: str) -> None:
         self.is_over = trio.Event()
@@ -108,10 +110,13 @@ class _Transport:
         self._consumed = self._reported_consumed = 0
         self._was_between_requests = True
         self._ending: wire.Ending = ""
+        self._idle_since: float | None = None
+        """What the frontend last reported. Only it knows whether the connection has been used since."""
+        self._evictions = trio.lowlevel.ParkingLot()
         self.connection = Connection(relay.server, self, peer)
         self.connection.open_request = relay.open_request
 
-    def receive(self, message: wire.Input | wire.Written | wire.Closed) -> None:
+    def receive(self, message: wire.Input | wire.Written | wire.Closed | wire.Idle) -> None:
         if isinstance(message, wire.Input):
             if message.starts_relay:  # the frontend took back any empty line, and sends it again if no request has followed it
                 self.connection.after_blank_line = False
@@ -120,9 +125,21 @@ class _Transport:
         elif isinstance(message, wire.Closed):
             self.is_over.set()
             self.connection.lost()
+        elif isinstance(message, wire.Idle):
+            self._idle_since = None if message.seconds is None else trio.current_time() - message.seconds
+            self._evictions.unpark_all()
         else:
             self._window_bytes += message.size_bytes
             self._window_waiters.unpark_all()
+
+    def idle_since(self) -> float | None:
+        return self._idle_since if self.connection.is_between_requests else None
+
+    async def evict(self) -> bool:
+        self._idle_since = None
+        self._relay.channel.send(wire.Evict(self._number))
+        await self._evictions.park()
+        return self.connection.closed
 
     def deliver(self) -> None:
         """Pass the waiting input to the connection, for as long as it is not paused."""
@@ -190,6 +207,7 @@ class _Transport:
 
     def close(self) -> None:
         self._input.clear()
+        self._evictions.unpark_all()
         self._window_waiters.unpark_all()
         if not self.is_over.is_set():
             self._ending = "close" if self.connection.complete else "abort"

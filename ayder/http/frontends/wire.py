@@ -97,6 +97,19 @@ class Closed(_Message):
     client: int
 
 
+class Idle(_Message):
+    """A client has become idle, or is in use again if ``seconds`` is ``None``. See ``connection/eviction.py``."""
+
+    client: int
+    seconds: float | None
+
+
+class Evict(_Message):
+    """Asks a frontend to close a client's connection if it is still idle. The reply is ``Closed``, or ``Idle`` if it is not."""
+
+    client: int
+
+
 class Output(_Message):
     """Bytes for a client, possibly none. ``consumed`` is the total input that the node has parsed."""
 
@@ -197,5 +210,5 @@ class Failed(_Message):
     details: dict[str, Any]
 
 
-ToFrontend = View | Progress | Ping | TopicUpdate | Open | Output | Accepted | Rejected | Appended | Failed
-ToNode = Pong | TopicUpdate | Input | Written | Closed | Block | Refund
+ToFrontend = View | Progress | Ping | TopicUpdate | Open | Evict | Output | Accepted | Rejected | Appended | Failed
+ToNode = Pong | TopicUpdate | Input | Written | Closed | Idle | Block | Refund
