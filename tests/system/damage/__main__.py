@@ -1,0 +1,45 @@
+"""Runs cells of the damage table, and counts their outcomes.
+
+python -m tests.system.damage                                    # all of them
+python -m tests.system.damage '*packed-*-stopped-*' --sample 10
+python -m tests.system.damage lmdb-empty-running-one --verbose
+"""
+
+import argparse
+import random
+import sys
+from collections import Counter
+from fnmatch import fnmatch
+
+from tests.system.damage.runner import Failed, open_runner
+from tests.system.damage.table import CELLS
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("patterns", nargs="*", default=["*"], metavar="KIND-DAMAGE-MOMENT-SCOPE", help="may contain wildcards")
+    parser.add_argument("--sample", type=int, metavar="N", help="run only this many of the matching cells")
+    parser.add_argument("--seed", type=int, default=1, help="chooses the sample")
+    parser.add_argument("--verbose", "-v", action="store_true", help="show the nodes' logs, and tracebacks")
+    options = parser.parse_args()
+    cells = [cell for cell in CELLS if any(fnmatch(str(cell), pattern) for pattern in options.patterns)]
+    if not cells:
+        parser.error("no cell matches")
+    if options.sample:
+        cells = sorted(random.Random(options.seed).sample(cells, min(options.sample, len(cells))), key=CELLS.index)
+
+    counts = Counter()
+    with open_runner(shows_logs=options.verbose) as runner:
+        for cell in cells:
+            try:
+                result, details = runner.run(cell).name.lower(), []
+            except Failed as failure:
+                result, details = "FAILED", [failure, *(getattr(failure, "__notes__", []) if options.verbose else [])]
+            counts[result] += 1
+            print(cell, result, *details, flush=True)
+    print(f"{len(cells)} cells:", ", ".join(f"{result} {count}" for result, count in sorted(counts.items())))
+    return 1 if counts["FAILED"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
