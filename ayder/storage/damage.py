@@ -22,6 +22,7 @@ import attrs
 
 from ayder.model.entries import LogIndex
 from ayder.storage.files import Files, open_file, read_file, remove_if_exists, replace_file
+from ayder.storage.inventory import take_inventory
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
     DROPPED_FILE,
@@ -34,7 +35,6 @@ from ayder.storage.meta import (
 )
 from ayder.storage.segments.footer import COMPACTED
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
-from ayder.storage.segments.lost_trailer import find_trailer
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, segment_id_in, segment_id_of, segment_name
@@ -190,14 +190,17 @@ def _valid_end(
 ) -> _ValidEnd:
     """Follow the checksum chain through the segments, oldest first, and return where it first breaks."""
     end = _ValidEnd()
+    inventory = take_inventory(reader, ids, dropped, cluster_id)
     for segment_id in ids:
         follows_gap = not dropped.covers(end.segment_id + 1, segment_id - 1)
         if follows_gap:
             return end
         try:
             part = None
-            if segment_id != ids[-1]:  # the newest segment is never sealed
-                part = _check_sealed(reader, segment_id, ids, cluster_id, thorough=segment_id >= verified_from)
+            if segment_id in inventory.sealed:
+                part = _check_sealed(
+                    reader, segment_id, inventory.sealed[segment_id], cluster_id, thorough=segment_id >= verified_from
+                )
             if part is None:
                 part = _scan(reader, segment_id, cluster_id)
         except OSError as error:
@@ -214,14 +217,13 @@ def _valid_end(
 
 
 def _check_sealed(
-    reader: SegmentReader, segment_id: int, ids: list[int], cluster_id: str, *, thorough: bool
+    reader: SegmentReader, segment_id: int, segment: SealedSegment, cluster_id: str, *, thorough: bool
 ) -> _ValidPart | None:
     """Return where a sealed segment's valid data ends, or ``None`` if it has no valid trailer and must be scanned."""
-    name = segment_name(segment_id)
-    trailer, size, _ = find_trailer(reader, segment_id, ids)
-    if trailer is None or (trailer.segment_id, trailer.cluster_id) != (segment_id, cluster_id):
+    trailer = segment.trailer
+    if (trailer.segment_id, trailer.cluster_id) != (segment_id, cluster_id):
         return None
-    complete = not thorough or not verify_sealed(SealedSegment(reader, name, trailer, size))
+    complete = not thorough or not verify_sealed(segment)
     if not complete and not trailer.compacted:
         part = _scan(reader, segment_id, cluster_id)
         if part is not None:

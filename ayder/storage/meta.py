@@ -11,7 +11,7 @@ leaves one intact (``slot_file.py``). ``MetaState`` and ``Watermark`` describe t
     u32 crc32c at position 508
 
 The ``dropped`` file lists the IDs of removed segments as ranges. It is written before a segment is removed, so any other gap
-in the sequence of IDs is data loss. Layout::
+in the sequence of IDs is treated as a damaged segment (``inventory.py``). Layout::
 
     u32 magic "AYDR" | u32 crc32c of all that follows | u16 version | u16 0 | u32 count
     per range: u64 first, u64 last
@@ -22,6 +22,8 @@ See guarantees S-1 and R-16.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
+from itertools import pairwise
 
 import attrs
 from crc32c import crc32c
@@ -147,14 +149,24 @@ class DroppedSegments:
         data = read_if_readable(files, path)
         start = PREFIX_BYTES + _DROPPED_HEADER.size
         if len(data) < start or not data.startswith(_DROPPED_MAGIC) or not checksum_matches(data):
-            raise LostBytes(
-                f"{path} fails its checksum. It lists the segments that retention removed; without it, a lost segment "
-                "cannot be distinguished from a removed one. Leave the directory unchanged and restore a backup"
-            )
+            raise LostBytes(f"{path}, the list of the segments that retention removed, fails its checksum")
         version, _, count = _DROPPED_HEADER.unpack_from(data, PREFIX_BYTES)
         if version != FORMAT_VERSION or len(data) != start + _DROPPED_RANGE.size * count:
             raise CorruptLog(f"{path} has format version {version}, but this release reads version {FORMAT_VERSION}")
         return cls(files, directory, list(_DROPPED_RANGE.iter_unpack(data[start:])))
+
+    @classmethod
+    def load_or_empty(cls, files: Files, directory: str, names: list[str]) -> DroppedSegments:
+        """Like ``load``, but treat a corrupt file like a missing one. Repairing the gaps in the log then rebuilds the list."""
+        try:
+            return cls.load(files, directory, names)
+        except LostBytes:
+            return cls(files, directory, [])
+
+    @property
+    def last(self) -> int:
+        """The highest ID in the list, or 0 if it is empty."""
+        return self._ranges[-1][1] if self._ranges else 0
 
     def __len__(self) -> int:
         return len(self._ranges)
@@ -168,22 +180,33 @@ class DroppedSegments:
 
     def add(self, segment_id: int) -> None:
         """Durably record that a segment is about to be removed. Raises ``OSError``."""
-        if segment_id in self:
+        self._add_ranges([(segment_id, segment_id)])
+
+    def add_gaps(self, segment_ids: Iterable[int], after: int = 0) -> None:
+        """Durably list the IDs that are missing from the ascending sequence ``after, *segment_ids``. Raises ``OSError``."""
+        self._add_ranges([(before + 1, segment_id - 1) for before, segment_id in pairwise([after, *segment_ids])])
+
+    def _add_ranges(self, added: list[tuple[int, int]]) -> None:
+        added = [(first, last) for first, last in added if not self.covers(first, last)]
+        if not added:
             return
         ranges: list[tuple[int, int]] = []
-        for first, last in sorted([*self._ranges, (segment_id, segment_id)]):
-            if ranges and ranges[-1][1] + 1 == first:
-                ranges[-1] = (ranges[-1][0], last)
+        for first, last in sorted([*self._ranges, *added]):
+            if ranges and first <= ranges[-1][1] + 1:
+                ranges[-1] = (ranges[-1][0], max(last, ranges[-1][1]))
             else:
                 ranges.append((first, last))
         self._save(ranges)
 
     def rewrite_if_damaged(self) -> None:
-        """Write the file again from memory if it fails its checksum. Raises ``OSError``."""
+        """Write the file again from memory if it is missing or fails its checksum. Raises ``OSError``."""
         try:
             self.load(self._files, self._directory, [DROPPED_FILE])
         except LostBytes:
             self._save(self._ranges)
+        except FileNotFoundError:
+            if self._ranges:
+                self._save(self._ranges)
 
     def _save(self, ranges: list[tuple[int, int]]) -> None:
         header = _DROPPED_HEADER.pack(FORMAT_VERSION, 0, len(ranges))

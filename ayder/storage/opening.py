@@ -45,7 +45,7 @@ def open_directory(
         elif is_member:
             dropped, log = _recover_member(reader, names, meta, identity.incarnation, warnings)
         else:
-            dropped = DroppedSegments.load(reader.files, reader.directory, names)
+            dropped = DroppedSegments.load_or_empty(reader.files, reader.directory, names)
             log = recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
     except BaseException:
         meta.close()
@@ -69,14 +69,14 @@ def _recover_member(
         )
         return _start_over(reader, meta, incarnation)
     try:
-        dropped = DroppedSegments.load(files, directory, names)
+        dropped = DroppedSegments.load_or_empty(files, directory, names)
         if is_marked_corrupt:
             raise LostBytes(f"{directory}: corruption was detected before the last shutdown")
         return dropped, recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
     except LostBytes as lost:
         warnings.append(f"{lost}. The log is truncated at that point and repaired from the other nodes")
     try:
-        dropped = DroppedSegments.load(files, directory, names)
+        dropped = DroppedSegments.load_or_empty(files, directory, names)
         ids = Listing.of(names, dropped).segments
         if damage.truncate_to_valid_prefix(reader, ids, dropped, meta, incarnation, thorough=is_marked_corrupt):
             return dropped, recover_log(reader, Listing.of(files.listdir(directory), dropped), dropped, meta.state)

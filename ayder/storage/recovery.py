@@ -1,7 +1,7 @@
 """Crash recovery: reads a log directory's segments, finds the end of the log, and repairs interrupted operations.
 
-Of a sealed segment, only the trailer is read. An unsealed segment is scanned frame by frame for as long as the checksum chain
-holds.
+Of a sealed segment, only the trailer is read, or derived if it is lost (``inventory.py``). An unsealed segment is scanned frame
+by frame for as long as the checksum chain holds.
 
 Bytes after the last valid frame are normally the *torn tail* of an interrupted write, and are truncated. But if there is a newer
 segment, or the watermark lies beyond that frame, the disk has lost synced data. ``LostBytes`` is then raised before anything is
@@ -16,12 +16,14 @@ from __future__ import annotations
 import errno
 from bisect import bisect_right
 from functools import partial
+from itertools import pairwise
 
 import attrs
 
 from ayder.model.entries import HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.storage.files import TEMPORARY_SUFFIX, open_file, remove_if_exists
+from ayder.storage.inventory import Inventory, take_inventory
 from ayder.storage.known_damage import is_damage_marker
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
@@ -35,12 +37,12 @@ from ayder.storage.meta import (
 from ayder.storage.reserve import RESERVE_FILE
 from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.segments.frame import HARD_STATE, decode_hard_state, scan_frames
-from ayder.storage.segments.lost_trailer import find_trailer
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place, rewrite_unsynced_tail
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment, segment_id_of, segment_name
 
 _READ_BYTES = 1 << 20
+_UNKNOWN_TERM = -1
 _OTHER_LOG_FILES = frozenset((META_FILE, DROPPED_FILE, RESERVE_FILE, CORRUPTION_MARKER, UNUSABLE_MARKER))
 _ADVICE = (
     "Nothing was changed. Synced data has been lost, so the log is not truncated automatically. Leave this directory "
@@ -85,9 +87,9 @@ class TermStarts:
             self._terms.pop()
 
     def at(self, index: LogIndex) -> Term:
-        """Return the term of an existing entry. Raises ``LookupError`` if ``index`` precedes the log."""
+        """Return the term of an existing entry. Raises ``LookupError`` if it precedes the log or its term is lost."""
         i = bisect_right(self._starts, index) - 1
-        if i < 0:
+        if i < 0 or self._terms[i] == _UNKNOWN_TERM:
             raise LookupError(f"entry {index} is not in the log")
         return self._terms[i]
 
@@ -163,14 +165,18 @@ class _Recovery:
         """
 
     def run(self, listing: Listing) -> Recovered:
-        ids = listing.segments
-        self._check_sequence(ids)
+        inventory = take_inventory(self._reader, listing.segments, self._dropped, self._meta.cluster_id)
+        self._log.damage.update(inventory.damage)
+        ids = inventory.ids
         newest = ids[-1] if ids else 0
         leftovers = list(listing.leftovers)
-        for segment_id in ids:
+        for previous, segment_id in pairwise([0, *ids]):
+            self._check_no_gap(previous, segment_id, inventory)
+            if segment_id in inventory.sealed:
+                self._add_sealed(segment_id, inventory.sealed[segment_id])
+                continue
             try:
-                is_sealed = segment_id != newest and self._read_sealed(segment_id, ids)
-                if is_sealed or self._read_unsealed(segment_id):
+                if self._read_unsealed(segment_id):
                     continue
             except OSError as error:
                 if error.errno != errno.EIO:
@@ -179,6 +185,8 @@ class _Recovery:
             if segment_id != newest or self._watermark.segment_id >= segment_id:
                 raise self._lost(segment_id, "the segment's header or first frame fails its checksum")
             leftovers.append(segment_name(segment_id))  # it was created, but never used
+        if newest < self._watermark.segment_id:
+            raise self._lost(self._watermark.segment_id, "the newest segment is missing")
         if not self._log.unsealed and (self._watermark.segment_id or self._log.sealed):
             raise self._lost(newest, "the open segment is missing")
         if self._missing_from:
@@ -198,7 +206,7 @@ class _Recovery:
         """
         # Sync the directory first: a segment may be removed only once the list of removed segments is durable.
         self._files.fsync_dir(self._directory)
-        if self._log.sealed:
+        if self._log.sealed and not self._log.sealed[-1].is_derived:
             # The process that wrote this trailer may have been killed before syncing it, or the sync may have failed, and the
             # next seal relies on it. Older trailers were synced before this segment was started.
             self._sync_trailer(self._log.sealed[-1])
@@ -220,27 +228,15 @@ class _Recovery:
             f"cannot be read. {_ADVICE}"
         )
 
-    def _check_sequence(self, ids: list[int]) -> None:
-        previous = 0
-        for segment_id in ids:
-            if not self._dropped.covers(previous + 1, segment_id - 1):
-                raise self._lost(previous + 1, "the segment is missing, and retention did not remove it")
-            previous = segment_id
-        if previous < self._watermark.segment_id:
-            raise self._lost(self._watermark.segment_id, "the newest segment is missing")
+    def _check_no_gap(self, previous: int, segment_id: int, inventory: Inventory) -> None:
+        if segment_id not in inventory.missing and not self._dropped.covers(previous + 1, segment_id - 1):
+            missing = next(other for other in range(previous + 1, segment_id) if other not in self._dropped)
+            doubt = "" if len(self._dropped) else f", unless {self._directory}/{DROPPED_FILE} is lost"
+            raise self._lost(missing, f"the segment is missing, and retention did not remove it{doubt}")
 
     # -- sealed ---------------------------------------------------------------------------------------------------
-    def _read_sealed(self, segment_id: int, ids: list[int]) -> bool:
-        """If the segment is sealed, add it to the log and return true."""
-        name = segment_name(segment_id)
-        trailer, size, damage = find_trailer(self._reader, segment_id, ids)
-        if trailer is None:
-            return False
-        if damage:
-            self._log.damage[name] = damage
-            merged_until = max((segment.trailer.last_index for segment in self._log.sealed), default=0)
-            if trailer.first_index <= merged_until < trailer.last_index:  # the leftover of a merge must still look like one
-                trailer = attrs.evolve(trailer, last_index=merged_until)
+    def _add_sealed(self, segment_id: int, segment: SealedSegment) -> None:
+        trailer = segment.trailer
         if self._log.unsealed:
             damaged = self._log.unsealed[-1].segment_id
             raise self._lost(damaged, "its trailer is damaged (it must have been sealed, because a newer segment is)")
@@ -248,30 +244,34 @@ class _Recovery:
             raise self._lost(segment_id, f"the file is segment {trailer.segment_id} of cluster {trailer.cluster_id}")
         self._check_chain(segment_id, trailer.chain_in)
         self._chain = trailer.chain_out
-        segment = SealedSegment(self._reader, name, trailer, size)
         if trailer.last_index and not trailer.compacted:
-            try:
-                terms = self._terms_of(segment)
-            except CorruptLog as error:
-                raise self._lost(segment_id, str(error)) from error
-            for index, term in terms:
+            for index, term in self._terms_of(segment):
                 self._log.terms.add(index, term)
         self._log.last_index = trailer.end_index
         self._log.sealed.append(segment)
-        return True
 
     def _terms_of(self, segment: SealedSegment) -> list[tuple[LogIndex, Term]]:
-        """Return where each term begins, from the footer or, if that is damaged, from the frames. Raises ``CorruptLog``."""
+        """Return where each term begins, from the footer or, if that is damaged, from the frames.
+
+        Terms may stay unknown, because the entries are committed. A follower that needs them gets a snapshot instead.
+        """
+        trailer = segment.trailer
+        if segment.is_derived:
+            return [(trailer.first_index, _UNKNOWN_TERM)]
         try:
             return segment.terms()
         except CorruptLog as error:
             self._log.damage[segment.name] = str(error)
+
         terms = TermStarts()
-        for frame in segment.frames():
-            if frame.kind != HARD_STATE:
-                terms.cut(frame.index)
-                terms.add(frame.index, frame.term)
-        return terms.within(segment.trailer.first_index, segment.trailer.last_index)
+        try:
+            for frame in segment.frames():
+                if frame.kind != HARD_STATE:
+                    terms.cut(frame.index)
+                    terms.add(frame.index, frame.term)
+        except CorruptLog:
+            return [(trailer.first_index, _UNKNOWN_TERM), (trailer.last_index, trailer.last_term)]
+        return terms.within(trailer.first_index, trailer.last_index)
 
     def _follows_removed(self, segment_id: int) -> bool:
         return segment_id - 1 in self._dropped

@@ -11,6 +11,7 @@ A merged segment atomically replaces the oldest of its sources, and the others a
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -21,6 +22,7 @@ import attrs
 
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
+from ayder.model.errors import DamagedSegment
 from ayder.model.records import RecordRange
 from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, open_file, remove_if_exists
 from ayder.storage.interface import Packing, StorageFull
@@ -28,11 +30,11 @@ from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
 from ayder.storage.reserve import Reserve
 from ayder.storage.segments import compaction, salvage, sealing
-from ayder.storage.segments.footer import Trailer
+from ayder.storage.segments.footer import Trailer, read_trailer
 from ayder.storage.segments.lookup import View, Views
 from ayder.storage.segments.record_copy import RecordCopy
 from ayder.storage.segments.retained import count_retained
-from ayder.storage.segments.sealed import SealedSegment, SegmentReader
+from ayder.storage.segments.sealed import MISSING, SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed, verify_view
 
 _Result = TypeVar("_Result")
@@ -120,10 +122,32 @@ class SegmentChanges:
         self._reserve.refill()  # the space is free only now that the file is closed
 
     def _remove(self, segment: SealedSegment, path: str) -> None:
-        self._reader.handles.pin(segment.name, segment.generation)
+        self._keep_open(segment)
+        self._list_gap_before(segment)
         self._dropped.add(segment.segment_id)
-        self._files.unlink(path)
+        remove_if_exists(self._files, path)
         self._files.fsync_dir(self._directory)
+
+    def _keep_open(self, segment: SealedSegment) -> None:
+        """Let the readers of a file continue after it is replaced or removed, unless it is already lost."""
+        try:
+            self._reader.handles.pin(segment.name, segment.generation)
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError) and error.errno != errno.EIO:
+                raise
+
+    def _list_gap_before(self, segment: SealedSegment) -> None:
+        """List the other missing IDs that a derived segment stands for as dropped."""
+        if segment.is_derived:
+            earlier = [other.segment_id for other in self._views.current.sealed if other.segment_id < segment.segment_id]
+            self._dropped.add_gaps([segment.segment_id], after=max(earlier, default=0))
+            self._dropped.rewrite_if_damaged()
+
+    def restore_dropped_list(self) -> None:
+        """Rewrite the list of dropped segments if its file is lost. Raises ``StorageFull`` or ``StoragePoisoned``."""
+        with self._lock:
+            self._poison.check()
+            self._change(f"rewriting {self._directory}/{DROPPED_FILE}", self._dropped.rewrite_if_damaged)
 
     def rewrite(
         self, segment_ids: Sequence[int], log_starts: Mapping[int, int], mask: Mask = _NO_MASK, *, is_optional: bool = False
@@ -156,26 +180,32 @@ class SegmentChanges:
             self._require_space(files, first, needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1))
             return self._replace(group, write, needed)
 
-    def survey(self, segment_id: int, log_starts: Mapping[int, int]) -> list[RecordRange]:
-        """Return the retained records of a sealed segment that cannot be read. Raises ``LookupError`` or ``CorruptLog``."""
+    def survey(self, segment_id: int, log_starts: Mapping[int, int]) -> salvage.Survey:
+        """Find the retained records of a sealed segment that cannot be read. Raises ``LookupError`` or ``CorruptLog``."""
         with self._sources_lock:
             self._poison.check()
-            return self._survey(segment_id, log_starts).lost
+            return self._survey(segment_id, log_starts)
 
     def _survey(self, segment_id: int, log_starts: Mapping[int, int]) -> salvage.Survey:
         view = self._views.current
         return salvage.survey(view.sealed_segment(segment_id), {} if segment_id in view.copied else log_starts, view)
 
     def salvage(
-        self, segment_id: int, log_starts: Mapping[int, int], mask: Mask, copies: Mapping[RecordRange, Sequence[RecordCopy]]
-    ) -> list[RecordRange]:
+        self, segment_id: int, log_starts: Mapping[int, int], mask: Mask, copies: Mapping[RecordRange, Sequence[RecordCopy]],
+        *, is_erasure: bool = False,
+    ) -> list[RecordRange]:  # fmt: skip
         """Rewrite a damaged segment, replacing lost records with their ``copies``. Returns the records that are still lost.
 
+        Only an erasure may discard the bytes of records that have neither a copy nor an index entry.
         Even an empty result is kept, because a snapshot may have to end with it. Raises like ``rewrite``.
         """
         with self._sources_lock:
             self._poison.check()
-            survey = self._survey(segment_id, log_starts).with_copies(copies)
+            survey = self._survey(segment_id, log_starts)
+            if is_erasure and survey.lost:
+                self._require_not_put_back(survey.segment)
+                survey = survey.with_estimated_entries()
+            survey = survey.with_copies(copies)
             segment, files, packing = survey.segment, self._reserve.for_copies, self.packing
             if segment_id in self._views.current.copied:
                 with self._lock:
@@ -192,6 +222,12 @@ class SegmentChanges:
             self._require_space(files, segment, survey.size_bytes)
             self._replace([segment], write, survey.size_bytes, has_holes=bool(survey.lost))
             return survey.lost
+
+    def _require_not_put_back(self, segment: SealedSegment) -> None:
+        """Raise ``DamagedSegment`` if a file that was lost at start-up is back. Only a restart reads its trailer."""
+        with suppress(OSError):
+            if segment.is_derived and read_trailer(self._files, f"{self._directory}/{segment.name}")[0] is not None:
+                raise DamagedSegment(segment.name, f"{segment.name} was put back; restart the node to use it")
 
     def _require_space(self, files: Files, segment: SealedSegment, needed: int) -> None:
         """Check for space in advance. If a copy failed halfway, other programs could take what it had drawn from the reserve."""
@@ -243,7 +279,8 @@ class SegmentChanges:
 
     def _rename_copy(self, old: SealedSegment) -> None:
         path = f"{self._directory}/{old.name}"
-        self._reader.handles.pin(old.name, old.generation)
+        self._keep_open(old)
+        self._list_gap_before(old)
         self._files.rename(path + TEMPORARY_SUFFIX, path)
         self._files.fsync_dir(self._directory)
 
@@ -253,12 +290,20 @@ class SegmentChanges:
             last = 0
             for segment in self._views.current.sealed:
                 if segment.trailer.end_index <= last_index:
-                    link(segment.name, segment.generation)
+                    self._link(segment, link)
                     last = max(last, segment.trailer.last_index)
             if last and len(self._dropped):
                 self._dropped.rewrite_if_damaged()
                 link(DROPPED_FILE, 0)
             return last
+
+    def _link(self, segment: SealedSegment, link: Callable[[str, int], None]) -> None:
+        try:
+            link(segment.name, segment.generation)
+        except FileNotFoundError as error:
+            if segment.name in self._files.listdir(self._directory):
+                raise
+            raise DamagedSegment(segment.name, f"{self._directory}/{segment.name}: {MISSING}") from error
 
     @contextmanager
     def replacing(self) -> Iterator[None]:

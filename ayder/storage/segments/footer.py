@@ -67,6 +67,10 @@ class Part(NamedTuple):
     """The size of the footer index in bytes, including page padding and checksums."""
 
 
+NO_INDEX = Part(position=0, count=1, crc=0, length=ELEMENT_BYTES[RUNS])
+"""Takes the place of a lost index. It points at the segment's header, and so fails its checksum when it is read."""
+
+
 @attrs.frozen
 class Trailer:
     """The fixed-size record at the end of a sealed segment, which summarises it and locates its footer indexes."""

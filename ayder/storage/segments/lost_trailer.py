@@ -1,18 +1,18 @@
-"""Derives the trailer of a compacted segment whose own is destroyed, so that it can be repaired like any damaged segment.
+"""Locates the indexes of a packed segment that has lost its trailer, so that no record has to be fetched again.
 
-The segment's header and the next segment give its place in the log. Its last index, terms and last time are only upper bounds,
-because segments in between may have been removed. That is enough, because a compacted segment is never read as log entries.
+Only the trailer stores the positions of the indexes, but they follow from the rest of the file::
 
-In a packed segment, the indexes begin where the chunks end, and a page checksum confirms that position. In any other case, the
-derived trailer points at bytes that are no index. The indexes then count as damaged, so the segment's records are fetched from
-other members (``salvage.py``). The file itself is not changed until it is repaired.
+    | header | frame | chunk | chunk | chunk | RUNS | DIRECTORY | trailer |
+    0        64      112                     5000   5148        5248      5456
+
+In this example, a scan finds three chunks that end at byte 5000. RUNS starts there and has one element for each chunk, which
+makes 148 bytes with its checksum. The trailer has a fixed size, so 100 bytes remain for DIRECTORY: two partitions. A page's
+checksum is seeded with those of all chunks, so one valid page confirms the whole result.
 """
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import attrs
@@ -20,131 +20,130 @@ import attrs
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files, open_file, pread_readable
 from ayder.storage.segments import footer
-from ayder.storage.segments.chunk import scan_chunks
-from ayder.storage.segments.footer import COMPACTED, DIRECTORY, ELEMENT_BYTES, RUNS, TRAILER_BYTES, Part, Trailer
+from ayder.storage.segments.chunk import Chunk, scan_chunks
+from ayder.storage.segments.footer import DIRECTORY, RUNS, TRAILER_BYTES, Part, Trailer
 from ayder.storage.segments.frame import scan_frames
 from ayder.storage.segments.run_index import BASE_OFFSET
 from ayder.storage.segments.sealed import SegmentReader
-from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, SegmentHeader, segment_name
+from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, segment_name
 
 _SECTOR_BYTES = 4096
-_NO_INDEX = Part(0, 1, 0, ELEMENT_BYTES[RUNS])
-"""An index of one element at the position of the header, which fails its checksum when it is read."""
+_Read = Callable[[int, int], bytes]
+"""Takes a length and a position, and returns those bytes of a file."""
 
 
-def find_trailer(reader: SegmentReader, segment_id: int, ids: Sequence[int]) -> tuple[Trailer | None, int, str]:
-    """Return a segment's stored, corrected or derived trailer, the file's size, and a description of any damage to the trailer.
+def locate_indexes(reader: SegmentReader, trailer: Trailer, later_ids: Sequence[int]) -> Trailer | None:
+    """Return ``trailer`` with the positions of the segment's indexes, or ``None`` if they cannot be used. Raises ``OSError``.
 
-    ``ids`` are all the segments on disk. The trailer is ``None`` if the segment is unsealed or the trailer cannot be derived.
-    Raises ``OSError``, or ``CorruptLog`` for a newer format.
+    The trailer's ``own_chain`` must be the checksum of the header. ``later_ids`` are the newer segments on disk.
     """
-    files, path = reader.files, f"{reader.directory}/{segment_name(segment_id)}"
-    unreadable = None
+    with open_file(reader.files, f"{reader.directory}/{segment_name(trailer.segment_id)}", write=False) as fd:
+        read = partial(_read_past_errors, reader.files, fd)
+        size = reader.files.size(fd)
+        body = _scan_body(read, size, trailer.own_chain)
+        parts = _parts_after(body, size)
+        if parts is None or not _has_valid_first_page(read, parts, body.chain):
+            return None
+
+    # After an interrupted merge, a later segment repeats these records. Only the lost trailer said that such a segment is
+    # redundant, so the records would now be indexed twice.
+    for segment_id in later_ids:
+        for uid, offset in _first_offsets(reader, segment_name(segment_id)).items():
+            if offset < body.end_offsets.get(uid, 0):
+                return None
+    return attrs.evolve(trailer, frames_end=body.end, own_chain=body.chain, parts=parts)
+
+
+@attrs.define
+class _Body:
+    """The intact chunks at the start of a file."""
+
+    chain: int
+    """The running checksum after the last chunk."""
+    end: int = CHUNKS_START
+    chunks: int = 0
+    end_offsets: dict[int, int] = attrs.Factory(dict)
+    """The offset after each partition's last record."""
+
+
+def _scan_body(read: _Read, size: int, seed: int) -> _Body:
+    body = _Body(chain=seed)
+    for frame, _ in scan_frames(read, SEGMENT_HEADER_BYTES, CHUNKS_START, seed):
+        body.chain = frame.crc
+
+    for chunk in _leading_chunks(read, size):
+        body.chain = chunk.chained(body.chain)
+        body.end += len(chunk.data)
+        body.chunks += 1
+        body.end_offsets[chunk.uid] = chunk.base_offset + chunk.count
+    return body
+
+
+def _leading_chunks(read: _Read, size: int) -> Iterator[Chunk]:
+    """Yield chunks up to the first bytes that are not one, which are either the indexes or damage."""
     try:
-        trailer, size = footer.read_trailer(files, path)
-        if trailer is not None:
-            return trailer, size, ""
-        if (trailer := footer.corrected_trailer(files, path)) is not None:
-            return trailer, size, f"{path}: one byte of the trailer is wrong"
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-        unreadable = error
-    with open_file(files, path, write=False) as fd:
-        size, later = files.size(fd), [other for other in ids if other > segment_id]
-        trailer = _derived_trailer(reader, partial(_read_past_errors, files, fd), size, later)
-    if trailer is None and unreadable is not None:
-        raise unreadable
-    return trailer, size, f"{path}: the trailer is destroyed"
+        yield from scan_chunks(read, CHUNKS_START, size, "")
+    except CorruptLog:
+        return
+
+
+def _parts_after(body: _Body, size: int) -> tuple[Part, ...] | None:
+    """Lay out the four indexes between the chunks and the trailer. Return ``None`` unless they fill that space exactly."""
+    empty = Part(position=body.end, count=0, crc=0, length=0)
+    runs = Part(position=body.end, count=body.chunks, crc=0, length=footer.part_bytes(RUNS, body.chunks))
+
+    position = runs.position + runs.length
+    length = size - TRAILER_BYTES - position
+    partitions = footer.part_count(DIRECTORY, length)
+    if partitions <= 0 or footer.part_bytes(DIRECTORY, partitions) != length:
+        return None
+    return empty, empty, runs, Part(position=position, count=partitions, crc=0, length=length)
+
+
+def _has_valid_first_page(read: _Read, parts: Sequence[Part], chain: int) -> bool:
+    part = RUNS if parts[RUNS].count else DIRECTORY
+    position, length, _ = footer.page_span(parts[part], part, page=0)
+    try:
+        footer.decode_page(read(length, position), part, page=0, own_chain=chain)
+    except CorruptLog:
+        return False
+    return True
+
+
+def _first_offsets(reader: SegmentReader, name: str) -> dict[int, int]:
+    """Return the offset of each partition's first record in a segment, from its index or else from its chunks."""
+    try:
+        return _first_indexed_offsets(reader, name)
+    except (CorruptLog, OSError):
+        return _first_chunk_offsets(reader, name)
+
+
+def _first_indexed_offsets(reader: SegmentReader, name: str) -> dict[int, int]:
+    segment = reader.open_sealed(name)
+    try:
+        return {end.uid: segment.word(RUNS, end.first_run, BASE_OFFSET) for end in segment.directory() if end.runs}
+    finally:
+        reader.handles.forget(name, segment.generation)
+
+
+def _first_chunk_offsets(reader: SegmentReader, name: str) -> dict[int, int]:
+    offsets: dict[int, int] = {}
+    with open_file(reader.files, f"{reader.directory}/{name}", write=False) as fd:
+        read = partial(_read_past_errors, reader.files, fd)
+        for chunk in _leading_chunks(read, reader.files.size(fd)):
+            offsets.setdefault(chunk.uid, chunk.base_offset)
+    return offsets
 
 
 def _read_past_errors(files: Files, fd: int, length: int, position: int) -> bytes:
     """Read from a file, with zeros in place of unreadable sectors."""
-    if data := pread_readable(files, fd, length, position):
-        return data
+    if whole := pread_readable(files, fd, length, position):
+        return whole
+
     end = position + length
-    starts = [position, *range(position - position % _SECTOR_BYTES + _SECTOR_BYTES, end, _SECTOR_BYTES)]
-    spans = [(stop - start, start) for start, stop in zip(starts, [*starts[1:], end], strict=True)]
-    return b"".join(pread_readable(files, fd, *span).ljust(span[0], b"\0") for span in spans)
-
-
-def _derived_trailer(reader: SegmentReader, read: Callable[[int, int], bytes], size: int, later: Sequence[int]) -> Trailer | None:
-    header = SegmentHeader.decode(read(SEGMENT_HEADER_BYTES, 0))
-    if header is None or not header.flags & COMPACTED or (following := _following(reader, later)) is None:
-        return None
-    last_index = following.first_index - 1
-    trailer = attrs.evolve(
-        _from_header(header), last_index=last_index if last_index >= header.next_index else 0, first_term=following.first_term,
-        last_term=following.first_term, last_time_ms=max(header.log_time_ms, following.first_time_ms), frames_end=size,
-        chain_out=following.chain_in,
-    )  # fmt: skip
-    if trailer.packed:
-        with suppress(CorruptLog):
-            located, stops = _with_indexes(trailer, read, size)
-            # After an interrupted merge, a later segment repeats these records. Only the lost trailer said that such a segment
-            # is a leftover, so its records must not be indexed twice.
-            overlaps = any(_begins_before(reader, segment_name(segment_id), stops) for segment_id in later)
-            if not overlaps:
-                return located
-    return trailer
-
-
-def _from_header(header: SegmentHeader) -> Trailer:
-    """Return a trailer with the fields that a compacted segment's header repeats, and without usable indexes."""
-    return Trailer(
-        segment_id=header.segment_id, flags=header.flags, first_index=header.next_index, last_index=0, first_term=0, last_term=0,
-        first_time_ms=header.log_time_ms, last_time_ms=header.log_time_ms, frames_end=0, parts=(_NO_INDEX,) * 4,
-        chain_in=header.chain_in, chain_out=0, own_chain=header.seed, cluster_id=header.cluster_id,
-    )  # fmt: skip
-
-
-def _following(reader: SegmentReader, later: Sequence[int]) -> Trailer | None:
-    """Return what is known about the next segment, or ``None`` unless it is sealed. Only then is its first index certain."""
-    if len(later) < 2:  # the newest segment is never sealed
-        return None
-    path = f"{reader.directory}/{segment_name(later[0])}"
-    with open_file(reader.files, path, write=False) as fd:
-        header = SegmentHeader.decode(pread_readable(reader.files, fd, SEGMENT_HEADER_BYTES, 0))
-        trailer = Trailer.decode(pread_readable(reader.files, fd, TRAILER_BYTES, max(0, reader.files.size(fd) - TRAILER_BYTES)))
-    if trailer is None and header is not None and header.flags & COMPACTED:
-        return _from_header(header)
-    return trailer or footer.corrected_trailer(reader.files, path)
-
-
-def _with_indexes(trailer: Trailer, read: Callable[[int, int], bytes], size: int) -> tuple[Trailer, dict[int, int]]:
-    """Locate a packed segment's indexes, and also return the offset at which each partition's records end in it.
-
-    Raises ``CorruptLog`` unless the first page of the indexes confirms the result.
-    """
-    chain, end, count, stops = trailer.own_chain, CHUNKS_START, 0, {}
-    for frame, _ in scan_frames(read, SEGMENT_HEADER_BYTES, CHUNKS_START, chain):
-        chain = frame.crc
-    with suppress(CorruptLog):  # the scan ends at the indexes, or at a damaged chunk
-        for chunk in scan_chunks(read, CHUNKS_START, size, ""):
-            chain, end, count = chunk.chained(chain), end + len(chunk.data), count + 1
-            stops[chunk.uid] = chunk.base_offset + chunk.count
-    runs = Part(end, count, 0, footer.part_bytes(RUNS, count))
-    rest = size - TRAILER_BYTES - end - runs.length
-    directory = Part(end + runs.length, footer.part_count(DIRECTORY, rest), 0, rest)
-    if directory.count <= 0 or footer.part_bytes(DIRECTORY, directory.count) != rest:
-        raise CorruptLog("the indexes do not fill the rest of the file")
-    part, where = (RUNS, runs) if count else (DIRECTORY, directory)
-    position, length, _ = footer.page_span(where, part, 0)
-    footer.decode_page(read(length, position), part, 0, chain)
-    empty = Part(end, 0, 0, 0)
-    return attrs.evolve(trailer, frames_end=end, own_chain=chain, parts=(empty, empty, runs, directory)), stops
-
-
-def _begins_before(reader: SegmentReader, name: str, stops: dict[int, int]) -> bool:
-    """Compare a segment's first offsets with ``stops``, using its index or, if that is missing or damaged, its chunks."""
-    with suppress(CorruptLog, OSError):
-        segment = reader.open_sealed(name)
-        try:
-            ends = (end for end in segment.directory() if end.runs and end.uid in stops)
-            return any(segment.word(RUNS, end.first_run, BASE_OFFSET) < stops[end.uid] for end in ends)
-        finally:
-            reader.handles.forget(name, segment.generation)
-    with open_file(reader.files, f"{reader.directory}/{name}", write=False) as fd, suppress(CorruptLog):
-        chunks = scan_chunks(partial(_read_past_errors, reader.files, fd), CHUNKS_START, reader.files.size(fd), name)
-        return any(chunk.base_offset < stops.get(chunk.uid, 0) for chunk in chunks)
-    return False
+    data = bytearray()
+    while position < end:
+        size = min(end - position, _SECTOR_BYTES - position % _SECTOR_BYTES)
+        data += pread_readable(files, fd, size, position).ljust(size, b"\0")
+        position += size
+    return bytes(data)

@@ -6,6 +6,8 @@ so damage elsewhere in the file loses nothing:
 * A damaged run or chunk loses its records.
 * A damaged page of the offset index loses the records that it lists. Their offsets follow from the entries around them.
 * A damaged page of the directory loses nothing. It is derived from the directories of the neighbouring segments.
+* A missing or truncated file has lost both indexes, and so all its records. If adjacent segments have, it is unknown which held
+  which records, and the oldest takes them all. Segments must therefore be repaired oldest first.
 * The header, the trailer, the frames' headers and all other commands are not needed.
 
 A damaged run or chunk that no copy replaces becomes a *hole* in the new segment: it keeps its index entry and its invalid
@@ -39,9 +41,11 @@ from ayder.storage.segments.lookup import View
 from ayder.storage.segments.packing import Body, ChunkWriter, oldest_entry, partition_packers
 from ayder.storage.segments.record_copy import RecordCopy
 from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, RUN_ENTRY_WORDS, PackedRuns, pack_entry
-from ayder.storage.segments.sealed import PagedRuns, PartitionEnd, SealedSegment
+from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
 
 _MAX_INTACT_WORDS: Final = 128 * RUN_ENTRY_WORDS
+_HOLE_BYTES: Final = 64
+"""The size of a hole whose original bytes cannot be located."""
 _Write = Callable[[bytes, int], None]
 
 
@@ -51,6 +55,8 @@ class _Lost(NamedTuple):
     first: int
     stop: int
     entry: RunEntry | None
+    min_bytes_before: int = 0
+    """Without an entry, a lower bound for the byte position of the first record."""
 
 
 class _Intact(NamedTuple):
@@ -63,6 +69,13 @@ class _Intact(NamedTuple):
         return self.words[BASE_OFFSET - RUN_ENTRY_WORDS] + self.words[COUNT - RUN_ENTRY_WORDS]
 
 
+_Piece = _Intact | _Lost | RecordCopy
+
+
+def _first_entry(piece: _Piece) -> RunEntry | None:
+    return RunEntry(*piece.words[:RUN_ENTRY_WORDS]) if isinstance(piece, _Intact) else piece.entry
+
+
 @attrs.frozen
 class Survey:
     """The retained contents of a damaged segment."""
@@ -71,8 +84,10 @@ class Survey:
     log_starts: Mapping[int, int]
     ends: list[PartitionEnd]
     """The directory, without deleted partitions."""
-    pieces: dict[int, list[_Intact | _Lost | RecordCopy]]
+    pieces: dict[int, list[_Piece]]
     """Each partition's records in offset order. Partitions without any are omitted."""
+    later_damage: Sequence[str] = ()
+    """The damage that was found in the following segments, whose lost records may be among ``pieces``."""
 
     @property
     def lost(self) -> list[RecordRange]:
@@ -88,7 +103,7 @@ class Survey:
     def with_copies(self, copies: Mapping[RecordRange, Sequence[RecordCopy]]) -> Survey:
         """Replace lost records with complete copies of them. Raises ``DamagedSegment`` if some lack both a copy and an entry."""
         by_end = {(uid, stop): found for (uid, _, stop), found in copies.items()}  # the first offset rises with the log start
-        pieces: dict[int, list[_Intact | _Lost | RecordCopy]] = defaultdict(list)
+        pieces: dict[int, list[_Piece]] = defaultdict(list)
         for uid, old in self.pieces.items():
             for piece in old:
                 found = by_end.get((uid, piece.stop), ())
@@ -104,13 +119,36 @@ class Survey:
         ends = [end._replace(last_time_ms=max(end.last_time_ms, times.get(end.uid, -1))) for end in self.ends]
         return attrs.evolve(self, ends=ends, pieces=dict(pieces))
 
+    def with_estimated_entries(self) -> Survey:
+        """Give an index entry to the lost records that have none, so that they can become holes.
+
+        It has the byte position of the previous entry and the time of the next, so retention never deletes too early.
+        """
+        pieces = {uid: list(old) for uid, old in self.pieces.items()}
+        ends = []
+        for end in self.ends:
+            own = pieces.get(end.uid, [])
+            last_time_ms = end.last_time_ms
+            for number, piece in enumerate(own):
+                if isinstance(piece, _Lost) and piece.entry is None:
+                    entry = self._estimated_entry(piece, own[number + 1 :])
+                    own[number] = piece._replace(entry=entry)
+                    last_time_ms = max(last_time_ms, entry.log_time_ms)
+            ends.append(end._replace(last_time_ms=last_time_ms))
+        return attrs.evolve(self, pieces=pieces, ends=ends)
+
+    def _estimated_entry(self, lost: _Lost, later: Sequence[_Piece]) -> RunEntry:
+        following = _first_entry(later[0]) if later else None
+        log_time_ms = self.segment.trailer.last_time_ms if following is None else following.log_time_ms
+        return RunEntry(lost.first, lost.stop - lost.first, lost.min_bytes_before, log_time_ms, position=0, length=_HOLE_BYTES)
+
     def placeholders(self) -> dict[RecordRange, list[RecordCopy]]:
         """Return an erased record of size 0 for each lost one. If its index entry is lost too, it takes the next entry's time."""
         copies = {}
         for end in self.ends:
             bytes_before, log_time_ms = end.last_bytes_before, end.last_time_ms
             for piece in reversed(self.pieces.get(end.uid, ())):
-                entry = RunEntry(*piece.words[:RUN_ENTRY_WORDS]) if isinstance(piece, _Intact) else piece.entry
+                entry = _first_entry(piece)
                 if entry is not None:
                     bytes_before, log_time_ms = entry.bytes_before, entry.log_time_ms
                 if isinstance(piece, _Lost):
@@ -173,7 +211,7 @@ class Survey:
                     entries[uid] += pack_entry(entry._replace(position=frames.position - len(data), length=len(data)))
         return Body(frames.position, frames.seed, lambda uid: bytes(entries[uid]), b"", frames.terms.tobytes())
 
-    def _runs(self, uid: int, piece: _Intact | _Lost | RecordCopy, masks: set[Mask]) -> Iterator[RunRead]:
+    def _runs(self, uid: int, piece: _Piece, masks: set[Mask]) -> Iterator[RunRead]:
         if isinstance(piece, _Lost):
             yield self._hole(uid, piece, masks)
         elif isinstance(piece, RecordCopy):
@@ -192,25 +230,29 @@ class Survey:
         return RunRead(entry, bytes(entry.length))
 
 
-def _size_bytes(piece: _Intact | _Lost | RecordCopy) -> int:
+def _size_bytes(piece: _Piece) -> int:
     if isinstance(piece, _Intact):
         return sum(piece.words[LENGTH::RUN_ENTRY_WORDS]) + piece.words.itemsize * len(piece.words)
     return 0 if piece.entry is None else piece.entry.length
 
 
-def survey(segment: SealedSegment, log_starts: Mapping[int, int], view: View | None = None) -> Survey:
+def survey(
+    segment: SealedSegment, log_starts: Mapping[int, int], view: View | None = None, end_offsets: Mapping[int, int] | None = None
+) -> Survey:
     """Read a segment's retained records, and note which are lost.
 
-    ``view`` supplies the neighbouring segments, without which a damaged directory cannot be derived. Raises ``CorruptLog`` if
-    a directory that is needed cannot be read.
+    A damaged directory is derived from the neighbouring segments in ``view``. If no later one has an intact directory, that
+    needs ``end_offsets``: each partition's next offset after the last of them. Raises ``DamagedSegment`` for this segment if they
+    are not given, or for the previous segment if that must be repaired first.
     """
     others = [] if view is None else [other for other in view.sealed if other.segment_id not in view.copied]
     previous = next((other for other in reversed(others) if other.segment_id < segment.segment_id), None)
-    following = next((other for other in others if other.segment_id > segment.segment_id), None)
+    later = [other for other in others if other.segment_id > segment.segment_id]
     known, damage = segment.readable_directory()
-    if damage and following is None:
+    continuations, later_damage = _continuations(later, log_starts, end_offsets) if damage else ({}, [])
+    if continuations is None:
         raise DamagedSegment(segment.name, damage)
-    pieces: dict[int, list[_Intact | _Lost | RecordCopy]] = defaultdict(list)
+    pieces: dict[int, list[_Piece]] = defaultdict(list)
     newest: dict[int, RunEntry] = {}
     unplaced = False
     """Whether any records were skipped because their index entry or their partition is unknown."""
@@ -218,11 +260,13 @@ def survey(segment: SealedSegment, log_starts: Mapping[int, int], view: View | N
     def add_gap(uid: int, stop: int) -> None:
         if uid in pieces:
             first = pieces[uid][-1].stop
+            previous_position = newest[uid].bytes_before
         else:
             before = None if previous is None else previous.partition(uid)
             first = max(log_starts[uid], 0 if before is None else before.end_offset)
+            previous_position = -1 if before is None else before.last_bytes_before
         if first < stop:
-            pieces[uid].append(_Lost(first, stop, None))
+            pieces[uid].append(_Lost(first, stop, None, min_bytes_before=max(0, previous_position)))
 
     for uid, entry, is_intact in _read_entries(segment, known, log_starts):
         if uid is None or entry is None:
@@ -232,15 +276,15 @@ def survey(segment: SealedSegment, log_starts: Mapping[int, int], view: View | N
             add_gap(uid, entry.base_offset)
         newest[uid] = entry
         _add_entry(pieces[uid], entry, log_starts[uid], is_intact=is_intact)
-    if damage and following is not None:
-        known = _derived_directory(known, newest, previous, following)
+    if damage:
+        known = _derived_directory(known, newest, previous, continuations)
     ends = [end for end in known if end.uid in log_starts]
     for end in ends if unplaced else ():
         add_gap(end.uid, end.end_offset)
-    return Survey(segment, log_starts, ends, {end.uid: pieces[end.uid] for end in ends if end.uid in pieces})
+    return Survey(segment, log_starts, ends, {end.uid: pieces[end.uid] for end in ends if end.uid in pieces}, later_damage)
 
 
-def _add_entry(pieces: list[_Intact | _Lost | RecordCopy], entry: RunEntry, log_start: int, *, is_intact: bool) -> None:
+def _add_entry(pieces: list[_Piece], entry: RunEntry, log_start: int, *, is_intact: bool) -> None:
     last = pieces[-1] if pieces else None
     if not is_intact:
         pieces.append(_Lost(max(entry.base_offset, log_start), entry.base_offset + entry.count, entry))
@@ -285,22 +329,45 @@ def _check(segment: SealedSegment, entry: RunEntry, owner: int | None) -> tuple[
         return owner, False
 
 
-def _derived_directory(
-    known: Sequence[PartitionEnd], newest: Mapping[int, RunEntry], previous: SealedSegment | None, following: SealedSegment
-) -> list[PartitionEnd]:
-    """Complete the directory ``known``. A partition ends where the following segment continues it.
+def _continuations(
+    later: Sequence[SealedSegment], log_starts: Mapping[int, int], end_offsets: Mapping[int, int] | None
+) -> tuple[dict[int, int] | None, list[str]]:
+    """Return the offset at which the ``later`` segments continue each partition, if known, and the damage found in them."""
+    offsets: dict[int, int] = {}
+    findings: list[str] = []
+    for segment in later:
+        try:
+            return _first_offsets(segment) | offsets, findings
+        except DamagedSegment as error:
+            findings.append(str(error))
 
-    ``newest`` has each partition's last entry in the segment.
-    """
+        directory, damage = segment.readable_directory()
+        for uid, entry, _ in _read_entries(segment, directory, log_starts):
+            if uid is not None and entry is not None:
+                offsets.setdefault(uid, entry.base_offset)
+        for end in directory:
+            offsets.setdefault(end.uid, end.end_offset)
+        if not damage:
+            return offsets, findings
+    return None if end_offsets is None else {**end_offsets, **offsets}, findings
+
+
+def _first_offsets(segment: SealedSegment) -> dict[int, int]:
+    return {
+        end.uid: segment.word(RUNS, end.first_run, BASE_OFFSET) if end.runs else end.end_offset for end in segment.directory()
+    }
+
+
+def _derived_directory(
+    known: Sequence[PartitionEnd], newest: Mapping[int, RunEntry], previous: SealedSegment | None, end_offsets: Mapping[int, int]
+) -> list[PartitionEnd]:
+    """Complete the directory ``known``. ``newest`` has each partition's last entry in the segment."""
     ends = {end.uid: end for end in known}
-    for after in following.directory():
-        if after.uid not in ends:
-            table = PagedRuns(following, after.first_run, after.runs)
-            end_offset = table.word(0, BASE_OFFSET) if after.runs else after.end_offset
-            last_bytes, last_time_ms = -1, -1
-            if (entry := newest.get(after.uid)) is not None:
-                last_bytes, last_time_ms = entry.bytes_before, entry.log_time_ms
-            elif previous is not None and (before := previous.partition(after.uid)) is not None:
-                last_bytes, last_time_ms = before.last_bytes_before, before.last_time_ms
-            ends[after.uid] = PartitionEnd(after.uid, end_offset, 0, 0, last_bytes, last_time_ms)
+    for uid in end_offsets.keys() - ends.keys():
+        last_bytes, last_time_ms = -1, -1
+        if (entry := newest.get(uid)) is not None:
+            last_bytes, last_time_ms = entry.bytes_before, entry.log_time_ms
+        elif previous is not None and (before := previous.partition(uid)) is not None:
+            last_bytes, last_time_ms = before.last_bytes_before, before.last_time_ms
+        ends[uid] = PartitionEnd(uid, end_offsets[uid], 0, 0, last_bytes, last_time_ms)
     return sorted(ends.values())

@@ -34,6 +34,8 @@ def verify_view(reader: SegmentReader, view: View) -> list[str]:
 
 def verify_sealed(segment: SealedSegment) -> list[str]:
     """Read a whole sealed segment and return a description of each problem found."""
+    if segment.is_derived:
+        return [f"{segment.name}: the file is missing, truncated or unreadable, or its trailer is destroyed"]
     problems = []
     try:
         last = None

@@ -11,7 +11,6 @@ Layout, little-endian::
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -21,6 +20,7 @@ from crc32c import crc32c
 
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
+from ayder.storage.checkpoint_files import checkpoint_indexes, checkpoint_name
 from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 from ayder.storage.files import (
     NO_SPACE,
@@ -36,6 +36,11 @@ from ayder.storage.files import (
 )
 from ayder.storage.interface import Scrub, StorageFull
 
+__all__ = [
+    "FORMAT_VERSION", "KEPT", "FileCheckpointStore", "MemoryCheckpointStore", "checkpoint_name", "read_checkpoint",
+    "read_keys_mark", "write_checkpoint",
+]  # fmt: skip
+
 FORMAT_VERSION = 1
 KEPT = 2
 
@@ -45,11 +50,6 @@ _HEADER_BYTES = PREFIX_BYTES + _HEADER.size
 _PIECE_BYTES = 256 << 10
 _PART_BYTES = 1 << 20
 """A large checkpoint is synced after about this many bytes."""
-_NAME = re.compile(r"checkpoint-([0-9a-fA-F]{16})\.ckp")
-
-
-def checkpoint_name(index: LogIndex) -> str:
-    return f"checkpoint-{index:016x}.ckp"
 
 
 class FileCheckpointStore:
@@ -76,8 +76,7 @@ class FileCheckpointStore:
 
     def _indexes(self) -> list[LogIndex]:
         """Return the log indexes of all checkpoints, newest first."""
-        matches = map(_NAME.fullmatch, self._files.listdir(self._directory))
-        return sorted((int(match[1], 16) for match in matches if match), reverse=True)
+        return checkpoint_indexes(self._files.listdir(self._directory))
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
         """Return the newest valid checkpoint.

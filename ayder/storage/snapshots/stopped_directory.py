@@ -81,7 +81,7 @@ def open_stopped_log(directory: str) -> Iterator[StoppedLog]:
     """Open the log of a locked data directory. Raises ``CorruptLog``, ``OSError``."""
     files, path = ReadOnlyFiles(), f"{directory}/{LOG}"
     names = files.listdir(path)
-    dropped = DroppedSegments.load(files, path, names)
+    dropped = DroppedSegments.load_or_empty(files, path, names)
     with closing(MetaFile.open(files, path, Poison())) as meta, closing(FileHandles(files, path)) as handles:
         reader = SegmentReader(files, path, handles)
         log = recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
