@@ -29,6 +29,7 @@ import attrs
 import trio
 
 from ayder.broker.erasure_mask import ErasedRecords
+from ayder.broker.read_threads import read_in_thread
 from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.run_cache import RUN_OVERHEAD_BYTES, CachedRun, RunCache
 from ayder.broker.skipped_copies import SkippedCopies
@@ -42,6 +43,7 @@ from ayder.model.errors import AyderError, CorruptLog, DamagedSegment, ErrorCode
 from ayder.model.joined_runs import with_timestamps
 from ayder.model.records import topic_of
 from ayder.model.runs import Run, merge_runs
+from ayder.storage.hanging_reads import HangingFile
 from ayder.storage.interface import JoinedRead, LogStore, RunEntry, RunRead
 
 logger = logging.getLogger("ayder.fetch")
@@ -254,7 +256,7 @@ class Fetcher:
         erased = self._erased
         mask, corrections = erased.mask, self._state.timestamps.stretches
         calls = [self._with_read_ahead(read) for read in reads]
-        results = await trio.to_thread.run_sync(_read_each, calls, mask, corrections, limiter=self._limiter)
+        results = await read_in_thread(partial(_read_each, calls, mask, corrections), self._limiter)
         self.require_live(reads[0].partition)
         if mask is not erased.mask:  # records may have been erased during the read
             held.clear()
@@ -351,7 +353,7 @@ class Fetcher:
         find = partial(_first_run_within, partial(self._store.find_time, partition.uid), spans)
         end = partition.next_offset  # before the look-up, so that a record appended during it is not skipped
         try:
-            entry = await trio.to_thread.run_sync(find, limiter=self._limiter)
+            entry = await read_in_thread(find, self._limiter)
         except CorruptLog as damage:
             self.require_live(partition)
             raise _damaged(partition, partition.log_start_offset, damage) from damage
@@ -380,7 +382,7 @@ class Fetcher:
                         times[number] = entry.log_time_ms
 
         if uncached:
-            await trio.to_thread.run_sync(look_up, limiter=self._limiter)
+            await read_in_thread(look_up, self._limiter)
         return times
 
 
@@ -423,6 +425,9 @@ def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tu
 
 def _damaged(partition: Partition, offset: int, damage: CorruptLog) -> AyderError:
     """Return the error for the client, and log the damage unless the log store has."""
+    if isinstance(damage, HangingFile):
+        text = f"offset {offset} is in a file that does not respond on this node (see /ready); retry, or use another node"
+        return AyderError(ErrorCode.RECORDS_DAMAGED, text, offset=offset)
     if not isinstance(damage, DamagedSegment):
         extra = {"partition": partition.uid, "offset": offset, "reason": str(damage)}
         logger.error("cannot read a record from the log", extra=extra)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
-import trio
-
+from ayder.broker.read_threads import read_in_thread
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import RunEntry
 
@@ -29,7 +29,7 @@ class Place(NamedTuple):
 
 async def append_times(find_run: FindRun, places: Collection[Place]) -> dict[Place, int]:
     """Return the time at which each record was appended. One that was just deleted, or whose index is damaged, is left out."""
-    return await trio.to_thread.run_sync(_look_up, find_run, places) if places else {}
+    return await read_in_thread(partial(_look_up, find_run, places)) if places else {}
 
 
 def _look_up(find_run: FindRun, places: Collection[Place]) -> dict[Place, int]:

@@ -4,8 +4,10 @@ Both ``ayder serve`` and the ASGI application use this module. The token file is
 atomically. A node that is reachable from the network does not accept the documented ``dev`` token by default.
 """
 
+import errno
 import os
 import secrets
+import shlex
 import sys
 from collections.abc import Mapping
 
@@ -17,6 +19,7 @@ from ayder.formats.text_encoding import decode_text
 from ayder.runtime import platform
 
 TOKEN_FILE = "token"
+GENERATED_TOKEN_NAME = "data-directory"
 MAX_CONFIG_FILE_BYTES = 1 << 20
 _MIN_TOKEN_CHARACTERS = 16
 _MAX_TOKEN_FILE_CHARACTERS = 1024
@@ -91,25 +94,29 @@ def with_token(config: Config) -> tuple[Config, str | None]:
     path = token_path(config)
     try:
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        token = _read_token(path) or _make_token(path)
+        token = read_token(path) or _make_token(path)
     except OSError as exc:
         raise ConfigError(
             [f"no token is configured (auth.tokens), and a generated one cannot be stored in {path}: {exc}"]
         ) from exc
-    generated = TokenConfig(name="data-directory", sha256=token_hash(token))
+    generated = TokenConfig(name=GENERATED_TOKEN_NAME, sha256=token_hash(token))
     return attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=(generated,))), token
 
 
-def _read_token(path: str) -> str | None:
+def read_token(path: str) -> str | None:
+    """Return the token in a file, or ``None`` if there is no file. Raises ``ConfigError`` if it is damaged, or ``OSError``."""
+    advice = f"delete it to generate a new one: `rm {shlex.quote(path)}`"
     try:
         with open(path, encoding="ascii", errors="replace") as file:
             token = file.read(_MAX_TOKEN_FILE_CHARACTERS).strip()
     except FileNotFoundError:
         return None
-    if len(token) < _MIN_TOKEN_CHARACTERS:
-        raise ConfigError(
-            [f"{path} does not hold a token of at least {_MIN_TOKEN_CHARACTERS} characters; delete it to generate a new one"]
-        )
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise ConfigError([f"{path}: {error.strerror}; {advice}"]) from error
+    if len(token) < _MIN_TOKEN_CHARACTERS or "\0" in token:
+        raise ConfigError([f"{path} does not hold a token of at least {_MIN_TOKEN_CHARACTERS} characters; {advice}"])
     return token
 
 
@@ -126,7 +133,7 @@ def _make_token(path: str) -> str:
         try:
             os.link(temporary, path)
         except FileExistsError:
-            token = _read_token(path) or token
+            token = read_token(path) or token
     finally:
         os.unlink(temporary)
     platform.sync_directory(os.path.dirname(path))

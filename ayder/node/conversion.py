@@ -26,7 +26,8 @@ import msgspec
 import trio
 
 from ayder.config.settings import Config
-from ayder.model.errors import AyderError, ErrorCode, LostBytes
+from ayder.model.clocks import next_wake
+from ayder.model.errors import AyderError, CorruptLog, ErrorCode, LostBytes
 from ayder.node.catch_up_space import CatchUpSpace
 from ayder.node.joining import ClusterIdLearner
 from ayder.node.member_directory import MemberDirectory
@@ -37,13 +38,15 @@ from ayder.raft.membership import MemberAddress
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.network import PeerNetwork, PeerTls
 from ayder.storage.capabilities import can_join_cluster, serves_member
+from ayder.storage.directory_lock import LOCK_FILE
 from ayder.storage.files import NO_SPACE
 from ayder.storage.interface import LogStore, MemberLogStore, StorageFull
-from ayder.storage.json_files import MemberFile, OtherMember, save_member
+from ayder.storage.json_files import MemberFile, OtherMember, load_member, save_member
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
 from ayder.supervision import Policy, Supervisor, Task
 
+_CHECK_INTERVAL_S = 5.0
 _RETRY_S: Final = 5.0
 _EXIT_DELAY_S: Final = 0.2
 """Delay, in seconds, between detecting corruption and exiting, so that finished responses can still be sent."""
@@ -215,7 +218,7 @@ class ClusterConversion:
         return tuple(OtherMember(other.node_id, other.advertise_addr, other.http_url) for other in others)
 
     async def _maintain_member_file(self) -> None:
-        """Keep the ``member`` file up to date until cancelled.
+        """Keep the ``member`` file up to date until cancelled, and write it again if it is deleted or damaged.
 
         The file lists the other members. It also says whether any of them is a voter, because only then can this node count on
         another to repair its log.
@@ -224,13 +227,16 @@ class ClusterConversion:
         assert self._member_file is not None and can_join_cluster(store)
         self._members_changed()
         while True:
-            await self._changed.wait()
+            with trio.move_on_at(next_wake(trio.current_time(), _CHECK_INTERVAL_S)):
+                await self._changed.wait()
             self._changed = trio.Event()
             while consensus.membership.is_joint or consensus.membership_index > consensus.commit_index:
                 await self._driver.wait_moved()
             others_vote = any(name != consensus.node_id for name in consensus.voters)
             member_file = msgspec.structs.replace(self._member_file, others_vote=others_vote, others=self._others())
-            if member_file == self._member_file or not consensus.membership.members:
+            if not consensus.membership.members:
+                continue
+            if member_file == self._member_file and not await trio.to_thread.run_sync(self._is_member_file_lost):
                 continue
             try:
                 await trio.to_thread.run_sync(save_member, self._config.storage.data_dir, member_file)
@@ -241,6 +247,15 @@ class ClusterConversion:
                 continue
             self._member_file = member_file
             store.serve_member(others_vote)
+
+    def _is_member_file_lost(self) -> bool:
+        directory = self._config.storage.data_dir
+        try:
+            return load_member(directory) is None and os.path.exists(f"{directory}/{LOCK_FILE}")  # not the whole directory
+        except CorruptLog:
+            return True
+        except OSError:  # a lack of descriptors, for example, says nothing about the file
+            return False
 
 
 async def _stop_on_corruption(log: MemberLogStore) -> None:

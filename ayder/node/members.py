@@ -23,7 +23,7 @@ from ayder.raft.consensus import Consensus
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.storage.capabilities import serves_member
 from ayder.storage.interface import LogStore
-from ayder.storage.json_files import MemberFile
+from ayder.storage.json_files import MEMBER_FILE, MemberFile, lost_member_advice
 
 Address = tuple[str, int]
 
@@ -105,6 +105,12 @@ def require_standalone(config: Config, recorded: str, known: Membership | None) 
     own = config.raft.node_id
     members = recorded.split(",") if known is None else known.members
     others = [name for name in members if name not in ("", own)]
+    if others and recorded == own and not config.cluster.nodes:  # it was converted from a standalone node
+        directory = config.storage.data_dir
+        raise CorruptLog(
+            f"this data directory belongs to a cluster with {', '.join(others)}, but this node is configured as "
+            f"standalone, and {directory}/{MEMBER_FILE} is missing. {lost_member_advice(directory)}"
+        )
     if others:
         raise CorruptLog(
             f"this data directory belongs to a cluster with {', '.join(others)}, but this node is configured as "

@@ -26,7 +26,7 @@ from ayder.model.clocks import ClockReading
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog, NewerFormat
-from ayder.storage.files import REAL_FILES, Files, read_file, remove_if_exists, replace_file
+from ayder.storage.files import REAL_FILES, Files, read_if_readable, remove_if_exists, replace_file
 
 CLOCK_FILE = "clock"
 MEMBER_FILE = "member"
@@ -102,7 +102,7 @@ _Content = TypeVar("_Content", _ClockFile, MemberFile, _PeersFile, _ErasedFile)
 
 def _load(files: Files, path: str, content_type: type[_Content]) -> _Content:
     """Read and decode a file. Raises ``OSError``, one of ``_DECODE_ERRORS``, or ``NewerFormat`` for an unknown version."""
-    content = msgspec.json.decode(read_file(files, path), type=content_type)
+    content = msgspec.json.decode(read_if_readable(files, path), type=content_type)
     if content.version != _VERSION:
         raise NewerFormat(f"{path} has version {content.version}, but this release reads version {_VERSION}")
     return content
@@ -139,9 +139,16 @@ def load_member(directory: str, files: Files = REAL_FILES) -> MemberFile | None:
         return None
     except _DECODE_ERRORS as error:
         raise CorruptLog(
-            f"{path} does not decode: {error}. The file stores this node's peer address. Delete it and set the address "
-            "in the configuration instead (cluster.nodes)"
+            f"{path} does not decode: {error}. It stores this node's peer address. {lost_member_advice(directory)}"
         ) from error
+
+
+def lost_member_advice(directory: str) -> str:
+    """Return what to do about a converted node without a usable ``member`` file."""
+    return (
+        "Put a copy of the file back, or start this node like the others: on an empty directory, with cluster.join and "
+        f"cluster.nodes. To continue without the other nodes, run `ayder restore {directory} --new-cluster --data NEW`"
+    )
 
 
 def save_member(directory: str, content: MemberFile, files: Files = REAL_FILES) -> None:

@@ -12,7 +12,8 @@ A merged segment atomically replaces the oldest of its sources, and the others a
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import os
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from threading import Lock
@@ -25,6 +26,7 @@ from ayder.model.erasure import Mask
 from ayder.model.errors import DamagedSegment
 from ayder.model.records import RecordRange
 from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, open_file, remove_if_exists
+from ayder.storage.hanging_reads import watched
 from ayder.storage.interface import Packing, StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
@@ -142,6 +144,19 @@ class SegmentChanges:
             earlier = [other.segment_id for other in self._views.current.sealed if other.segment_id < segment.segment_id]
             self._dropped.add_gaps([segment.segment_id], after=max(earlier, default=0))
             self._dropped.rewrite_if_damaged()
+
+    def lost_files(self, excluding: Container[str]) -> list[str]:
+        """Return the names of the sealed segments whose files are missing or too short."""
+        suspects = [segment for segment in self._views.current.sealed if segment.name not in excluding and self._is_lost(segment)]
+        with self._lock:  # a suspect may only have been rewritten or removed, and the view is changed after the file
+            return [segment.name for segment in suspects if segment in self._views.current.sealed]
+
+    def _is_lost(self, segment: SealedSegment) -> bool:
+        path = f"{self._directory}/{segment.name}"
+        try:
+            return watched(path, os.stat, path).st_size < segment.size_bytes
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
 
     def restore_dropped_list(self) -> None:
         """Rewrite the list of dropped segments if its file is lost. Raises ``StorageFull`` or ``StoragePoisoned``."""

@@ -7,13 +7,16 @@ can fail on a full disk.
 from __future__ import annotations
 
 import abc
+import logging
 from typing import ClassVar, Generic, Self, TypeVar
 
 import attrs
 
 from ayder.model.errors import LostBytes
-from ayder.storage.files import NO_SPACE, Files, Poison, pread_readable, replace_file, write_exactly
+from ayder.storage.files import NO_SPACE, Files, Poison, open_file, pread_readable, replace_file, write_exactly
 from ayder.storage.interface import StorageFull
+
+logger = logging.getLogger("ayder.node")
 
 _State = TypeVar("_State")
 
@@ -53,8 +56,12 @@ class SlotFile(abc.ABC, Generic[_State]):
     @classmethod
     def create(cls, files: Files, directory: str, poison: Poison, state: _State) -> Self:
         """Durably create the file with ``state`` in its first slot, and open it. Raises ``OSError``."""
-        replace_file(files, directory, cls.file_name, cls.encode(state, 1).ljust(cls.slot_step + cls.slot_bytes, b"\0"))
-        return cls(files, directory, poison, files.open(f"{directory}/{cls.file_name}"), state, sequence=1, stable=0)
+        return cls(files, directory, poison, cls._create_file(files, directory, state, 1), state, sequence=1, stable=0)
+
+    @classmethod
+    def _create_file(cls, files: Files, directory: str, state: _State, sequence: int) -> int:
+        replace_file(files, directory, cls.file_name, cls.encode(state, sequence).ljust(cls.slot_step + cls.slot_bytes, b"\0"))
+        return files.open(f"{directory}/{cls.file_name}")
 
     @classmethod
     def open(cls, files: Files, directory: str, poison: Poison) -> Self:
@@ -100,6 +107,33 @@ class SlotFile(abc.ABC, Generic[_State]):
             self._stable = slot
         self._sequence += 1
         self.state = state
+
+    def rewrite_if_lost(self) -> None:
+        """Create the file again if the next start would not find the latest save in it. Raises ``StoragePoisoned``."""
+        self._poison.check()
+        path = f"{self._directory}/{self.file_name}"
+        if not self._is_lost(path):
+            return
+        try:
+            fd = self._create_file(self._files, self._directory, self.state, self._sequence)
+        except OSError as error:
+            if error.errno in NO_SPACE:  # stopping would lose the only copy, which is in memory
+                logger.error("no space to write a deleted or damaged file again; will retry", extra={"file": path})
+                return
+            self._poison.raise_for(f"{path} was deleted or damaged, and writing it again failed", error)
+        self.close()
+        self._fd = fd
+        self._stable = 0
+        logger.warning("wrote a deleted or damaged file again", extra={"file": path})
+
+    def _is_lost(self, path: str) -> bool:
+        length = len(self.encode(self.state, self._sequence))
+        try:
+            with open_file(self._files, path, write=False) as fd:
+                slots = [pread_readable(self._files, fd, length, slot * self.slot_step) for slot in (0, 1)]
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)  # a lack of descriptors, for example, says nothing about the file
+        return not any(decoded is not None and decoded[0] >= self._sequence for decoded in map(self.decode, slots))
 
     def close(self) -> None:
         """Close the file without writing anything."""

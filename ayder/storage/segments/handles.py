@@ -1,7 +1,8 @@
 """Two bounded caches shared by all reader threads: open segment files, and pages of the indexes in their footers.
 
 A descriptor is closed only when no thread is reading from it, even if its file has been replaced or removed. At most
-``limit`` idle descriptors and ``limit_bytes`` of pages are kept. Each cache has a lock, which is never held during a read.
+``limit`` idle descriptors and ``limit_bytes`` of pages are kept. Each cache has a lock, which is never held while a file
+is opened or read, because that may hang.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ class FileHandles:
         self._limit = limit
         self._lock = Lock()
         self._handles: OrderedDict[tuple[str, int], _Handle] = OrderedDict()
+        self._forgotten = 0
+        """Counts the calls of ``forget`` and ``close``."""
 
     @contextmanager
     def borrow(self, name: str, generation: int = 0) -> Iterator[int]:
@@ -56,12 +59,25 @@ class FileHandles:
                     self._files.close(handle.fd)
 
     def _get(self, name: str, generation: int) -> _Handle:
+        """Return a file's handle. The caller holds the lock, which is released while the file is opened."""
         key = (name, generation)
-        handle = self._handles.get(key)
-        if handle is None:
-            handle = self._handles[key] = _Handle(self._files.open(f"{self._directory}/{name}", write=False))
+        while key not in self._handles:
+            forgotten = self._forgotten
+            self._lock.release()
+            try:
+                fd = self._files.open(f"{self._directory}/{name}", write=False)
+            except FileNotFoundError:
+                if key in self._handles:  # another thread has pinned the file and removed it
+                    continue
+                raise
+            finally:
+                self._lock.acquire()
+            if key in self._handles or forgotten != self._forgotten:
+                self._files.close(fd)  # caching it could keep a removed file's space in use
+            else:
+                self._handles[key] = _Handle(fd)
         self._handles.move_to_end(key)
-        return handle
+        return self._handles[key]
 
     def pin(self, name: str, generation: int) -> None:
         """Open the file that currently has this name, and keep it open until ``forget`` is called."""
@@ -71,6 +87,7 @@ class FileHandles:
     def forget(self, name: str, generation: int) -> None:
         """Remove a file from the cache, and close it once its last reader has finished."""
         with self._lock:
+            self._forgotten += 1
             handle = self._handles.pop((name, generation), None)
             if handle is not None:
                 self._retire(handle)
@@ -78,6 +95,7 @@ class FileHandles:
     def close(self) -> None:
         """Close all files. A file that is being read is closed by its last reader."""
         with self._lock:
+            self._forgotten += 1
             while self._handles:
                 self._retire(self._handles.popitem()[1])
 

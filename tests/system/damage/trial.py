@@ -197,7 +197,9 @@ class Trial:
         must_start = False
         for name in self.paths:
             message = " ".join(self.messages[name])
-            if self.deployment.has_given_up(name):
+            # Whether a node needs a ``member`` file depends on its settings, which ``ayder verify`` does not read.
+            depends_on_settings = (self.cell.kind, self.cell.damage) == ("member", "deleted")
+            if self.deployment.has_given_up(name) and not depends_on_settings:
                 assert _verify(self.deployment.directory / name), f"`ayder verify` passes, but {name} does not start: {message}"
             if command := re.search(r"`rm ([^`]+)`", message):
                 Path(command[1]).unlink()
