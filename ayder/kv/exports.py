@@ -20,6 +20,7 @@ from __future__ import annotations
 import logging
 import re
 import struct
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -31,7 +32,17 @@ from crc32c import crc32c
 from ayder.kv.backend import HASH_BYTES, KvStats, KvView
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog, NewerFormat
-from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison, in_batches, pread_readable, remove_if_exists, write_pieces
+from ayder.storage.files import (
+    NO_SPACE,
+    REAL_FILES,
+    Files,
+    Poison,
+    in_batches,
+    list_if_exists,
+    pread_readable,
+    remove_if_exists,
+    write_pieces,
+)
 from ayder.storage.interface import Scrub, StorageFull
 
 logger = logging.getLogger("ayder.storage.kv_exports")
@@ -60,8 +71,14 @@ _PAUSE_RECORDS, _PAUSE_S = 500, 0.001
 _MAX_FRAME_BYTES: Final = 1 << 30
 
 
-def _name(index: LogIndex) -> str:
+def export_name(index: LogIndex) -> str:
     return f"kv-{index:016x}.kvx"
+
+
+def export_index_of(name: str) -> LogIndex | None:
+    """Return the log index in the name of an export file, or ``None`` for any other name."""
+    match = _NAME.fullmatch(name)
+    return None if match is None else int(match[1], 16)
 
 
 class KvExports:
@@ -80,11 +97,27 @@ class KvExports:
             if name.startswith("kv-") and name.endswith(".tmp"):
                 files.unlink(f"{directory}/{name}")
         files.fsync_dir(directory)  # log segments will be removed in reliance on these files
+        self._expected = set(self.indexes())
+        """The exports that have existed since the node started, and that it has not removed."""
+        self._removing = threading.Lock()
 
     def indexes(self) -> list[LogIndex]:
         """Return the log index of every KV export file, newest first."""
-        matches = map(_NAME.fullmatch, self.files.listdir(self._directory))
-        return sorted((int(match[1], 16) for match in matches if match), reverse=True)
+        indexes = map(export_index_of, list_if_exists(self.files, self._directory))
+        return sorted((index for index in indexes if index is not None), reverse=True)
+
+    def missing(self) -> set[LogIndex]:
+        """Return the log indexes of the exports that something other than this node has deleted."""
+        with self._removing:
+            expected = self._expected.copy()  # first, because another export may be completed during the listing
+            present = set(self.indexes())
+            self._expected |= present
+        return expected - present
+
+    def files_replaced(self) -> None:
+        """Forget all that is known about the files, because a snapshot has replaced them. Does not block."""
+        self._expected = set()
+        self._damaged = set()
 
     def newest_until(self, limit: LogIndex) -> tuple[LogIndex, str] | None:
         """Return the log index and path of the newest KV export file at or before ``limit``, or ``None``."""
@@ -101,6 +134,9 @@ class KvExports:
     def is_damaged(self, index: LogIndex) -> bool:
         return index in self._damaged
 
+    def mark_damaged(self, index: LogIndex) -> None:
+        self._damaged.add(index)
+
     def verifies(self, index: LogIndex) -> bool:
         """Read the KV export file at ``index`` and return whether it is intact, remembering if not. Raises ``OSError``."""
         try:
@@ -113,7 +149,7 @@ class KvExports:
         return True
 
     def path(self, index: LogIndex) -> str:
-        return f"{self._directory}/{_name(index)}"
+        return f"{self._directory}/{export_name(index)}"
 
     def open(self, index: LogIndex) -> ExportReader:
         """Open the KV export file for log index ``index``.
@@ -155,6 +191,7 @@ class KvExports:
             self.files.rename(aside, path)
             self.files.fsync_dir(self._directory)
             self._damaged.discard(index)
+            self._expected.add(index)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 self._poison.raise_for(f"writing an export to {self._directory}", error)
@@ -166,7 +203,7 @@ class KvExports:
         return index
 
     def scrubs(self) -> list[Scrub]:
-        return [Scrub(_name(index), partial(self._scrub, index)) for index in self.indexes()]
+        return [Scrub(export_name(index), partial(self._scrub, index)) for index in self.indexes()]
 
     def _scrub(self, index: LogIndex) -> Iterator[int]:
         try:
@@ -184,13 +221,20 @@ class KvExports:
         base = self.newest_until(needed_until)
         for index in self.indexes()[KEPT:]:
             if base is None or index != base[0]:
-                self.files.unlink(self.path(index))
+                self.remove(index)
+
+    def remove(self, index: LogIndex) -> None:
+        """Delete one export if it exists. Raises ``OSError``."""
+        with self._removing:
+            remove_if_exists(self.files, self.path(index))
+            self._expected.discard(index)
+            self._damaged.discard(index)
 
     def remove_before(self, index: LogIndex) -> None:
         """Delete all KV export files older than log index ``index``. Raises ``OSError``."""
         for older in self.indexes():
             if older < index:
-                self.files.unlink(self.path(older))
+                self.remove(older)
         self.files.fsync_dir(self._directory)
 
 

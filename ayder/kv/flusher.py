@@ -34,7 +34,7 @@ import trio
 from ayder.kv.backend import EMPTY_STATS, KvBackend, KvBatch, KvDamaged, KvView
 from ayder.kv.exports import KvExports
 from ayder.kv.items import decode_changes, encode_change, verify_item
-from ayder.kv.lmdb.backend import LmdbKv
+from ayder.kv.lmdb.backend import DATA_FILE, LmdbKv
 from ayder.kv.log_interface import Log
 from ayder.kv.recovery import copy_kv, remove_aside, replace_kv
 from ayder.kv.repair_loop import RepairLoop
@@ -42,7 +42,7 @@ from ayder.kv.state_machine import KvStateMachine
 from ayder.model.clocks import next_wake
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.storage.interface import SegmentInfo, StorageFull
+from ayder.storage.interface import Scrub, SegmentInfo, StorageFull
 from ayder.storage.writer_thread import WriterThread
 from ayder.supervision import Policy, Task, fatal_on_error
 
@@ -94,6 +94,7 @@ class KvFlusher:
         self._store: KvStateMachine = log.state.kv
         self._store.limit_overlay(2 * log.config.kv.max_overlay_bytes, self.wait_for_writer)
         self._exports = exports
+        self._log = log.store
         self._config, self._directory = log.config.kv, f"{log.config.storage.data_dir}/kv"
         self._export_bytes = log.config.kv.export_bytes
         self._exported_history_bytes = self._store.backend.history_bytes
@@ -169,7 +170,8 @@ class KvFlusher:
     async def _check_free_space(self) -> None:
         """Check whether space has become available again, while puts are being rejected and nothing is left to flush."""
         async with self._flushing:
-            await self._in_writer(self._store.backend.check_free_space)
+            with suppress(StorageFull):
+                await self._in_writer(self._store.backend.check_free_space)
         await trio.sleep(_FULL_RETRY_S if self._store.backend.shortage else 0)
 
     def warnings(self) -> list[str]:
@@ -199,10 +201,9 @@ class KvFlusher:
         self._batch_written.clear()
         try:
             await self._in_writer(lambda: backend.write(batch))
-        except BaseException as error:
+        except BaseException:
             if self._batch is batch:  # otherwise a snapshot has replaced the store, and the changes are obsolete
                 self._store.thaw()
-            self._report_if_damaged(error)
             raise
         finally:
             self._batch_written.set()
@@ -217,11 +218,10 @@ class KvFlusher:
         if self.repair is not None and self._store.damage:
             raise StorageFull(f"the KV store is damaged and is being repaired: {self._store.damage}")
 
-    def _report_if_damaged(self, error: BaseException) -> None:
-        """If ``error`` is ``KvDamaged``, start a repair and raise ``StorageFull``, which makes callers retry later."""
-        if isinstance(error, KvDamaged):
-            self._store.report(error)
-            self._require_undamaged()
+    def _report_damage(self, damage: KvDamaged) -> None:
+        """Start a repair and raise ``StorageFull``, which makes callers retry later."""
+        self._store.report(damage)
+        self._require_undamaged()
 
     async def flush_until(self, index: LogIndex) -> None:
         """Make the KV changes up to log index ``index`` durable, so that a restart does not read earlier entries.
@@ -236,8 +236,15 @@ class KvFlusher:
 
     async def _in_writer(self, call: Callable[[], None]) -> None:
         assert self._writer is not None, "called outside writing()"
-        with fatal_on_error(StorageFull, KvDamaged):
-            await self._writer.run(call)
+        backend = self._store.backend
+        try:
+            with fatal_on_error(StorageFull, KvDamaged):
+                await self._writer.run(call)
+        except KvDamaged as damage:
+            if self._store.backend is backend:
+                self._report_damage(damage)
+                raise
+            raise StorageFull(f"the KV store was replaced during a write: {damage}") from damage
 
     async def flush_durably(self) -> LogIndex:
         """Flush and sync the backend, and return the log index up to which it is now durable."""
@@ -336,6 +343,22 @@ class KvFlusher:
             return 0
         return await trio.to_thread.run_sync(self._exports.newest_intact)
 
+    async def has_sufficient_export(self, limit: LogIndex) -> bool:
+        """Return whether the newest export up to log index ``limit`` and the log are certain to have every change.
+
+        If entries after that export are gone and keys have changed since, a later export may have existed and been lost.
+        """
+        current_hash = self._store.state_hash
+        _, base, exported_hash = await trio.to_thread.run_sync(self._exported, limit)
+        return exported_hash == current_hash or self._log.first_index <= base + 1
+
+    def scrubs(self) -> list[Scrub]:
+        """List the store's files for the scrubber. Runs in a worker thread."""
+        scrubs = [] if self._exports is None else self._exports.scrubs()
+        if isinstance(backend := self._store.backend, LmdbKv):
+            scrubs.append(Scrub(DATA_FILE, backend.scrub))
+        return scrubs
+
     async def export_cost_bytes(self) -> int:
         """Estimate how many bytes ``export_changes`` would write, which is 0 if the newest export is still current."""
         if self._exports is None:
@@ -370,7 +393,7 @@ class KvFlusher:
             try:
                 index = await trio.to_thread.run_sync(write)
             except KvDamaged as damage:
-                self._report_if_damaged(damage)
+                self._report_damage(damage)
                 raise
             self._exported_history_bytes = self._store.backend.history_bytes
             logger.info("exported the KV store", extra={"index": index, "keys": self._store.keys})
@@ -409,7 +432,7 @@ class KvFlusher:
             try:
                 backend, path = await trio.to_thread.run_sync(self._copied)
             except KvDamaged as damage:
-                self._report_if_damaged(damage)
+                self._report_damage(damage)
                 raise
             with fatal_on_error():  # the open backend must be the one that the next start finds
                 replace_kv(self._directory, path, backend)

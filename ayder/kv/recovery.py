@@ -59,13 +59,15 @@ def open_memory_kv(config: KvConfig) -> KvStateMachine:
     return KvStateMachine(backend, ring_bytes=config.history_memory_bytes)
 
 
-def open_kv(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> KvStateMachine:
+def open_kv(
+    config: KvConfig, directory: str, log: LogStore, exports: KvExports, checkpoints: CheckpointStore | None = None
+) -> KvStateMachine:
     """Open the KV state machine on the store in ``directory``, at an index from which ``catch_up`` can continue.
 
     Raises ``CorruptLog`` if no intact copy exists. After ``KvNotOpened``, ``StorageFull`` or ``OSError``, the store is
     unchanged.
     """
-    backend = _open_or_rebuild(config, directory, log, exports)
+    backend = _open_or_rebuild(config, directory, log, exports, checkpoints)
     try:
         for suffix in (_REPLACED, _INCOMING + "*", REPAIRED + "*"):
             for leftover in glob.glob(glob.escape(directory) + suffix):
@@ -77,6 +79,28 @@ def open_kv(config: KvConfig, directory: str, log: LogStore, exports: KvExports)
     except BaseException:
         backend.close()
         raise
+
+
+def recover_kv(
+    store: KvStateMachine,
+    log: LogStore,
+    checkpoints: CheckpointStore,
+    index: LogIndex,
+    log_time_ms: int,
+    reopen: Callable[[], KvStateMachine],
+) -> None:
+    """Bring ``store`` up to the checkpoint at ``index``. Raises ``CorruptLog`` if KV data is lost.
+
+    Opening LMDB reads only a few pages, so this may be the first to find damage. ``reopen`` then rebuilds the store.
+    """
+    try:
+        catch_up(store, log, index, log_time_ms, checkpoints)
+    except KvDamaged as damage:
+        store.report(damage)
+        store.backend.close()
+        store.begin(reopen().backend)
+        catch_up(store, log, index, log_time_ms, checkpoints)
+    require_matching_kv(store, log, checkpoints, index)
 
 
 def prepare_kv(
@@ -166,7 +190,9 @@ def replace_kv(directory: str, path: str, backend: LmdbKv, *, keep_old: bool = F
     shutil.rmtree(directory + _REPLACED, ignore_errors=True)
 
 
-def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
+def _open_or_rebuild(
+    config: KvConfig, directory: str, log: LogStore, exports: KvExports, checkpoints: CheckpointStore | None
+) -> LmdbKv:
     """Open the LMDB store, first rebuilding it if it is damaged or the log cannot be replayed from its position."""
     is_missing = not os.path.exists(directory)  # as after a restore, which writes only the export file
     try:
@@ -181,9 +207,16 @@ def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: K
             logger.info("building the KV store from an export")
         else:
             logger.error("rebuilding the KV store", extra={"reason": str(damage)})
-        _rebuild(config, directory, log, exports)
+        _rebuild(config, directory, log, exports, _marked_index(checkpoints))
         backend = _open(config, directory)
     return backend
+
+
+def _marked_index(checkpoints: CheckpointStore | None) -> LogIndex:
+    """Return the index of the newest checkpoint if it has a KV fingerprint, or else 0."""
+    if checkpoints is None or (newest := checkpoints.newest()) is None:
+        return 0
+    return newest[0] if checkpoints.keys_mark(newest[0]) else 0
 
 
 def _open(config: KvConfig, directory: str) -> LmdbKv:
@@ -217,11 +250,12 @@ def _numbers_aside(directory: str) -> Iterator[int]:
             yield int(number)
 
 
-def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> None:
+def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports, marked_index: LogIndex) -> None:
     """Rebuild the KV store from the newest valid export file from which the log can be replayed.
 
-    If there is no such file, the store starts empty and the whole log is replayed into it. But if an export was damaged and the
-    start of the log has been removed, data is lost and ``CorruptLog`` is raised.
+    If there is no such file, the store starts empty and the whole log is replayed into it. The entries before a damaged export
+    may have been removed, with their changes. If the checkpoint at ``marked_index`` has a fingerprint, ``require_matching_kv``
+    will tell. Otherwise ``CorruptLog`` is raised.
 
     The old store stays in place until the new one is complete.
     """
@@ -229,7 +263,7 @@ def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports
     for index in exports.indexes():
         if index > log.last_index:
             continue
-        if damaged and log.first_index > index + 1:
+        if damaged and log.first_index > index + 1 and not marked_index:
             break  # entries between this export and the damaged one may have been removed
         try:
             install_export(config, directory, exports, index)
@@ -240,7 +274,7 @@ def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports
             logger.error("skipping a damaged KV export", extra={"reason": str(damage)})
             continue
         return
-    if damaged and log.first_index > 1:
+    if damaged and log.first_index > 1 and not marked_index:
         lost = (
             f"the KV store is lost: LMDB is unusable, no usable export is intact ({'; '.join(damaged)}), and the log "
             "entries needed to rebuild it have been removed. "
@@ -253,7 +287,10 @@ def kv_lost_error(log: LogStore, lost: str) -> CorruptLog:
     """Return the error that stops a node whose KV data is lost. A cluster member is set up to be repaired at its next start."""
     if log.start_over_next(lost):
         return LostBytes(lost + "Start this node again: it will begin with an empty log and be repaired from the other nodes")
-    return CorruptLog(lost + "Leave the directory unchanged and restore a backup")
+    return CorruptLog(
+        lost + "Put the files back, restore a backup, or save all other data with "
+        "`ayder restore DIRECTORY --new-cluster --skip-damaged --data NEW`"
+    )
 
 
 def require_matching_kv(store: KvStateMachine, log: LogStore, checkpoints: CheckpointStore, index: LogIndex) -> None:
@@ -331,30 +368,39 @@ def catch_up(
     With ``checkpoints``, a damaged entry is skipped, provided that the store then matches the fingerprint in the checkpoint at
     ``until``. The entry cannot have changed a key in that case.
     """
-    first, skipped = max(store.applied_index + 1, log.first_index), None
-    last = until
-    while first <= until:
-        try:
-            entries = log.read_entries(first, max(first, last), _REPLAY_BYTES)
-        except DamagedSegment as damage:
-            if checkpoints is None:
-                raise
-            if last > first:
-                last = first  # read one entry at a time, to find the damaged one
-            else:
-                first, last, skipped = first + 1, until, skipped or damage
-            continue
-        for entry in entries:
-            store.replay(entry)
-        if store.dirty_bytes >= _FLUSH_BYTES and not store.backend.shortage and skipped is None:
+    skipped: list[DamagedSegment] = []
+    for entry in readable_entries(log, store.applied_index + 1, until, skipped):
+        store.replay(entry)
+        if store.dirty_bytes >= _FLUSH_BYTES and not store.backend.shortage and not skipped:
             _try_flush(store)
-        first = entries[-1].index + 1
     store.skip_to(until, log_time_ms)
-    if skipped is not None and checkpoints is not None and store.mark_at(until) != checkpoints.keys_mark(until):
+    if skipped and checkpoints is None:
+        raise skipped[0]
+    if skipped and checkpoints is not None and store.mark_at(until) != checkpoints.keys_mark(until):
         if repairs_segments(log):
-            log.give_up_repair(str(skipped))
-        raise skipped
+            log.give_up_repair(str(skipped[0]))
+        raise skipped[0]
     _try_flush(store)
+
+
+def readable_entries(log: LogStore, first: LogIndex, last: LogIndex, skipped: list[DamagedSegment]) -> Iterator[LogEntry]:
+    """Yield the intact entries that the log still has in ``first..last``, and add the first damage found to ``skipped``."""
+    first = max(first, log.first_index)
+    batch_last = last
+    while first <= last:
+        try:
+            entries = log.read_entries(first, max(first, batch_last), _REPLAY_BYTES)
+        except DamagedSegment as damage:
+            if batch_last > first:
+                batch_last = first  # read one entry at a time, to find the damaged one
+                continue
+            if not skipped:
+                skipped.append(damage)
+            first += 1
+            batch_last = last
+        else:
+            yield from entries
+            first = entries[-1].index + 1
 
 
 def _try_flush(store: KvStateMachine) -> None:

@@ -5,8 +5,8 @@ equal state hash proves that the contents match. It is normally built in a worke
 served. If an entry being applied needs a damaged item, the event loop blocks until the repair is done, because the state
 cannot advance without it.
 
-This relies on two invariants: the log is complete from the newest intact export onwards (``flusher.py``), and nothing writes
-to a damaged backend.
+Nothing writes to a damaged backend. Damaged exports and log entries are skipped, because the hash shows whether they mattered.
+If they did, the damaged backend's own items are the last source.
 """
 
 from __future__ import annotations
@@ -14,22 +14,20 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+from contextlib import suppress
+from typing import NamedTuple
 
 from ayder.config.settings import KvConfig
-from ayder.kv.backend import KvBackend, KvStats
+from ayder.kv.backend import KvBackend, KvDamaged, KvStats
 from ayder.kv.exports import KvExports
 from ayder.kv.lmdb.backend import LmdbKv
-from ayder.kv.recovery import REPAIRED, prepare_kv, replace_kv
+from ayder.kv.recovery import REPAIRED, copy_kv, prepare_kv, readable_entries, replace_kv
 from ayder.kv.state_machine import KvStateMachine
-from ayder.model.entries import LogEntry, LogIndex
+from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import LogStore
 
 logger = logging.getLogger("ayder.kv_upkeep")
-
-_READ_BYTES: Final = 4 << 20
 
 
 class _Built(NamedTuple):
@@ -71,19 +69,22 @@ class KvRepair:
             logger.info("rebuilt the KV store", extra={"index": stats.applied_index, "seconds": seconds})
 
     def _build_from_newest_export(self, stats: KvStats) -> _Built:
-        damaged: list[str] = []
         usable = [index for index in self._exports.indexes() if index <= stats.applied_index]
-        for index in (*usable, 0):  # newest first; 0 stands for an empty store
-            if index and not self._exports.verifies(index):
-                damaged.append(self._exports.path(index))
-            elif damaged and self._log.first_index > index + 1:
-                break  # entries between this export and the damaged one may have been removed
-            else:
-                return self._build_from(index, stats)
-        raise CorruptLog(
-            f"no intact copy of the KV store exists: {', '.join(damaged)} failed verification, and the earlier log entries "
-            "have been removed"
-        )
+        index = next(filter(self._exports.verifies, usable), 0)  # 0 stands for an empty store
+        try:
+            return self._build_from(index, stats)
+        except CorruptLog:
+            with suppress(CorruptLog):
+                return self._copy_items(stats)
+            raise
+
+    def _copy_items(self, stats: KvStats) -> _Built:
+        """Copy the damaged backend's items, which are all intact if its file was only deleted or the damage is elsewhere."""
+        with self._store.backend.view() as view:
+            if view.stats != stats or sum(1 for _ in view.items()) != stats.keys:
+                raise KvDamaged(f"{self._directory} has lost items")
+        with self._store.backend.view() as view:
+            return _Built(stats, *copy_kv(self._config, self._directory, view))
 
     def _build_from(self, index: LogIndex, stats: KvStats) -> _Built:
         """Build a backend from the KV export file at ``index`` (or from nothing if it is 0) and the log entries after it."""
@@ -91,7 +92,7 @@ class KvRepair:
             self._config,
             self._directory,
             export=self._exports.path(index) if index else None,
-            entries=lambda after: self._entries(after + 1, stats.applied_index),
+            entries=lambda after: readable_entries(self._log, after + 1, stats.applied_index, skipped=[]),
             index=stats.applied_index,
             log_time_ms=stats.log_time_ms,
             suffix=REPAIRED,
@@ -99,16 +100,10 @@ class KvRepair:
         if backend.stats.state_hash != stats.state_hash:
             backend.close()
             raise CorruptLog(
-                f"rebuilding from export {index} and the log produced different KV data at entry {stats.applied_index}"
+                f"no intact copy of the KV store exists: some changes between entries {index} and {stats.applied_index} are in "
+                "neither an intact export nor the log"
             )
         return _Built(stats, backend, path)
-
-    def _entries(self, first: LogIndex, last: LogIndex) -> Iterator[LogEntry]:
-        first = max(first, self._log.first_index)
-        while first <= last:
-            entries = self._log.read_entries(first, last, _READ_BYTES)
-            yield from entries
-            first = entries[-1].index + 1
 
     def replace(self) -> KvBackend | None:
         """Swap in the backend made by ``build``, and return the damaged one, which is still open. Runs on the event loop.

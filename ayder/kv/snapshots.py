@@ -84,4 +84,5 @@ class KvSnapshots:
         backend, path = self._prepared
         self._prepared = None
         replace_kv(self._directory, path, backend)
+        self._exports.files_replaced()
         self._flusher.swap(backend)

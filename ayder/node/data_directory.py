@@ -22,7 +22,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import ConfigError
 from ayder.config.settings import Config
 from ayder.kv.exports import KvExports
-from ayder.kv.recovery import catch_up, open_kv, open_memory_kv, require_matching_kv
+from ayder.kv.recovery import open_kv, open_memory_kv, recover_kv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import EntryKind, LogIndex, NodeId
 from ayder.model.errors import CorruptLog
@@ -85,7 +85,7 @@ def open_data_directory(config: Config, files: ExitStack) -> DataDirectory:
     ``OSError``.
     """
     log, checkpoints, member_file = _open_log(config, files)
-    kv, exports = _open_kv(config, log, files)
+    kv, exports = _open_kv(config, log, checkpoints, files)
     start, start_file = None, None
     if member_file is not None or members.is_member(config):
         start, start_file = _begin_start(config, log, kv.applied_index, files)
@@ -100,8 +100,9 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
     """
     log, checkpoints = data.log, data.checkpoints
     checkpoint_index = load_checkpoint(state, log, checkpoints)
-    catch_up(data.kv, log, checkpoint_index, state.log_time_ms, checkpoints)
-    require_matching_kv(data.kv, log, checkpoints, checkpoint_index)
+    if data.exports is not None:
+        reopen = partial(open_kv, config.kv, f"{config.storage.data_dir}/kv", log, data.exports, checkpoints)
+        recover_kv(data.kv, log, checkpoints, checkpoint_index, state.log_time_ms, reopen)
     memberships = logged_memberships(config, log, checkpoint_index)
     is_member = members.check_identity(config, log, state.membership, memberships, data.member_file)
     if data.member_file is not None and not is_member:
@@ -239,12 +240,14 @@ def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
 
 
 # -- the state ----------------------------------------------------------------------------------------------------------
-def _open_kv(config: Config, log: LogStore, files: ExitStack) -> tuple[KvStateMachine, KvExports | None]:
+def _open_kv(
+    config: Config, log: LogStore, checkpoints: CheckpointStore, files: ExitStack
+) -> tuple[KvStateMachine, KvExports | None]:
     if not log.survives_restart:
         return open_memory_kv(config.kv), None
     reserve = reserve_of(log)
     exports = KvExports(f"{config.storage.data_dir}/checkpoints", REAL_FILES if reserve is None else reserve.for_copies)
-    kv = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports)
+    kv = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports, checkpoints)
     files.callback(lambda: kv.backend.close())  # noqa: PLW0108  (installing a snapshot replaces the backend)
     return kv, exports
 

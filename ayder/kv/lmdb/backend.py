@@ -9,6 +9,7 @@ only ``view`` keeps one open.
 
 A corrupt page can crash the process. Cursors therefore check each page before they enter it (``steps``, from ``pages.py``), and
 marker files record starts and crashes, so that the next start knows when to verify the store (``crash_markers.py``).
+Touching a mapped page of a truncated file is fatal too, so each transaction first checks the files' lengths.
 
 The environment has four databases:
 
@@ -23,6 +24,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -32,7 +34,16 @@ import lmdb
 from crc32c import crc32c
 
 from ayder.kv.backend import EMPTY_STATS, HASH_BYTES, ComputedView, Expiry, KvBatch, KvDamaged, KvStats, KvView
-from ayder.kv.lmdb.crash_markers import CONDEMNED, CrashTrace, condemn, count_start, forget_starts, require_intact, uncount_start
+from ayder.kv.lmdb.crash_markers import (
+    CONDEMNED,
+    CrashTrace,
+    condemn,
+    count_start,
+    forget_starts,
+    require_intact,
+    uncount_start,
+    verify_record,
+)
 from ayder.kv.lmdb.errors import is_ambiguous, storage_full_error, translate_error, translate_open_error
 from ayder.kv.lmdb.pages import PageReader, Steps
 from ayder.kv.lmdb.preallocation import DataFile, allocate_lock, fill_reserve, use_reserve
@@ -40,8 +51,9 @@ from ayder.runtime import platform
 from ayder.storage.files import REAL_FILES, Files, Poison
 from ayder.storage.interface import StorageFull
 
-__all__ = ["CONDEMNED", "LmdbKv"]
+__all__ = ["CONDEMNED", "DATA_FILE", "LmdbKv", "decode_meta"]
 
+DATA_FILE: Final = "data.mdb"
 FORMAT_VERSION: Final = 2
 _READABLE: Final = (1, FORMAT_VERSION)
 """Readable format versions. Version 1 has a separate history record for each change."""
@@ -57,6 +69,7 @@ _DUE: Final = struct.Struct(">QQ")
 _REVISION: Final = struct.Struct(">Q")
 _HEADROOM_BYTES: Final = 64 << 20
 _MAX_RETRIES: Final = 3
+_SCRUB_STEP_BYTES: Final = 64 << 10
 _PROBE_GROWTH: Final = 8
 """Factor by which each retry of a failed commit increases the amount of free space that it checks for."""
 _SPACE_MARGIN_BYTES: Final = 1 << 20
@@ -76,12 +89,29 @@ class LmdbKv:
     """A ``KvBackend`` on the LMDB environment in one directory. Create it with ``open``. Reads may raise ``KvDamaged``."""
 
     def __init__(
-        self, directory: str, environment: lmdb.Environment, file: DataFile, map_bytes: int, history: tuple[int, int]
+        self,
+        directory: str,
+        environment: lmdb.Environment,
+        file: DataFile,
+        lock_fd: int,
+        map_bytes: int,
+        history: tuple[int, int],
     ) -> None:
         self._directory = directory
         self._env = environment
         self._file = file
+        # py-lmdb identifies an open store by its inode numbers, and forgets them only after closing the files. While a deleted
+        # store is being closed, this descriptor stops a new store from getting the same number and being refused as already open.
+        self._lock_fd = lock_fd
+        self._lock_bytes = os.fstat(lock_fd).st_size
+        self._data_bytes = 0
+        """The length that the data file must have, which is the end of its last page."""
         self._pages = PageReader(file.fd, directory)
+        self._committed_id = self._pages.newest_meta().transaction
+        self._scrub_damage = ""
+        self._closing = threading.Lock()
+        """Keeps the store from being closed during a step of the scrubber."""
+        self._is_closed = False
         self._map_bytes = map_bytes
         self._max_history = history
         self._items, self._expiries, self._history, self._meta = (environment.open_db(name) for name in _TREES)
@@ -94,9 +124,6 @@ class LmdbKv:
         self._trace: CrashTrace | None = None
         self._has_reserve = False
         self.check_free_space()
-        # py-lmdb identifies an open store by its inode numbers, and forgets them only after closing the files. While a deleted
-        # store is being closed, this descriptor stops a new store from getting the same number and being refused as already open.
-        self._lock_fd = os.open(f"{directory}/lock.mdb", os.O_RDONLY | os.O_CLOEXEC)
 
     @classmethod
     def open(cls, directory: str, *, map_bytes: int, history_revisions: int, history_bytes: int) -> LmdbKv:
@@ -122,7 +149,9 @@ class LmdbKv:
                 REAL_FILES.fsync_dir(directory)  # LMDB syncs its file, but not the directory
                 file = DataFile(f"{directory}/data.mdb")
                 opened.callback(file.close)
-                store = cls(directory, environment, file, map_bytes, (history_revisions, history_bytes))
+                lock_fd = os.open(f"{directory}/lock.mdb", os.O_RDWR | os.O_CLOEXEC)
+                opened.callback(os.close, lock_fd)
+                store = cls(directory, environment, file, lock_fd, map_bytes, (history_revisions, history_bytes))
             except (lmdb.Error, OSError) as error:
                 if is_ambiguous(error):
                     require_intact(directory, f"LMDB cannot open it: {error}")
@@ -131,19 +160,29 @@ class LmdbKv:
             return store
 
     def _read_meta(self) -> tuple[KvStats, int, int]:
-        with self._env.begin() as txn:
+        with self._begin() as txn:
             data = txn.get(_META_KEY, db=self._meta)
             if data is None:
                 if any(txn.stat(db)["entries"] for db in (self._items, self._expiries, self._history)):
                     raise KvDamaged(f"{self._directory} contains items but no metadata record")
                 return EMPTY_STATS, 1, 0
-        checksum = int.from_bytes(data[_CRC_AT:_COVERED_FROM], "little")
-        if len(data) != _META.size or crc32c(data[_COVERED_FROM:]) != checksum:
-            raise KvDamaged(f"{self._directory}: the metadata record fails its checksum")
-        magic, _, version, _, *stats, first, size = _META.unpack(data)
-        if magic != _MAGIC or version not in _READABLE:
-            raise KvDamaged(f"{self._directory} has format version {version}, but this release reads versions {_READABLE}")
-        return KvStats(*stats), first, size
+        return decode_meta(data, self._directory)
+
+    def _begin(self, tree: Any = None, *, write: bool = False) -> lmdb.Transaction:
+        """Begin a transaction. Raises ``KvDamaged`` or ``lmdb.Error``."""
+        self._check_lengths()
+        committed_id = self._committed_id
+        txn = self._env.begin(tree, write=write)
+        if txn.id() < committed_id:  # LMDB takes this number from the lock file, and would silently use an older commit
+            txn.abort()
+            raise KvDamaged(f"{self._directory}/lock.mdb was overwritten")
+        return txn
+
+    def _check_lengths(self) -> None:
+        if self._data_bytes > os.lseek(self._file.fd, 0, os.SEEK_END):
+            raise KvDamaged(f"{self._directory}/{DATA_FILE} was truncated")
+        if self._lock_bytes > os.lseek(self._lock_fd, 0, os.SEEK_END):
+            raise KvDamaged(f"{self._directory}/lock.mdb was truncated")
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
@@ -164,7 +203,7 @@ class LmdbKv:
 
     def get(self, key: bytes) -> bytes | None:
         try:
-            with self._env.begin(self._items) as txn:
+            with self._begin(self._items) as txn:
                 item: bytes | None = txn.get(key)
                 return item
         except _READ_ERRORS as error:
@@ -173,7 +212,7 @@ class LmdbKv:
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
         items: list[tuple[bytes, bytes]] = []
         try:
-            with self._env.begin(self._items) as txn, txn.cursor() as cursor:
+            with self._begin(self._items) as txn, txn.cursor() as cursor:
                 steps = self._pages.steps(b"items", first, txn.id())
                 more = cursor.set_range(first) if first else cursor.first()
                 while more and len(items) < limit:
@@ -189,7 +228,7 @@ class LmdbKv:
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
         expiries: list[Expiry] = []
         try:
-            with self._env.begin(self._expiries) as txn, txn.cursor() as cursor:
+            with self._begin(self._expiries) as txn, txn.cursor() as cursor:
                 steps = self._pages.steps(b"expiries", b"", txn.id())
                 more = cursor.first()
                 while more and len(expiries) < limit:
@@ -207,7 +246,7 @@ class LmdbKv:
         records: list[tuple[int, bytes]] = []
         size = 0
         try:
-            with self._env.begin(self._history) as txn, txn.cursor() as cursor:
+            with self._begin(self._history) as txn, txn.cursor() as cursor:
                 steps = self._pages.steps(b"history", _REVISION.pack(after + 1), txn.id())
                 more = after < self.stats.revision and _seek(cursor, after + 1)
                 while more:
@@ -220,6 +259,17 @@ class LmdbKv:
         except _READ_ERRORS as error:
             raise translate_error(self._directory, error) from error
         return records
+
+    def check_files(self) -> None:
+        """Raise ``KvDamaged`` if the data file was deleted, replaced or truncated, or a scrub has found damage in it."""
+        if self._scrub_damage:
+            raise KvDamaged(self._scrub_damage)
+        self._check_lengths()
+        path = f"{self._directory}/{DATA_FILE}"
+        with suppress(FileNotFoundError):
+            if os.path.samestat(os.stat(path), os.fstat(self._file.fd)):
+                return
+        raise KvDamaged(f"{path} was deleted or replaced")
 
     def condemn(self, reason: str) -> None:
         condemn(self._directory, reason)
@@ -268,11 +318,13 @@ class LmdbKv:
         return state
 
     def _commit(self, batch: KvBatch) -> tuple[KvStats, int, int]:
-        with self._env.begin(write=True) as txn:
+        with self._begin(write=True) as txn:
             self._write_items(txn, batch)
             self._write_expiries(txn, batch)
             first, size = self._write_history(txn, batch)
             self._write_meta(txn, batch.stats, first, size)
+            transaction_id = txn.id()
+        self._committed_id = transaction_id
         return batch.stats, first, size
 
     def _raise_unless_retryable(self, error: Exception, batch: KvBatch, attempt: int) -> None:
@@ -294,8 +346,10 @@ class LmdbKv:
         raise failure from error
 
     def check_free_space(self) -> None:
+        self._check_lengths()
         end = self._pages.newest_meta().end
         no_space = self._file.reserve(end)
+        self._data_bytes = end
         self.shortage = "" if no_space is None else str(storage_full_error(self._directory, no_space.errno))
         self.reusable_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
         self._has_reserve = self._has_reserve or fill_reserve(self._directory)
@@ -348,7 +402,7 @@ class LmdbKv:
 
     def _measure(self) -> int:
         """Return the total size of the pages in use."""
-        with self._env.begin() as txn:
+        with self._begin() as txn:
             stats = [txn.stat(db) for db in (self._items, self._expiries, self._history, self._meta)]
         pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
         return int(pages * stats[0]["psize"])
@@ -361,6 +415,12 @@ class LmdbKv:
         platform.fdatasync(self._file.fd)  # on macOS, LMDB may be built to call plain fsync, which is not durable
 
     def close(self) -> None:
+        with self._closing:
+            if self._is_closed:
+                return
+            self._is_closed = True
+        if os.fstat(self._lock_fd).st_size < self._lock_bytes:
+            os.ftruncate(self._lock_fd, self._lock_bytes)  # LMDB reads the file while it closes
         self._env.close()
         self._file.close()
         os.close(self._lock_fd)
@@ -372,13 +432,48 @@ class LmdbKv:
     @contextmanager
     def view(self) -> Iterator[KvView]:
         """Yield a snapshot backed by a read transaction. Pages freed meanwhile are not reused until it ends."""
-        with self._env.begin() as txn:
+        with self._translating_errors(), self._begin() as txn:
             data = txn.get(_META_KEY, db=self._meta)
-            # In the meta record, the stats lie between four header fields and two fields about the history.
-            stats = EMPTY_STATS if data is None else KvStats(*_META.unpack(data)[4:-2])
+            stats = EMPTY_STATS if data is None else decode_meta(data, self._directory)[0]
             items = partial(self._records, txn, self._items, self._pages.steps(b"items", b"", txn.id()))
             history = partial(self._records, txn, self._history, self._pages.steps(b"history", b"", txn.id()))
             yield ComputedView(stats, items, lambda: ((_REVISION.unpack(key)[0], record) for key, record in history()))
+
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except _READ_ERRORS as error:
+            raise translate_error(self._directory, error) from error
+
+    def scrub(self) -> Iterator[int]:
+        """Verify every record, and yield the bytes read in each step. Raises ``KvDamaged``, and then so does ``check_files``.
+
+        Each step has its own transaction, because one that lasted for the whole scrub would make the file grow.
+        """
+        for name in _TREES:
+            first: bytes | None = b""
+            while first is not None:
+                try:
+                    first, size = self._scrub_from(name, first)
+                except KvDamaged as damage:
+                    self._scrub_damage = str(damage)
+                    raise
+                yield size
+
+    def _scrub_from(self, name: bytes, first: bytes) -> tuple[bytes | None, int]:
+        """Verify some records of a tree from key ``first``. Returns the next key, if there is one, and the bytes read."""
+        size = 0
+        with self._closing:
+            if self._is_closed:
+                return None, 0
+            with self._translating_errors(), self._begin() as txn:  # keeps LMDB from reusing the pages
+                for key, value in self._pages.records_from(name, first, txn.id()):
+                    if size >= _SCRUB_STEP_BYTES:
+                        return key, size
+                    verify_record(name, key, value)
+                    size += len(key) + len(value)
+        return None, size
 
     def _records(self, txn: lmdb.Transaction, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
         """Yield the records of one LMDB tree. ``steps`` checks each page before it is read, and can be used only once."""
@@ -391,6 +486,17 @@ class LmdbKv:
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
             raise translate_error(self._directory, error) from error
+
+
+def decode_meta(data: bytes, directory: str) -> tuple[KvStats, int, int]:
+    """Return the stats, the history's first revision and its size from a store's metadata record. Raises ``KvDamaged``."""
+    checksum = int.from_bytes(data[_CRC_AT:_COVERED_FROM], "little")
+    if len(data) != _META.size or crc32c(data[_COVERED_FROM:]) != checksum:
+        raise KvDamaged(f"{directory}: the metadata record fails its checksum")
+    magic, _, version, _, *stats, first, size = _META.unpack(data)
+    if magic != _MAGIC or version not in _READABLE:
+        raise KvDamaged(f"{directory} has format version {version}, but this release reads versions {_READABLE}")
+    return KvStats(*stats), first, size
 
 
 def _step(cursor: lmdb.Cursor, steps: Steps) -> bool:

@@ -7,6 +7,7 @@ damaged only if reading its pages directly, without LMDB, finds corruption.
 
 from __future__ import annotations
 
+import errno
 import faulthandler
 import logging
 import os
@@ -44,7 +45,7 @@ def _ignoring_full_disk() -> Iterator[None]:
 
 def condemn(directory: str, reason: str) -> None:
     """Mark the store as damaged. On a full disk the marker may be empty or missing, and the damage is then rediscovered."""
-    with _ignoring_full_disk():
+    with _ignoring_full_disk(), suppress(FileNotFoundError):  # a deleted store needs no marker
         with open(f"{directory}/{CONDEMNED}", "w", encoding="utf-8") as file:
             file.write(reason + "\n")
             file.flush()
@@ -58,8 +59,8 @@ def require_intact(directory: str, reason: str = "") -> None:
     The store is verified only after signs of trouble, such as repeated crashes, or if the caller gives a ``reason``. Raises
     ``OSError`` if an I/O error prevents the check.
     """
-    with suppress(FileNotFoundError), open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:
-        raise KvDamaged(f"{directory} was marked as damaged: {file.read().strip()}")
+    if os.path.exists(marker := f"{directory}/{CONDEMNED}"):
+        raise KvDamaged(f"{directory} was marked as damaged: {_text_of(marker).strip()}")
     path = f"{directory}/data.mdb"
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -90,13 +91,17 @@ def _read_all(pages: PageReader) -> None:
     """Read and verify every record. Raises ``KvDamaged`` or ``OSError``."""
     for _ in pages.free_pages():
         pass
-    for key, item in pages.records(b"items"):
-        verify_item(key, item)
-    for revision, record in pages.records(b"history"):
-        for _ in decode_changes(int.from_bytes(revision, "big"), record):
-            pass
-    for name in (b"expiries", b"meta"):
-        for _ in pages.records(name):
+    for tree in (b"items", b"history", b"expiries", b"meta"):
+        for key, value in pages.records(tree):
+            verify_record(tree, key, value)
+
+
+def verify_record(tree: bytes, key: bytes, value: bytes) -> None:
+    """Raise ``KvDamaged`` if an item or a record of the history fails its checksum."""
+    if tree == b"items":
+        verify_item(key, value)
+    elif tree == b"history":
+        for _ in decode_changes(int.from_bytes(key, "big"), value):
             pass
 
 
@@ -104,7 +109,9 @@ def _text_of(path: str) -> str:
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()
-    except FileNotFoundError:
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.EIO):
+            raise
         return ""
 
 

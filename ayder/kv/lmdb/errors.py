@@ -17,8 +17,8 @@ from ayder.storage.interface import StorageFull
 
 _DAMAGE: Final = frozenset(
     (
-        "BadDbiError", "BadTxnError", "CorruptedError", "CursorFullError", "IncompatibleError", "InvalidError", "PageFullError",
-        "PageNotFoundError", "ProblemError", "VersionMismatchError",
+        "BadDbiError", "BadRslotError", "BadTxnError", "CorruptedError", "CursorFullError", "IncompatibleError", "InvalidError",
+        "PageFullError", "PageNotFoundError", "ProblemError", "VersionMismatchError",
     )
 )  # fmt: skip
 """Names of the ``lmdb.Error`` subclasses that indicate corruption. Only ``backend.py`` may import the classes.

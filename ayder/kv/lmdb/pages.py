@@ -22,6 +22,7 @@ import os
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from ayder.kv.backend import KvDamaged
@@ -119,8 +120,18 @@ class PageReader:
 
         The caller must not allow more than one commit during the iteration, because LMDB may then reuse the pages.
         """
-        root = self._root_of(name, self.newest_meta().transaction)
-        return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH)
+        return self.records_from(name, b"", self.newest_meta().transaction)
+
+    def records_from(self, name: bytes, first: bytes, transaction: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the pairs of tree ``name`` from key ``first``, as of commit ``transaction``. Raises ``KvDamaged``."""
+        root = self._root_of(name, transaction)
+        return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH, first)
+
+    def readable_records(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like ``records``, but leave out whatever is in or below a damaged page."""
+        with suppress(KvDamaged):
+            root = self._root_of(name, self.newest_meta().transaction)
+            yield from self._records(root, _MAX_DEPTH, skip_damaged=True)
 
     def free_pages(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the ``(key, value)`` pairs of LMDB's list of free pages. Raises ``KvDamaged``."""
@@ -170,14 +181,21 @@ class PageReader:
         for at in range(start, count):
             yield from self._leaves(_node(page, at)[2], first if at == start else b"", depth - 1)
 
-    def _records(self, number: int, depth: int) -> Iterator[tuple[bytes, bytes]]:
+    def _records(
+        self, number: int, depth: int, first: bytes = b"", *, skip_damaged: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         page, is_leaf, count = self._page(number, depth)
-        for at in range(count):
-            key, value_at, child = _node(page, at)
-            if is_leaf:
-                yield key, self._value(page, value_at, child)
-            else:
-                yield from self._records(child, depth - 1)
+        start = _last_until(page, count, first) if first else 0
+        for at in range(start, count):
+            try:
+                key, value_at, child = _node(page, at)
+                if not is_leaf:
+                    yield from self._records(child, depth - 1, first, skip_damaged=skip_damaged)
+                elif key >= first:
+                    yield key, self._value(page, value_at, child)
+            except KvDamaged:
+                if not skip_damaged:
+                    raise
 
     def _value(self, page: bytes, at: int, node_header: int) -> bytes:
         """Return a leaf node's value. ``node_header`` has the value's length in its low 32 bits, and the node's flags above."""
