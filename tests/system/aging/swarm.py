@@ -2,6 +2,7 @@
 
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS
 from tests.system.aging.features.decay import Decay
+from tests.system.aging.features.derived_files import LostDerivedFiles
 from tests.system.aging.features.housekeeping import SMALL_WINDOW, Housekeeping
 from tests.system.aging.features.idle_groups import IdleGroups
 from tests.system.aging.features.jobs import Jobs
@@ -16,7 +17,7 @@ from tests.system.aging.features.sqs import Sqs
 from tests.system.aging.features.webhooks import Webhooks
 
 WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules)
-EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay)
+EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles)
 FEATURES = (*WORKLOADS, *EVENTS)
 
 FIXED = {

@@ -46,7 +46,6 @@ TASKS_WITHOUT_CHECKED_WORK = {
     "corruption_watch": _ONLY_AFTER_DAMAGE,
     "directory_watch": _ONLY_AFTER_DAMAGE,
     "kv_export": _ONLY_AFTER_DAMAGE,
-    "kv_repair": _ONLY_AFTER_DAMAGE,
     "cluster_id": "acts only on a node that joins a cluster that was a standalone node",
     "member_directory": "acts only on a node that missed a change of addresses",
     "feature_level": "acts only after an upgrade",
