@@ -1,4 +1,4 @@
-"""A value that a SQL pipeline passes on arrives unchanged, or its record is dead-lettered."""
+"""A value that a SQL pipeline passes on arrives unchanged, loses only surplus precision, or its record is dead-lettered."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import base64
 import datetime
 import json
 import re
+import sys
 from decimal import Decimal
 from random import Random
 
@@ -15,6 +16,7 @@ import pytest
 
 from ayder.client import Invalid, Message
 from ayder.client.sql.pipeline_lineage import Lineage
+from ayder.client.sql.pipeline_values import Inspection, Loss
 from ayder.client.sql.syntax import Parser, query_of
 from tests.client.pipes import Pipe
 
@@ -39,6 +41,18 @@ def meaning(value):
     if isinstance(value, str) and (time := re.fullmatch(r"(.{10}[T ])?(\d\d:\d\d:\d\d)(\.\d+)?(.*)", value)):
         return datetime.datetime.fromisoformat((time[1] or "1970-01-01T") + time[2] + time[4].upper()), Decimal(time[3] or 0)
     return (value,) if isinstance(value, bool) else value
+
+
+def as_converted(value):
+    """Return a ``meaning`` without nanoseconds, and with each number of up to 17 digits as the closest double."""
+    if isinstance(value, dict):
+        return {name: as_converted(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return list(map(as_converted, value))
+    if isinstance(value, Decimal) and len(value.as_tuple().digits) <= 17 and sys.float_info.min < abs(value) < 1e308:
+        return Decimal(repr(float(value)))
+    is_time = isinstance(value, tuple) and len(value) == 2
+    return value[0] + datetime.timedelta(microseconds=int(value[1] * 10**6)) if is_time else value
 
 
 def digits(random, count):
@@ -79,7 +93,11 @@ def test_json_values(pipe, seed, query):
     totals = pipe.run(query, dead_letter=pipe.dead.name)
     written = sorted([*pipe.into.read(), *pipe.dead.read()], key=lambda record: record.timestamp_ms)
     for copy, original in zip(written, pipe.source.read(), strict=True):
-        assert (copy.key, meaning(copy.value)) == (original.key, meaning(original.value))
+        assert copy.key == original.key
+        if query.startswith("from"):
+            assert meaning(copy.value) == meaning(original.value)
+        else:
+            assert as_converted(meaning(copy.value)) == as_converted(meaning(original.value))
     assert totals.rows > (150 if query.startswith("from") else 10)
 
 
@@ -252,3 +270,38 @@ def test_an_inexact_value_of_a_reference_topic_is_not_passed_on(pipe, ayder):
     with pytest.raises(Invalid, match=r"'rate'.*would change"):
         pipe.run("from SRC join SRC_rates using (n)")
     assert pipe.run("select n * rate as cost from SRC join SRC_rates using (n)").rows == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "loss"),
+    [
+        ("double", "0.10000000000000001", Loss.NOTATION),
+        ("double", "1.10000000000000009", Loss.NOTATION),
+        ("double", "36028797018963968", Loss.NOTATION),
+        ("double", "4.9406564584124654e-324", Loss.NOTATION),
+        ("json", "9.9999999999999992e+22", Loss.NOTATION),
+        ("double", "0.12345678901234567", Loss.LAST_DIGITS),
+        ("double", "1.000000000000000001", Loss.VALUE),
+        ("double", "9007199254740993", Loss.VALUE),
+        ("double", "9007199254740993.0", Loss.VALUE),
+        ("double", "1e400", Loss.VALUE),
+        ("double", "1e-400", Loss.VALUE),
+        ("timestamp", '"0001-01-01T00:00:00+00:00"', Loss.NOTATION),
+        ("timestamp", '"9999-12-31T23:59:59.9999999+00:00"', Loss.NANOSECONDS),
+        ("timestamp", '"9999-12-31T23:59:59.9999999-01:00"', Loss.VALUE),
+    ],
+)
+def test_what_a_value_loses(kind, value, loss):
+    (inexact,) = Inspection({"a": kind}, f'{{"a":{value}}}'.encode()).inexact
+    assert inexact.loss is loss
+
+
+@pytest.mark.slow
+def test_lost_nanoseconds_get_one_warning_for_each_field(pipe, ayder, caplog):
+    exact, cut = "2026-03-01T10:00:00.123456789Z", "2026-03-01T10:00:00.123456Z"
+    ayder.topic(f"{pipe.name}_rates").send({"n": 1, "since": exact})
+    record = encode({"n": 1, "copied": exact, "meta": {"ts": exact}, "x": Decimal("0.10000000000000001")})
+    pipe.send(record, record)
+    pipe.follow("select copied, meta.ts, since, coalesce(x, 0) as x from SRC join SRC_rates using (n)", lambda: pipe.send(record))
+    assert pipe.output() == [{"copied": exact, "ts": cut, "since": cut, "x": 0.1}] * 3
+    assert [re.match(r"field '(.*?)'.* nanoseconds", message)[1] for message in caplog.messages] == ["since", "meta.ts"]

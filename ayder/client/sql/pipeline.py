@@ -149,7 +149,9 @@ class Pipeline:
     # -- resuming -------------------------------------------------------------------------------------------------
     def _resume(self) -> Plan[None]:
         if self._has_erased_references:
+            warned = self._statement.warned
             self._statement = yield from self._prepare_again()
+            self._statement.warned = warned
             self._has_erased_references = False
         yield from self._load_types()  # before the position is read, so that the types are never newer than the position
         yield from self._source.open(follow=self._options.follow)

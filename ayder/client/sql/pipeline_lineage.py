@@ -2,8 +2,8 @@
 
 * A field is *copied* if the outermost ``SELECT`` takes it straight from the source. The pipeline restores its original value.
 * A field is *passed on* if it may reach the output in another way, such as through a subquery, ``unnest`` or ``coalesce``.
-  Its place in the output is unknown, so a record in which it is inexact does not fit. Names are compared without their
-  scopes, so this may include too many fields.
+  Its place in the output is unknown, so an inexact value is converted or fails its record, depending on its ``Loss``. Names
+  are compared without their scopes, so this may include too many fields.
 * Any other field is only compared, cast or computed with, and is rounded as in a one-off query.
 """
 

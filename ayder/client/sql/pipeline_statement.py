@@ -11,6 +11,7 @@ Any other topics, tables or files in the statement are *reference tables*, which
 # ruff: noqa: S608 - the SQL is the caller's own, and runs in their process
 from __future__ import annotations
 
+import logging
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -33,8 +34,8 @@ from ayder.client.sql.conversions import FOR_JSON, converted, struct_of
 from ayder.client.sql.database import Database
 from ayder.client.sql.pipeline_lineage import Lineage, assigned_names
 from ayder.client.sql.pipeline_rules import Rules, all_tables_of, name_of, tables_of
-from ayder.client.sql.pipeline_types import ColumnTypes, Misfit, undeclared
-from ayder.client.sql.pipeline_values import Inspection, encode_exactly, to_inspect
+from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, undeclared
+from ayder.client.sql.pipeline_values import Inexact, Inspection, Loss, encode_exactly, field_of, to_inspect
 from ayder.client.sql.query_names import field_names, metadata_names
 from ayder.client.sql.syntax import Node, query_of
 from ayder.client.sql.topic_copy import METADATA, TopicCopy
@@ -55,6 +56,9 @@ _ATTRIBUTES: Final = {
     "_timestamp": ("timestamp_ms", pa.int64()),
     "_value": ("value", pa.binary()),
 }
+_LOST: Final = {Loss.LAST_DIGITS: "last digits", Loss.NANOSECONDS: "nanoseconds"}
+
+logger = logging.getLogger("ayder.client")
 
 
 class Row(msgspec.Struct, gc=False):
@@ -86,6 +90,8 @@ class Statement:
         self.always_binary: Sequence[str] = ()
         """The metadata columns that the user has declared as ``BLOB``."""
         self.needed = field_names(tree)
+        self.warned = set[tuple[str, str, Loss]]()
+        """The topic, field and loss of each warning so far."""
         self._database = database
         self._connection = database.connection
         self._tree = tree
@@ -98,9 +104,10 @@ class Statement:
         self._queries: dict[tuple[str, ...], str] = {}
         """The compiled statement, by the metadata columns that are not UTF-8."""
 
-    def _inexact_in(self, copy: TopicCopy) -> dict[tuple[str, ...], str]:
-        """Return the paths and SQL types of the inexact values in a reference topic."""
-        types, inexact = ColumnTypes(undeclared(copy.known_fields), None), dict[tuple[str, ...], str]()
+    def _inexact_in(self, copy: TopicCopy) -> set[Inexact]:
+        """Return the inexact values in a reference topic."""
+        types = ColumnTypes(undeclared(copy.known_fields), None)
+        inexact = set[Inexact]()
         if "json" in copy.parts:
             rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
             while values := [value for (value,) in rows.fetchmany(10_000)]:
@@ -119,9 +126,9 @@ class Statement:
     def _bind(self, types: ColumnTypes) -> None:
         query, columns = self._compile(types, ())
         lineage = Lineage(query_of(self._tree), self.source, types.fields, columns, self._database.parser.own_macros)
-        for topic, inexact in self._inexact_references.items():
-            for path in filter(lineage.passes_on, inexact):
-                text = f"in topic {topic!r}, {_would_change(path, inexact[path])}; omit the field, or cast it to accept that"
+        for copy in self.references:
+            if changed := self._check_passed_on(self._inexact_references[copy.name], lineage, copy.name, copy.known_fields):
+                text = f"in topic {copy.name!r}, {_would_change(changed)}; omit the field, or cast it to accept that"
                 raise Invalid(text, code="invalid_sql")
         self._types, self._lineage, self._queries = types, lineage, {(): query}
 
@@ -226,12 +233,13 @@ class Statement:
         return pa.concat_arrays(results).take(pc.sort_indices(pa.array(chain(*groups.values()), pa.int32())))
 
     def _restore(self, row: Row, record: Inspection) -> None:
-        """Put a record's inexact values back into the columns that copy them. Raises ``Misfit`` if one is passed on otherwise."""
-        for path in filter(self._lineage.passes_on, record.inexact):
+        """Put a record's inexact values back into the columns that copy them. Raises ``Misfit`` if another would change."""
+        if changed := self._check_passed_on(record.inexact, self._lineage, self.source, self._types.fields):
             advice = "declare its type as DECIMAL or VARCHAR, or cast it to accept the change"
-            raise Misfit(f"{_would_change(path, record.inexact[path])} ({advice})")
+            raise Misfit(f"{_would_change(changed)} ({advice})")
+
         columns: dict[str, Any] = _decode_row(row.value)
-        originals = {path[0]: record.document[path[0]] for path in record.inexact}
+        originals = {value.path[0]: record.document[value.path[0]] for value in record.inexact}
         for column, field in self._lineage.copied.items():
             if field in originals and column in columns:
                 columns[column] = originals[field]
@@ -239,9 +247,26 @@ class Statement:
                 row.key = encode_exactly(originals[field]).strip(b'"')
         row.value = encode_exactly(columns)
 
+    def _check_passed_on(self, inexact: set[Inexact], lineage: Lineage, topic: str, fields: Fields) -> Inexact | None:
+        """Return a value that is passed on but must not be converted. If there is none, warn of those that lose precision."""
+        passed = sorted(value for value in inexact if lineage.passes_on(value.path))
+        for value in passed:
+            if value.loss is Loss.VALUE:
+                return value
 
-def _would_change(path: Sequence[str], sql_type: str) -> str:
-    return f"field {'.'.join(path)!r} has a value that the type {sql_type} would change"
+        for value in passed:
+            field = field_of(value.path, fields)
+            if value.loss in _LOST and (topic, field, value.loss) not in self.warned:
+                self.warned.add((topic, field, value.loss))
+                advice = "; to keep them, declare its type as VARCHAR" if topic == self.source else ""
+                logger.warning(
+                    "field %r of topic %r loses its %s as %s%s", field, topic, _LOST[value.loss], value.sql_type, advice
+                )
+        return None
+
+
+def _would_change(value: Inexact) -> str:
+    return f"field {'.'.join(value.path)!r} has a value that the type {value.sql_type} would change"
 
 
 def _is_utf8(data: bytes) -> bool:

@@ -1,15 +1,20 @@
-"""Finds the values of a record that their SQL types would change, so that a pipeline never passes them on changed.
+"""Finds the values of a record that their SQL types would change.
 
 Such a value is *inexact*: a number with more digits than a ``DOUBLE`` has (DuckDB also reads the fractions in ``JSON`` as
-doubles), a NaN, a time with nanoseconds, or a number or boolean in a text field. ``pipeline_lineage.py`` says what becomes of it.
+doubles), a NaN, a time with nanoseconds, or a number or boolean in a text field. A pipeline restores it where it can
+(see ``pipeline_lineage.py``). Elsewhere, the value's ``Loss`` decides what happens.
 """
 
 from __future__ import annotations
 
+import math
 import re
+import sys
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any, Final
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import pyarrow as pa
@@ -18,12 +23,51 @@ import pyarrow.compute as pc
 from ayder.client.sql.pipeline_types import TIMES, ColumnTypes, Fields, Misfit
 from ayder.client.sql.value_types import REJECTED, ValueType, decimal_size, sql_type
 
-_INEXACT_TIME: Final = re.compile(r":\d\d\.\d{6}0*[1-9]|(0001-01-01|9999-12-31).[\d:.]+[-+]")
-"""Matches a fraction of a microsecond, or a time whose year in UTC may not have four digits."""
-_MAY_BE_INEXACT: Final = rf"[:,\[\s-]\d([\d.]{{15}}|[\d.]*[eE])|\\u00[2-5]|{_INEXACT_TIME.pattern}"
+_DOUBLE_DIGITS: Final = 17
+"""The number of significant digits that identifies any double. C and C++ programs often print that many."""
+_NANOSECONDS: Final = re.compile(r":\d\d\.\d{6}0*[1-9]")
+_FIRST_OR_LAST_DAY: Final = re.compile(r"(0001-01-01|9999-12-31).[\d:.]+[-+]")
+"""Matches a time whose year in UTC may not have four digits."""
+_MAY_BE_INEXACT: Final = rf"[:,\[\s-]\d([\d.]{{15}}|[\d.]*[eE])|\\u00[2-5]|{_NANOSECONDS.pattern}|{_FIRST_OR_LAST_DAY.pattern}"
 """Matches JSON with a long number, an exponent, an inexact time, or an escape that could hide one."""
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
+
+
+class Loss(IntEnum):
+    """What a value loses when it is converted to its SQL type, from the least serious to the most."""
+
+    NOTATION = 1
+    """It is only written differently, as 0.10000000000000001 becomes 0.1."""
+    LAST_DIGITS = 2
+    """The pipeline logs a warning."""
+    NANOSECONDS = 3
+    """The pipeline logs a warning."""
+    VALUE = 4
+    """The record fails."""
+
+
+class Inexact(NamedTuple):
+    """A field with an inexact value."""
+
+    path: tuple[str, ...]
+    """The field names and map keys that lead to the value."""
+    sql_type: str
+    loss: Loss
+
+
+def field_of(path: tuple[str, ...], fields: Fields) -> str:
+    """Return the dotted name of the field that contains a value. Keys in a map or in ``JSON`` are data, and are left out."""
+    names = []
+    for name in path:
+        if name not in fields:
+            break
+        names.append(name)
+        kind: Any = fields[name]
+        while isinstance(kind, dict) and "list" in kind:
+            kind = kind["list"]
+        fields = kind.get("struct", {}) if isinstance(kind, dict) else {}
+    return ".".join(names)
 
 
 def to_inspect(types: ColumnTypes, values: list[bytes]) -> Iterable[int]:
@@ -38,8 +82,7 @@ class Inspection:
     """Compares a JSON object with the types of its fields. Raises ``Misfit`` if a number does not fit its ``DECIMAL``."""
 
     def __init__(self, fields: Fields, value: bytes) -> None:
-        self.inexact: dict[tuple[str, ...], str] = {}
-        """The SQL type of each inexact value, by the field names that lead to it."""
+        self.inexact = set[Inexact]()
         try:
             self.document: dict[str, Any] = _decode(value)
             readable = {
@@ -60,22 +103,55 @@ class Inspection:
             return {name: self._readable(fields.get(name, other), inner, (*path, name)) for name, inner in item.items()}
         if item is None:
             return None
-        if isinstance(item, str):
-            is_exact = kind != "double" and not (kind in TIMES and _INEXACT_TIME.search(item))
-        elif size := decimal_size(kind):
+        if not isinstance(item, str) and (size := decimal_size(kind)):
             if not _fits_decimal(Decimal(item), *size):
                 raise Misfit(f"field {'.'.join(path)!r} has a number that is not {sql_type(kind)}")
             return f"{Decimal(item):.{size[1]}f}"
-        elif kind == "string":
-            is_exact = False
-        else:
-            becomes_double = isinstance(item, Decimal) or sql_type(kind) == "DOUBLE"
-            is_exact = not becomes_double or Decimal(repr(float(Decimal(item)))) == item
-        if not is_exact and kind == "mixed":
+
+        loss = _loss_of_text(kind, item) if isinstance(item, str) else _loss_of_number(kind, item)
+        if loss and kind == "mixed":
             return str(item)
-        if not is_exact:
-            self.inexact[path] = sql_type(kind)
+        if loss:
+            self.inexact.add(Inexact(path, sql_type(kind), loss))
         return item
+
+
+def _loss_of_text(kind: ValueType, text: str) -> Loss | None:
+    if kind == "double":  # NaN or an infinity
+        return Loss.VALUE
+    if kind not in TIMES:
+        return None
+
+    loss = None
+    if _FIRST_OR_LAST_DAY.search(text):
+        try:
+            datetime.fromisoformat(text).astimezone(UTC)
+        except (OverflowError, ValueError):
+            return Loss.VALUE
+        loss = Loss.NOTATION
+    return Loss.NANOSECONDS if _NANOSECONDS.search(text) else loss
+
+
+def _loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
+    if kind == "string":
+        return Loss.VALUE
+    if isinstance(item, int) and sql_type(kind) != "DOUBLE":
+        return None
+    number = Decimal(item)
+    double = float(number)
+    if Decimal(repr(double)) == number:
+        return None
+
+    is_printed_double = any(Decimal(f"{double:.{digits}g}") == number for digits in (_DOUBLE_DIGITS - 1, _DOUBLE_DIGITS))
+    if is_printed_double or f"{double:.{_DOUBLE_DIGITS}f}" == f"{number}":
+        return Loss.NOTATION
+
+    # Some libraries print a double with a last digit that is not the closest one. A whole number is more likely an ID.
+    _, digits, exponent = number.as_tuple()
+    is_in_range = sys.float_info.min <= abs(double) < math.inf
+    is_whole = int(exponent) <= 0 and number == number.to_integral_value()
+    may_be_double = len(digits) <= _DOUBLE_DIGITS and is_in_range and not is_whole
+    return Loss.LAST_DIGITS if may_be_double else Loss.VALUE
 
 
 def _fits_decimal(number: Decimal, precision: int, scale: int) -> bool:
