@@ -1,7 +1,8 @@
-"""Finds the lines of a JSON file that are not records: comments, and pieces of a document that could not be parsed whole.
+"""Finds the lines of a JSON file that may not be records: comments, and pieces of a document that could not be parsed whole.
 
-Input that is not a JSON document is split into lines, and any line is a valid record. Without this check, one comment would turn
-an indented file into records such as ``"id": 1,``.
+Input that is not a JSON document is split into lines, and any line is a valid record. One comment would therefore turn an
+indented file into records such as ``"id": 1,``. But in a JSON log, ``#0 index.php(3): pay()`` is part of a stack trace and must
+be stored. ``find_stray_line`` finds both cases, and ``find_document`` tells them apart.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from ayder.formats.json_documents import error_offset
+from ayder.formats.json_documents import error_offset, is_unfinished
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 _EXAMINED_BYTES: Final = 16 << 10
@@ -21,6 +22,10 @@ _JSON_AFTER_COMMENTS: Final = re.compile(
          (?: \{\s*+["/\#] | \[\s*+["/\#{\[] | \[[-0-9.,\ ]*+\]?\r?$ )""",
     re.DOTALL | re.MULTILINE | re.VERBOSE,
 )
+_LEADING_COMMENT: Final = re.compile(rb'\s*+(?![\[{"]).*?\*/')
+"""A block comment, or the last line of one, at the start of a line."""
+_ARRAY_OF_OBJECTS: Final = re.compile(rb'\[\s*+\{\s*+"')
+_FIELD: Final = re.compile(rb'\s*+"[^"]*+"\s*+:')
 
 
 class StrayLine(NamedTuple):
@@ -56,3 +61,48 @@ def find_stray_line(lines: Iterable[bytes], meter: WorkMeter = UNMETERED) -> Str
         if bracket is None and line.strip() in (b"[", b"{"):
             bracket = StrayLine(position, "starts a value of several lines, but the input as a whole is not valid JSON")
     return bracket
+
+
+def find_document(lines: Iterable[bytes], meter: WorkMeter = UNMETERED, *, splits_arrays: bool) -> int | None:
+    """Return the position of the first line that starts a JSON value of several lines, or ``None``.
+
+    With ``splits_arrays``, an array of objects on one line counts too, if no other JSON precedes it.
+    """
+    unfinished = b""
+    unfinished_at = 0
+    is_first_value = True
+    for position, line in enumerate(lines):
+        meter.spend(8 + len(line) // 64)
+        if unfinished and line.lstrip().startswith(b"/*"):  # the value continues after the comment, however long that is
+            return unfinished_at
+        code = _without_comments(line)
+        if not code:
+            continue
+        if unfinished and _continues(unfinished, code):
+            return unfinished_at
+
+        if is_first_value and code.startswith((b"{", b"[")):
+            is_first_value = False
+            if code in (b"{", b"[") or (splits_arrays and _ARRAY_OF_OBJECTS.match(code)):
+                return position
+        unfinished = code if is_unfinished(code + b"\n") else b""
+        unfinished_at = position
+    return None
+
+
+def _without_comments(line: bytes) -> bytes:
+    if comment := _LEADING_COMMENT.match(line, 0, _EXAMINED_BYTES):
+        line = line[comment.end() :]
+    if _COMMENT.match(line, 0, _EXAMINED_BYTES):
+        return b""
+    end = error_offset(line) if has_comment(line) else None
+    return line[:end].strip()
+
+
+def _continues(unfinished: bytes, line: bytes) -> bool:
+    """Return whether a line continues an unfinished value. A log line that was cut off is followed by something else."""
+    is_record = line.startswith(b"{") and error_offset(line) is None
+    if is_record and unfinished.startswith(b"{") and not unfinished.endswith((b"[", b"},")):
+        return False
+    joined = unfinished + b"\n" + line + b"\n"
+    return bool(_FIELD.match(line, 0, _EXAMINED_BYTES)) or is_unfinished(joined) or error_offset(joined) is None

@@ -75,7 +75,7 @@ def test_row_labels_get_a_name(delimiter: str, quoting: int) -> None:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=["lines", "indented array", "array of lines", "indented objects"])
-def test_blank_lines_are_skipped_and_a_comment_is_rejected_with_its_line(layout: str, tmp_path: Path) -> None:
+def test_blank_lines_are_skipped_and_a_comment_is_reported_with_its_line(layout: str, tmp_path: Path) -> None:
     rng = random.Random(2)
     for _ in range(100):
         lines, end, content_type = layout.split("\n"), rng.choice(["\n", "\r\n"]), rng.choice(DECLARED)
@@ -85,18 +85,56 @@ def test_blank_lines_are_skipped_and_a_comment_is_rejected_with_its_line(layout:
         at = rng.randrange(len(lines))
         lines[at] += rng.choice(["// note", " # note", "/* note */", " /* two\nlines */"])
         body = end.join(lines).encode(rng.choice(["utf-8", "utf-8-sig", "utf-16"]))
-        with pytest.raises(AyderError) as caught:
-            split_lines(body, 100, content_type)
-        assert caught.value.details["line"] == at + 1, body
+        if layout is LAYOUTS[0]:
+            assert f"line {at + 1} has a comment" in split_lines(body, 100, content_type).warning
+        else:
+            with pytest.raises(AyderError) as caught:
+                split_lines(body, 100, content_type)
+            assert caught.value.details["line"] == at + 1, body
         (tmp_path / "input").write_bytes(body)
         with (tmp_path / "input").open() as file, pytest.raises(InvalidFile, match=rf"line {at + 1}\b"):
             list(input_batches(file.fileno(), 100, None, line_check=LineCheck(print, is_declared=True)))
 
 
-@pytest.mark.parametrize("body", [b'Monday\n[\n{"a":1}\n]', b'\n[\n{"a":1}\n{"a":2}\n]', b'{"a":1}\n{"a":2 /* b */}', b"1\n-- b"])
-def test_other_lines_that_are_not_records(body: bytes) -> None:
+@pytest.mark.parametrize(
+    "body",
+    [
+        b'Monday\n[\n{"a":1}\n]',
+        b'\n[\n{"a":1}\n{"a":2}\n]',
+        b'// a\n[{"a":1},\n{"a":2}]',
+        b'// a\n[{"a":1},{"a":2}]',
+        b'// a\n{"a": 1,\n "b": NaN}',
+        b'// a\n{"a": [\n  {"b": 1}\n]}',
+        b"// a\n{\n  a: 1\n}",
+        b"/* a\nb */ [\n1,\n2\n]",
+        b'{"a":1}\n{ // a\n  # b\n  "a": 2\n}',
+        b'{"a":1}\n{"a": 2,\n/* a\nb */\n"b": 3}',
+        b'{"a":1}\n{"a": 2, /* a\nb */\n"b": 3}',
+    ],
+)
+def test_a_malformed_document_is_not_stored_line_by_line(body: bytes) -> None:
     with pytest.raises(AyderError, match="line 2"):
         split_lines(body, 100, b"application/json")
+
+
+@pytest.mark.parametrize("content_type", DECLARED)
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"#0 index.php(3): pay()\n#1 {main}",
+        b"-- Reboot --",
+        b'{"a":2 /* b */}',
+        b"/* slow query */ select 1",
+        b'# cut off:\n{"level":',
+        b'{"level":"err\n#0 main()',
+        b"{\n    pay(); // source code\n}",
+    ],
+)
+def test_a_log_line_that_looks_like_a_comment_is_stored_with_a_warning(text: bytes, content_type: bytes) -> None:
+    body = b'{"a":1}\n%b\n{"a":3}' % text
+    lines = split_lines(body, 100, content_type)
+    assert lines.each() == body.splitlines()
+    assert "every line was stored" in lines.warning
 
 
 def test_a_comment_among_typed_records() -> None:

@@ -27,7 +27,7 @@ from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
 from ayder.formats.record_keys import key_from_field
-from ayder.formats.stray_lines import find_stray_line, has_comment, may_have_comment, starts_like_json
+from ayder.formats.stray_lines import find_document, find_stray_line, has_comment, may_have_comment, starts_like_json
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
 from ayder.model.errors import AyderError, ErrorCode
@@ -84,7 +84,7 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
         _check_count(len(values), max_records)
         return _line_values(values)
     if (not are_objects or may_have_comment(text)) and (content_type.endswith((b"/json", b"+json")) or starts_like_json(text)):
-        return _json_lines(text, max_records, meter, is_declared=b"json" in content_type)
+        return _json_lines(text, max_records, content_type, meter)
     if b"\r" not in text and (are_objects or _is_plain(text)):
         _check_count(breaks + 1, max_records)
         lines = lines or text.split(b"\n")
@@ -94,15 +94,20 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     return _line_values(_record_lines(text, max_records, meter, skips_blank=False))
 
 
-def _json_lines(text: bytes, max_records: int, meter: WorkMeter, *, is_declared: bool) -> Lines:
-    """Split JSON into lines. A line that is not a record is an error if the body is declared as JSON, and otherwise a warning."""
+def _json_lines(text: bytes, max_records: int, content_type: bytes, meter: WorkMeter) -> Lines:
+    """Split JSON into lines, and warn of one that may not be a record. A body that is declared as JSON must not be a document."""
+    is_declared = b"json" in content_type
     lines = _record_lines(text, max_records, meter, skips_blank=is_declared)
     stray = find_stray_line(lines, meter)
     if stray is None:
         return _line_values(lines)
     number = _line_number(text, lines, stray.position)
     problem = f"line {number} {stray.problem}"
-    if is_declared:
+
+    document = find_document(lines, meter, splits_arrays=content_type == JSON) if is_declared else None
+    if document is not None:
+        if document != stray.position:
+            problem += f", so the document that starts in line {_line_number(text, lines, document)} cannot be read"
         raise _invalid_body(InvalidFile(f"{problem}; to store every line as it is, send Content-Type: text/plain", number))
     return _line_values(lines)._replace(warning=f"{problem}; every line was stored as a record")
 
