@@ -102,7 +102,7 @@ class _Renamer:
 
     def _rename(self, value: Any, schema: Schema, config: Schema) -> _Renamed:
         kind = schema["type"]
-        if not isinstance(value, _JSON_TYPES.get(kind, object)):
+        if kind in _JSON_TYPES and type(value) is not _JSON_TYPES[kind]:
             return _Renamed(value, mismatches=1)
         if kind == "literal":
             expected = [getattr(item, "value", item) for item in schema["expected"]]  # an enum is stored as its value

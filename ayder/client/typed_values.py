@@ -170,7 +170,7 @@ def _contains_aliased_dataclass(into: Any) -> bool:
     kinds = [into]
     for kind in kinds:  # the list grows
         if is_model(kind):
-            if dataclasses.is_dataclass(kind) and has_aliases(kind):
+            if declared_fields(kind) and has_aliases(kind):
                 return True
             continue
         parts = list(get_args(kind))
