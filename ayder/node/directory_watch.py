@@ -1,39 +1,119 @@
-"""Stops the node if its data directory is removed or replaced, for example by ``rm -r data``.
+"""Notices within seconds that a file in the data directory has vanished or hangs.
 
-Unlinked files stay open, so writes and syncs would keep succeeding and their data would vanish when the process exits.
+A node keeps its files open, so it would otherwise run on after an ``rm`` and find the loss only at its next start.
+
+=========================================  ============================================================
+Lost file                                  Reaction
+=========================================  ============================================================
+``lock``, or the whole directory           The node stops, because another process could now open it
+The open segment                           The node stops (``storage/segments/open_file_check.py``)
+A sealed segment                           It is repaired like any damaged segment
+``log/meta``, ``log/dropped``, ``starts``  It is written again from memory
+``token``                                  A warning, because deleting it is how one gets a new token
+=========================================  ============================================================
+
+``derived_files.py`` looks after the checkpoints and the KV store, and ``conversion.py`` after the ``member`` file.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable, Callable
+from typing import Protocol, runtime_checkable
 
 import trio
 
+from ayder.config.launch import GENERATED_TOKEN_NAME, token_path
+from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.errors import FatalError
+from ayder.raft.driver import Driver
 from ayder.storage.directory_lock import LOCK_FILE
+from ayder.storage.hanging_reads import hanging_files, report_hangs, watched
+from ayder.storage.interface import LogStore
 
 INTERVAL_S = 5.0
+_HANG_INTERVAL_S = 1.0
 
 
 class DirectoryGone(FatalError):
     """The data directory was removed or replaced while the node was running."""
 
 
-async def watch_directory(directory: str) -> None:
-    """Check the directory periodically until cancelled. Raises ``DirectoryGone`` if it was removed or replaced."""
-    path = f"{directory}/{LOCK_FILE}"
-    original = await trio.to_thread.run_sync(os.stat, path)
+@runtime_checkable
+class _ChecksFiles(Protocol):
+    """A log store that knows which files it needs. ``AofLogStore`` documents the methods."""
+
+    def check_open_files(self) -> None: ...
+
+    def check_sealed_files(self) -> None: ...
+
+
+class DirectoryWatch:
+    def __init__(self, config: Config, driver: Driver, store: LogStore) -> None:
+        self._directory = config.storage.data_dir
+        self._driver = driver
+        self._store = store if isinstance(store, _ChecksFiles) else None
+        self._lock_path = f"{self._directory}/{LOCK_FILE}"
+        self._original_lock: os.stat_result | None = None
+        self._token_path = token_path(config)
+        self._uses_token_file = any(token.name == GENERATED_TOKEN_NAME for token in config.auth.tokens)
+        self._lacks_token_file = False
+
+    def warnings(self) -> list[str]:
+        directory = os.path.join(os.path.abspath(self._directory), "")
+        warnings = [
+            f"a read of {path} has been hanging for {seconds:.0f} s; check the disk"
+            for path, seconds in sorted(hanging_files().items())
+            if os.path.abspath(path).startswith(directory)
+        ]
+        if self._lacks_token_file:
+            warnings.append(f"{self._token_path} was deleted, so the next start or reload generates a different token")
+        return warnings
+
+    async def run(self) -> None:
+        """Check the files until cancelled. Raises a ``FatalError`` if the node must stop.
+
+        Each check has its own task, so that one that waits for the disk does not delay the others.
+        """
+        self._original_lock = await trio.to_thread.run_sync(os.stat, self._lock_path)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_repeat, self._driver.between_writes, self._check_written_files)
+            nursery.start_soon(_repeat, trio.to_thread.run_sync, self._check_other_files)
+            while True:
+                await trio.sleep_until(next_wake(trio.current_time(), _HANG_INTERVAL_S))
+                report_hangs()
+
+    def _check_written_files(self) -> None:
+        """Check the files that belong to the writer thread, on that thread."""
+        if self._is_directory_gone():
+            return  # the other task stops the node, and nothing may be written into a new directory
+        if self._store is not None:
+            self._store.check_open_files()
+        if self._driver.start_file is not None:
+            self._driver.start_file.rewrite_if_lost()
+
+    def _check_other_files(self) -> None:
+        if self._is_directory_gone():
+            raise DirectoryGone(
+                f"{self._directory} was removed or replaced while the node was running, or its {LOCK_FILE} file was. "
+                "If the other files are still there, start the node again"
+            )
+        self._lacks_token_file = self._uses_token_file and not os.path.exists(self._token_path)
+        if self._store is not None:
+            self._store.check_sealed_files()
+
+    def _is_directory_gone(self) -> bool:
+        assert self._original_lock is not None
+        try:
+            return not os.path.samestat(watched(self._lock_path, os.stat, self._lock_path), self._original_lock)
+        except FileNotFoundError:
+            return True
+        except OSError:  # this does not show that the file is gone, so the node keeps running
+            return False
+
+
+async def _repeat(run_in_thread: Callable[[Callable[[], None]], Awaitable[None]], check: Callable[[], None]) -> None:
     while True:
+        await run_in_thread(check)
         await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
-        if not await trio.to_thread.run_sync(_is_same_file, path, original):
-            raise DirectoryGone(f"{directory} was removed or replaced while the node was running; all writes since then are lost")
-
-
-def _is_same_file(path: str, original: os.stat_result) -> bool:
-    try:
-        return os.path.samestat(os.stat(path), original)
-    except FileNotFoundError:
-        return False
-    except OSError:  # this does not show that the file is gone, so the node keeps running
-        return True
