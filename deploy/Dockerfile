@@ -7,12 +7,16 @@ FROM ${PYTHON_IMAGE} AS build
 WORKDIR /build
 RUN python -m venv --without-pip /opt/ayder
 COPY constraints/runtime.txt constraints/archive.txt constraints/speed.txt constraints/
-RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
+# The accelerator needs a compiler, and Python's headers if the base image lacks them.
+RUN apt-get update -qq \
+    && apt-get install -y -qq --no-install-recommends gcc libc6-dev $(command -v python3-config >/dev/null || echo python3-dev) \
+    && pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
     --only-binary=:all: --require-hashes -r constraints/runtime.txt -r constraints/archive.txt -r constraints/speed.txt
-COPY pyproject.toml README.md CHANGELOG.md ./
+COPY pyproject.toml hatch_build.py README.md CHANGELOG.md ./
 COPY ayder ayder
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
-    --no-index --no-deps --no-build-isolation .
+    --no-index --no-deps --no-build-isolation . \
+    && /opt/ayder/bin/python -P -c 'import ayder.http.coalescing._sockets'
 
 FROM ${PYTHON_IMAGE}
 RUN groupadd --system --gid 10001 ayder \

@@ -207,6 +207,8 @@ def _take_toml(sources: Sources, text: str | None) -> None:
 
 
 def _take_environment(sources: Sources, environ: Mapping[str, str]) -> None:
+    if environ.get("AYDER_NO_EXTENSIONS", "") not in ("", "0"):
+        sources.put("http.accelerator", False, "environment AYDER_NO_EXTENSIONS")
     for name, text in environ.items():
         if not name.startswith(PREFIX) or name == CONFIG_FILE_VARIABLE or SERVICE_LINK.fullmatch(name):
             continue

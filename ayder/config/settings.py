@@ -72,6 +72,10 @@ class HttpConfig:
         at_least=0,
         at_most=MAX_WORKERS,
     )
+    coalesce_produces: bool = setting(True, "serve similar single-record produce requests together, which takes less CPU time")
+    accelerator: bool = setting(
+        True, "use the optional C extension for coalesced requests, if it is installed; `AYDER_NO_EXTENSIONS=1` turns it off"
+    )
     max_connections: int = count(1_000, "maximum open connections in total")
     max_connections_per_address: int = count(100, "maximum open connections per non-loopback address (per /64 for IPv6)")
     max_connections_loopback: int = count(1_000, "maximum open connections from this machine")

@@ -20,6 +20,7 @@ from ayder.http import routes
 from ayder.http.access.exposure import prefix_warnings
 from ayder.http.app import HttpApplication
 from ayder.http.auth import Authenticator
+from ayder.http.coalescing.coalescer import add_coalescers
 from ayder.http.connection.listener import HttpServer
 from ayder.http.connection.server_state import ServerState
 from ayder.http.context import Context
@@ -81,6 +82,7 @@ class ServedNode:
         supply, servers = node.metrics.supply, self._servers
         supply("ayder_stream_subscribers", lambda: self._fan_out.subscribers)
         supply("ayder_http_active_connections", lambda: sum(server.clients for server in servers))
+        supply("ayder_http_coalesced_produces", lambda: sum(server.coalesced_produces for server in servers))
         supply("ayder_http_frontend_exits", lambda: sum(server.frontend_totals.exits for server in servers))
         supply("ayder_http_frontend_relayed_produces", lambda: sum(server.frontend_totals.relayed_produces for server in servers))
         supply("ayder_http_frontend_cpu_seconds", lambda: sum(server.frontend_totals.cpu_seconds for server in servers))
@@ -152,6 +154,8 @@ class ServedNode:
         self._servers.append(server)
         server.bodies = self.application.bodies
         server.member_addresses = self._node.member_addresses
+        if self._node.config.http.coalesce_produces:
+            add_coalescers(self.context, self.application, server)
         self._write_node_headers()
 
     def _write_node_headers(self) -> None:

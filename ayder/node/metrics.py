@@ -196,6 +196,7 @@ GAUGES: Final[dict[str, str]] = {
 """Help text for each gauge. The ``ramforge_`` names come from ayder's predecessor."""
 
 COUNTERS: Final[dict[str, str]] = {
+    "ayder_http_coalesced_produces": "Single-record produce requests that were acknowledged on the coalesced path",
     "ayder_http_frontend_exits": "Frontend processes that exited or hung, and whose clients were disconnected",
     "ayder_http_frontend_relayed_produces": "Produce requests that frontends passed to the node instead of handling them",
     "ayder_http_frontend_cpu_seconds": "CPU time used by frontend processes",

@@ -34,6 +34,11 @@ TIME_SLICE_NS: Final = 25_000_000
 _FD_SETSIZE: Final = 1024
 """``select`` accepts only descriptors below this number. The poller uses ``select`` for waits under a millisecond."""
 
+Events = list[tuple[int, int]]
+"""Descriptors, each with its poll events."""
+ALREADY_READ: Final = 0
+"""The events of a descriptor whose input a bulk reader has left for its callback. No poll will report that input again."""
+
 
 def _raise(error: Exception) -> None:
     raise error
@@ -49,6 +54,8 @@ class Poller:
         self.iteration_ended: Callable[[], None] = lambda: None
         """Called at the end of an iteration if ``end_iteration`` was called during or before it."""
         self.report: Callable[[Exception], None] = _raise
+        self.bulk_readers: list[Callable[[Events], Events]] = []
+        """Each serves some of an iteration's descriptors together, and returns those whose callbacks must still run."""
         self._poll_set = platform.open_poll_set()
         self._descriptors = (self._poll_set.fileno(),)
         self._wait_s = 0.0
@@ -60,7 +67,7 @@ class Poller:
         self._slice_ends_ns = 0
         self._clients: set[int] = set()
         self._postponed: dict[int, int] = {}
-        """The poll events of the clients that still await their callback, oldest first. Their descriptors remain readable."""
+        """The poll events of the clients that still await their callback, oldest first."""
         self._is_serving = False
         self._is_end_wanted = False
         self._end_requested = trio.lowlevel.ParkingLot()
@@ -177,6 +184,8 @@ class Poller:
             self._postponed.clear()
         self._is_serving = True
         try:
+            for read_in_bulk in self.bulk_readers:
+                readable = read_in_bulk(readable)
             for descriptor, events in readable:
                 if self.is_slice_over() and descriptor in self._clients:
                     self._postponed[descriptor] = events
@@ -188,5 +197,7 @@ class Poller:
                 for call in end_callbacks:
                     self._call(call)
                 self.iteration_ended()
+            if self._postponed and ALREADY_READ in self._postponed.values():
+                self.end_iteration()
         finally:
             self._is_serving = False

@@ -55,9 +55,11 @@ WORKLOADS = {
 }
 
 
-def tokens_setting() -> str:
+def tokens_setting(*, with_dev: bool = False) -> str:
     """Return ``auth.tokens`` with a token that has no limits and one whose limits are never reached."""
     limits = {UNLIMITED: {}, LIMITED: {"requests_per_second": 10**6, "daily": 10**9}}
+    if with_dev:
+        limits["dev"] = {}
     return json.dumps(
         [
             {"name": token.partition("-")[0], "sha256": hashlib.sha256(token.encode()).hexdigest(), "scopes": ["*"], **limit}

@@ -45,7 +45,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the wheel and the sdist, as ``make dist`` builds them."""
     folder = tmp_path_factory.mktemp("dist")
-    run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-t", "wheel", "-d", folder, cwd=ROOT)
+    run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-t", "wheel", "-d", folder, cwd=ROOT, AYDER_NO_EXTENSIONS="1")
     return folder
 
 
@@ -59,7 +59,7 @@ def test_the_sdist_builds_the_same_wheel(packages: Path, tmp_path: Path) -> None
     run("tar", "-xf", sources, cwd=tmp_path)
     (folder,) = tmp_path.iterdir()
     assert (folder / "tests" / "system" / Path(__file__).name).is_file()
-    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=folder)
+    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=folder, AYDER_NO_EXTENSIONS="1")
     names = names_in(wheel)
     assert names == names_in(tmp_path / wheel.name)
     assert {

@@ -45,8 +45,10 @@ _RECORD: Final = struct.Struct("<16s16sQQQI")
 _RECORD_BYTES: Final = _RECORD.size
 _TIME: Final = struct.Struct("<48xQ4x")
 _FINGERPRINT: Final = struct.Struct("<I56x")
-_RECORD_OF_KEY: Final = struct.Struct("<32sQQQI")
-"""The same layout as ``_RECORD``, but with the hash and the digest as one field, which is how ``add_hashed`` receives them."""
+_RECORD_KEY: Final = struct.Struct(f"<I{RECORD_KEY_BYTES - 4}s")
+"""What ``add_hashed`` receives for a key: the fingerprint, then the rest of the hash and the digest."""
+_RECORD_OF_KEY: Final = struct.Struct("<I28sQQQI")
+"""The same layout as ``_RECORD``, but with the hash and the digest divided as in ``_RECORD_KEY``."""
 _RUN_COUNT: Final = struct.Struct("<H")
 _RUN: Final = struct.Struct("<QI")
 _ONE_RUN: Final = 1 << 30
@@ -246,14 +248,13 @@ class CompactWindow:
         ``record_keys`` has 32 bytes per record: the hash of its idempotency key, then the digest of its value.
         """
         buckets, page_keys = self._buckets, self._page_keys
-        for offset, at in enumerate(range(0, len(record_keys), RECORD_KEY_BYTES), base_offset):
-            record_key = record_keys[at : at + RECORD_KEY_BYTES]
-            number = _U32.unpack_from(record_key)[0] & self._mask
+        for offset, (fingerprint, rest) in enumerate(_RECORD_KEY.iter_unpack(record_keys), base_offset):
+            number = fingerprint & self._mask
             if number >= len(buckets):
                 number &= self._mask >> 1
-            self._open += _RECORD_OF_KEY.pack(record_key, offset, log_index, now_ms, 1)
+            self._open += _RECORD_OF_KEY.pack(fingerprint, rest, offset, log_index, now_ms, 1)
             count = self._count
-            buckets[number] += _SLOT.pack(record_key, (self._first + count) & _POSITION_MASK)
+            buckets[number] += _SLOT_OF_NUMBERS.pack(fingerprint, (self._first + count) & _POSITION_MASK)
             self._count = count = count + 1
             if not count % page_keys:
                 self._close_page(now_ms)

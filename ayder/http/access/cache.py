@@ -105,6 +105,17 @@ class AccessCache:
         request.principal = token.principal
         return route.body_limit
 
+    def find(self, memo: HeadMemo, path: bytes, header: bytes) -> tuple[Match, Principal, Usage | None] | None:
+        """Like ``admit``, for several requests with one path and ``Authorization`` header. The caller must count them."""
+        tables: _Tables = memo.access
+        token = tables.tokens.get(header)
+        route = tables.paths.get(path)
+        if token is None or route is None or token.principal.validity.is_revoked:
+            return None
+        if route.action not in token.unrestricted and not token.principal.allows(route.action, route.resource):
+            return None
+        return route.match, token.principal, token.usage
+
     def add(self, request: Request, memo: HeadMemo, body_limit: int) -> None:
         """Cache the route and the token of a request that has passed all checks."""
         principal, match, path, headers = request.principal, request.route, request.path, request.headers

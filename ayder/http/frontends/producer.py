@@ -21,21 +21,15 @@ from ayder.http.connection.head_templates import HeadTemplate, HeadTemplates, si
 from ayder.http.frontends import wire
 from ayder.http.frontends.channel import Channel
 from ayder.http.frontends.view import NeedsNode, OpenBlock, Shared, TopicView
-from ayder.http.handlers.produce.routes import ROUTES, produce, produce_ndjson
+from ayder.http.handlers.produce import plain
+from ayder.http.handlers.produce.routes import ROUTES
 from ayder.http.messages import Deferred, Request
 from ayder.http.middleware.rate_limits import RateLimiter
-from ayder.http.parsing.unrecognised import KnownParameters
 from ayder.http.router import Match, Router
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime.poller import Poller
 
 _PRODUCE_LINE: Final = re.compile(rb"POST /broker/topics/[^/ ]++/produce")
-_WRITE_PARAMETERS: Final = ("key", "partition", "idempotency_key", "ack", "receipt")
-_PARAMETERS: Final = {
-    produce: KnownParameters((*_WRITE_PARAMETERS, "deliver_after_ms", "deliver_at")),
-    produce_ndjson: KnownParameters((*_WRITE_PARAMETERS, "format")),
-}
-"""By handler. A request with any other parameter is left to the node, which may have to add a warning."""
 _BLOCK_INTERVAL_S: Final = 0.0005
 _FULL_BLOCK_BYTES: Final = 256 << 10
 _MAX_PARTITIONS: Final = 20_000
@@ -105,7 +99,7 @@ class Producer:
                 request = reader.finish(head)
             except RequestError:
                 return None
-            if reader.http11 and reader.keep_alive and b"origin" not in request.headers and self._authenticate(request):
+            if reader.http11 and reader.keep_alive and plain.has_plain_headers(request) and self._authenticate(request):
                 self._templates.learn(signature, head, request, keep_alive=True)
         return self._templates.find(signature)
 
@@ -142,7 +136,7 @@ class Producer:
     def take(self, request: Request, topic: TopicView) -> Deferred | None:
         """Run the handler of a checked request, which now has its body. Return ``None`` if only the node can handle it."""
         match, block = request.route, self._shared.block
-        if request.query and not _PARAMETERS[match.route.handler].is_ordinary(request.query):
+        if request.query and not plain.has_plain_parameters(match.route.handler, request.query):
             return None
         try:
             result = match.route.handler(topic.context, request, match.parameters)

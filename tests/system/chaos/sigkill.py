@@ -21,7 +21,7 @@ from tests.system.chaos.disks import Disk
 from tests.system.chaos.history import Completion, Produce, Receipt, Recorder
 from tests.system.chaos.http_client import Connection
 from tests.system.chaos.operations import LogOperations
-from tests.system.chaos.workload import Traffic, read_everything, set_up_topics
+from tests.system.chaos.workload import Traffic, has_coalesced, read_everything, set_up_topics
 
 __all__ = ["Findings", "run_sigkill_loop"]
 
@@ -45,6 +45,7 @@ class Findings:
     duplicates: int
     sealed_segments: int
     checkpoints_used: int
+    has_coalesced: bool
     unsynced_bytes_lost: int
     statuses: dict[int, int]
     seconds: float
@@ -52,6 +53,7 @@ class Findings:
     def check_worth(self, *, power: bool = False) -> None:
         """Assert that the run exercised enough to be conclusive."""
         assert self.acknowledged_records >= RECORDS, self
+        assert self.has_coalesced, self
         assert self.unknown >= 1 and self.refused >= 1 and self.duplicates >= 1, self
         assert self.sealed_segments >= 1 and self.checkpoints_used >= 1, self
         assert self.unsynced_bytes_lost >= 1 or not power, self
@@ -111,6 +113,7 @@ class _Loop:
         self._calm = trio.CancelScope()
         self._killed_while_starting = 0
         self._checkpoints_used = 0
+        self._has_coalesced = False
 
     async def run(self, directory: Path) -> Findings:
         started = time.monotonic()
@@ -135,6 +138,9 @@ class _Loop:
             with trio.move_on_after(CALM_DOWN_S):  # a slow machine needs longer to acknowledge enough records
                 while _acknowledged_records(recorder) < RECORDS:
                     await trio.sleep(0.5)
+                while not await has_coalesced(traffic.port):
+                    await trio.sleep(0.5)
+                self._has_coalesced = True
             traffic.stopping = True
             self._calm.cancel()
             nursery.cancel_scope.deadline = trio.current_time() + CALM_DOWN_S
@@ -194,6 +200,7 @@ class _Loop:
             duplicates=sum(receipt.duplicate for receipt in _receipts(recorder)),
             sealed_segments=sealed,
             checkpoints_used=used,
+            has_coalesced=self._has_coalesced,
             unsynced_bytes_lost=self._lost_bytes,
             statuses=dict(sorted(traffic.statuses.items())),
             seconds=round(time.monotonic() - started, 1),

@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import json
 import random
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -17,6 +18,7 @@ from urllib.parse import quote
 
 import trio
 
+from tests.support.server import FRONTENDS
 from tests.system.chaos.history import (
     Commit,
     Committed,
@@ -35,7 +37,7 @@ from tests.system.chaos.history import (
 )
 from tests.system.chaos.http_client import Connection, NotSent, Reply, Unanswered
 
-__all__ = ["TOPICS", "Traffic", "read_everything", "set_up_topics"]
+__all__ = ["TOPICS", "Traffic", "has_coalesced", "read_everything", "set_up_topics"]
 
 TOPICS = {"bulk": 4, "trimmed": 2, "aged": 2}
 """Number of partitions, by topic. ``trimmed`` is trimmed by delete-before, and ``aged`` by a retention size limit."""
@@ -90,6 +92,8 @@ class _Client:
             (30, self._single), (20, self._lines), (20, self._typed), (8, self._typed_race), (6, self._refused),
             (20, self._consume), (10, self._read), (4, self._trim),
         ]  # fmt: skip
+        if name == "c0":  # like most producers, it sends only single records, so its requests are coalesced
+            actions = [(1, self._single)]
         self._weights = [weight for weight, _ in actions]
         self._actions = [action for _, action in actions]
 
@@ -331,6 +335,18 @@ def _page(said: Any) -> Page:
 
 def _committed(said: Any) -> Committed:
     return Committed(said["ignored"], said["batch_id"])
+
+
+async def has_coalesced(port: int) -> bool:
+    """Return whether a node has coalesced any request since it started. Frontends take the place of that path."""
+    connection = Connection()
+    try:
+        metrics = (await connection.request(port, "GET", "/metrics")).body
+    except (NotSent, Unanswered):
+        return False
+    finally:
+        await connection.close()
+    return bool(FRONTENDS or re.search(rb"\nayder_http_coalesced_produces_total [1-9]", metrics))
 
 
 # -- set-up and final read ---------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ import trio
 from tests.system.chaos.checker import Anomaly
 from tests.system.chaos.history import Completion, Produce, Receipt, Recorder
 from tests.system.chaos.operations import LogOperations
-from tests.system.chaos.workload import read_everything, set_up_topics
+from tests.system.chaos.workload import has_coalesced, read_everything, set_up_topics
 from tests.system.cluster.cells import FAULTS, Cell
 from tests.system.cluster.checker import check_cluster, nodes_agree, one_leader_a_term
 from tests.system.cluster.clients import LOCAL, ClusterTraffic, read_locally
@@ -47,6 +47,7 @@ class Findings:
     refused: int
     redirects: int
     local_reads: int
+    has_coalesced: bool
     answered_by: dict[str, int]
     forwarded_to: dict[str, int]
     flipped_bytes: int
@@ -93,6 +94,7 @@ class _Run:
         self._seed = seed
         self._seconds = seconds
         self._started = time.monotonic()
+        self._has_coalesced = False
         self._done: dict[str, int] = {}
         self._broken: list[tuple[int, int]] = []
         """Ranges of history positions during which a fault was active."""
@@ -124,8 +126,9 @@ class _Run:
                 self._broken.append((begun, len(traffic.recorder.events)))
                 traffic.recorder.process("over")
                 self._done[fault] = self._done.get(fault, 0) + 1
-                await scene.leader()
+                leader = await scene.leader()
                 await scene.pause_s(0.1, 0.8)
+                self._has_coalesced = self._has_coalesced or await has_coalesced(self._cluster.client_ports[leader])
             await trio.sleep(0.5)
             await self._until_enough(traffic)
             traffic.stopping = True
@@ -192,6 +195,7 @@ class _Run:
             refused=sum(operation.outcome == "refused" and operation.status in (0, 503) for operation in produced),
             redirects=traffic.redirects,
             local_reads=traffic.local_reads,
+            has_coalesced=self._has_coalesced,
             answered_by=dict(traffic.answered_by),
             forwarded_to=dict(traffic.forwarded_to),
             flipped_bytes=sum(link.flipped_bytes for link in links),

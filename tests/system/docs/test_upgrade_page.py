@@ -1,5 +1,6 @@
 """docs/operations/upgrade.md: real pip installs a real wheel over an earlier release on three nodes, while a client writes."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -25,7 +26,7 @@ PIP = 'exec "$MACHINE_ROOT/opt/ayder/bin/python" -m pip "$@" --no-index --no-com
 
 def build_wheel(source, directory):
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", directory]
-    subprocess.run(command, cwd=source, capture_output=True, check=True)
+    subprocess.run(command, cwd=source, env=os.environ | {"AYDER_NO_EXTENSIONS": "1"}, capture_output=True, check=True)
     (wheel,) = directory.glob("*.whl")
     return wheel
 

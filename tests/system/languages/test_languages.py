@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from ayder.http.routes import table
+from tests.support.coalescing import coalesced_share
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.docs.pages import DOCS, ROOT, text_of
@@ -36,7 +37,7 @@ def run(*command, cwd=None, **variables):
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("cluster"), topics__default_partitions=1) as cluster:
+    with Cluster(tmp_path_factory.mktemp("cluster"), topics__default_partitions=1, http__workers=0) as cluster:
         cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 3000)  # a busy machine must not cause an election
         cluster.start()
         yield cluster
@@ -223,3 +224,14 @@ def test_the_generated_python_client(cluster, tmp_path):
     program = Path(__file__).with_name("generated_client.py")
     printed = run(generator.with_name("python"), program, AYDER_URL=urls(cluster)[0], PYTHONPATH=str(tmp_path / "ayder-client"))
     assert {name.rstrip("_") for name in printed.split()} == {route.handler.__name__ for route in table()}
+
+
+def test_the_requests_of_concurrent_producers_are_coalesced(start, cluster, topic):
+    leader = urls(cluster)[-1]
+    with coalesced_share(leader) as share:
+        producers = [start("producer", topic, AYDER_URL=leader) for _ in range(3)]
+        for producer in producers:
+            producer.stdin.write(b"value\n" * 150)
+        for producer in producers:
+            output(producer)
+    assert share() > 0.8

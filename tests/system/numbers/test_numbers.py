@@ -131,7 +131,7 @@ def expected_metrics(cluster):
 
         "http_requests_total": between(60, 1e4), "http_active_connections": between(4, 20), "stream_subscribers": 1,
         "http_frontend_cpu_seconds_total": SECONDS, "http_frontend_memory_bytes": MEMORY,
-        "http_frontend_relayed_produces_total": between(0, PRODUCES + 3),
+        "http_frontend_relayed_produces_total": between(0, PRODUCES + 3), "http_coalesced_produces_total": between(0, PRODUCES),
         "commit_latency_seconds_count": PRODUCES, "sealed_durable_latency_seconds_count": PRODUCES,
 
         "topics": 8, "partitions": 8, "known_groups": 7, "consumer_groups": 6,

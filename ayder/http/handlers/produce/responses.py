@@ -13,7 +13,7 @@ from ayder.http.errors import error_response
 from ayder.http.handlers.write_acks import WriteAck
 from ayder.model.errors import AyderError
 
-_RECORD = b'{"ok":true,"offset":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
+RECORD_RESPONSE = b'{"ok":true,"offset":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
 _LINES = b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
 
 
@@ -21,11 +21,12 @@ class RecordAck(WriteAck):
     """Acknowledges a single-record request. ``detail`` is the partition. Implements ``AppendWaiter``."""
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        body = _RECORD % (base_offset, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
-        self.committed(body, log_index)
+        fields = (base_offset, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
+        self.committed(RECORD_RESPONSE % fields, log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        self.respond_written(_RECORD % (base_offset, self.detail, log_index, self.context.claims.written, b"false"), log_index)
+        fields = (base_offset, self.detail, log_index, self.context.claims.written, b"false")
+        self.respond_written(RECORD_RESPONSE % fields, log_index)
 
 
 class LinesAck(WriteAck):

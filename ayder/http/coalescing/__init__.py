@@ -1,0 +1,28 @@
+"""Serves the similar produce requests of one poll together (ADR 0041).
+
+Requests with the same header layout, topic, token and options form a *cohort*. A cohort gets one access check, one waiter for
+each partition and one pass over its responses. This path only ever accepts. Anything unusual, and every error, goes to the
+ordinary handler in ``handlers/produce``, which defines the endpoint.
+
+A connection is in one of three states::
+
+                 the ordinary handler              its next read is one
+                 acknowledges a record             plain produce request
+    ordinary  -------------------------->  idle  ------------------------>  pending
+       ^                                    | ^                              | |
+       |        any other input, or closing | '---- the response is sent ----' |
+       |<-----------------------------------'                                  |
+       '<------- more input, closing, a failed write, or a partial send -------'
+
+* **Ordinary.** The connection reads and parses its own socket.
+* **Idle.** The connection has *joined*: it has a ``Member``, and the coalescer reads its socket. If the coalescer *declines* what
+  it has read, it puts the bytes back, and the member *leaves*. Nothing has been counted or stored at that point.
+* **Pending.** The member's record is on its way to the log. If the member leaves now, its request is rebuilt as an ordinary one
+  when the result arrives, so that redirects, errors and the order of responses follow the usual rules.
+
+Invariant: while a member is pending, its ``slot`` is the first in its connection's queue of responses. Timeouts, eviction and
+shutdown therefore see a request in progress.
+
+``coalescer.py`` accepts or declines cohorts, and ``cohort.py`` responds to them. ``sockets.py`` reads, parses and writes;
+``_sockets.c``, the optional *accelerator*, does the same in C.
+"""

@@ -1,0 +1,51 @@
+"""A connection that has joined the coalescer, and the requests that are read from it."""
+
+from __future__ import annotations
+
+import socket
+
+import msgspec
+
+from ayder.http.coalescing.layout import Layout
+from ayder.http.connection.http1 import Connection
+from ayder.http.connection.response_queue import ResponseQueue, Slot
+from ayder.http.connection.transport import SocketTransport
+from ayder.http.messages import HeadMemo
+from ayder.runtime.tls import TlsSocket
+
+
+class Member(msgspec.Struct, eq=False):
+    """A connection from when it joins until it leaves. If it joins again, it gets a new ``Member``."""
+
+    descriptor: int
+    sock: socket.socket | TlsSocket
+    transport: SocketTransport
+    connection: Connection
+    responses: ResponseQueue
+    slot: Slot
+    """Holds the place of the pending request's response. It is reused for every request."""
+    layout: Layout
+    memo: HeadMemo
+    idle_members: dict[int, Member]
+    has_left: bool = False
+    was_served: bool = False
+
+    def leave(self) -> None:
+        """Let the connection read its own socket again. Idempotent."""
+        if not self.has_left:
+            self.has_left = True
+            self.idle_members.pop(self.descriptor, None)
+            self.transport.leave_coalescer = None
+
+
+class ParsedRequest(msgspec.Struct, gc=False):
+    """The parts of a produce request that differ within a cohort."""
+
+    member: Member
+    data: bytes
+    """The whole request as it was read, in case the ordinary path has to take over."""
+    fields: tuple[bytes, bytes, bytes]
+    """The record's value, key and encoded headers."""
+    idempotency_key: bytes
+    placement_hash: int
+    """The hash of the record key, or else of the idempotency key, or -1 if there is neither."""

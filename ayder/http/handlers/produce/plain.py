@@ -1,0 +1,65 @@
+"""Defines the *plain* produce requests: those that need no further checks by the node's ordinary handler.
+
+Frontend processes and the coalescer take only plain requests. Each list here names what is known to be harmless, so a request
+that uses a new parameter or topic option goes to the ordinary handler until it is added.
+
+A topic's schema is left to the callers. A frontend validates values itself, and the coalescer declines them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import attrs
+
+from ayder.broker.state.topics import Topic
+from ayder.config.settings import Config
+from ayder.http.context import ProduceBroker
+from ayder.http.handlers.produce.routes import produce, produce_ndjson
+from ayder.http.messages import Request
+from ayder.http.parsing.unrecognised import KnownParameters
+
+_WRITE_PARAMETERS: Final = ("key", "partition", "idempotency_key", "ack", "receipt")
+_PARAMETERS: Final[dict[Callable[..., Any], KnownParameters]] = {
+    produce: KnownParameters((*_WRITE_PARAMETERS, "deliver_after_ms", "deliver_at")),
+    produce_ndjson: KnownParameters((*_WRITE_PARAMETERS, "format")),
+}
+
+_CHECKED_FIELDS: Final = ("storage", "write_mode", "schema", "growths", "partitions")
+_HARMLESS_FIELDS: Final = (
+    "topic_id", "name", "created_index", "retention", "partition_retention", "keep_unfinished", "idempotency_window_entries",
+    "idempotency_window_ms", "_log_starts",
+)  # fmt: skip
+
+
+def unlisted_options(topic_type: type[Topic]) -> tuple[tuple[str, object], ...]:
+    """Return the name and default of each field that this module does not know. A plain topic leaves them at the default."""
+    listed = _CHECKED_FIELDS + _HARMLESS_FIELDS
+    return tuple((field.name, field.default) for field in attrs.fields(topic_type) if field.name not in listed)
+
+
+_UNLISTED_OPTIONS: Final = unlisted_options(Topic)
+
+
+def is_plain_topic(topic: Topic, config: Config) -> bool:
+    """Return whether a topic is durable, is acknowledged by a majority, and has no option that may affect producing."""
+    for name, default in _UNLISTED_OPTIONS:
+        if getattr(topic, name) != default:
+            return False
+    return topic.storage == "sealed" and (topic.write_mode or config.cluster.write_mode) == "sync-majority"
+
+
+def has_grown(topic: Topic, broker: ProduceBroker) -> bool:
+    """Return whether partitions were added. A request with an idempotency key is then not plain, because it may be a retry."""
+    return bool(topic.growths) or topic.topic_id in broker.growing
+
+
+def has_plain_parameters(handler: Callable[..., Any], query: bytes) -> bool:
+    """Return whether a query has only listed parameters. The ``AckOptions`` that it gives must be ``plain`` as well."""
+    return _PARAMETERS[handler].is_ordinary(query) is not None
+
+
+def has_plain_headers(request: Request) -> bool:
+    """Return whether the response needs no CORS headers. ``AccessCache`` already leaves out all other unusual headers."""
+    return request.header(b"origin") is None

@@ -1,0 +1,84 @@
+"""What a comparison with the ordinary path cannot show: time slices, timeouts of members, failures and new options."""
+
+import attrs
+import pytest
+import trio
+
+from ayder.broker.state.topics import Topic
+from ayder.http.coalescing import coalescer
+from ayder.http.handlers.produce import plain
+from tests.http.coalescing.conversation import CONNECTIONS, Conversation
+from tests.http.frontends.nodes import exchange, produce, request, running, warm_up
+from tests.http.sockets import read_all
+from tests.support.in_process import config_of
+
+
+async def test_the_requests_of_one_poll_share_an_access_check(monkeypatch):
+    async with running(0) as node, Conversation(node.client, node.port, seed=0) as talk:
+        await talk.turns(4, produce())
+        application = node.served.application
+        checks, find = [], application.find_access
+        monkeypatch.setattr(application, "find_access", lambda *arguments: checks.append(1) or find(*arguments))
+        before = node.server.state.coalesced_produces
+        await talk.turns(1, produce())
+        assert node.server.state.coalesced_produces - before == CONNECTIONS
+        assert len(checks) == 1
+
+
+async def test_declined_reads_are_served_in_time_slices_without_further_input(monkeypatch):
+    async with running(0) as node, Conversation(node.client, node.port, seed=0) as talk:
+        await talk.turns(4, produce())
+        poller, application = node.server.state.poller, node.served.application
+        slices, respond = [], application.respond
+
+        def use_up_the_slice(request):
+            slices.append(poller._slice_ends_ns)
+            poller._slice_ends_ns = 0
+            return respond(request)
+
+        monkeypatch.setattr(application, "respond", use_up_the_slice)
+        began = trio.current_time()
+        assert await talk.turns(1, request("GET", "/health")) == {200}
+        assert all(slices), "each request began in a new slice"
+        assert trio.current_time() - began < 0.05
+
+
+async def test_a_member_is_closed_only_once_it_has_been_idle_for_the_timeout():
+    async with running(0, http__idle_timeout_ms=2000) as node, await node.connect() as stream:
+        await warm_up(stream)
+        for _ in range(3):
+            await trio.sleep(1.5)
+            assert (await exchange(stream, produce()))[0].status == 200
+        assert await read_all(stream) == b""
+        assert not node.server.state.coalescer._idle_members
+
+
+async def test_a_connection_that_joined_in_vain_waits_before_it_joins_again():
+    async with running(0) as node, await node.connect() as stream:
+        await warm_up(stream)
+        for data in (request("GET", "/health"), produce(), request("GET", "/health")):
+            await exchange(stream, data)
+        before = node.server.state.coalesced_produces
+        for _ in range(coalescer.REQUESTS_BEFORE_REJOINING + 3):
+            await exchange(stream, produce())
+        assert node.server.state.coalesced_produces - before == 2
+
+
+@pytest.mark.contained_failures
+async def test_a_bug_closes_the_connections_of_its_poll_and_not_the_node(monkeypatch, caplog):
+    async with running(0) as node, await node.connect() as stream, await node.connect() as other:
+        await warm_up(stream)
+        with monkeypatch.context() as patch:
+            patch.setattr(coalescer, "_submit", None)
+            await stream.send_all(produce())
+            assert await read_all(stream) == b""
+        assert "TypeError" in caplog.text
+        await warm_up(other)
+
+
+def test_a_topic_that_uses_a_new_option_is_not_plain(monkeypatch):
+    future_topic = attrs.make_class("FutureTopic", {"new_option": attrs.field(default=0)}, bases=(Topic,))
+    monkeypatch.setattr(plain, "_UNLISTED_OPTIONS", plain.unlisted_options(future_topic))
+    required = {field.name: None for field in attrs.fields(Topic) if field.default is attrs.NOTHING} | {"storage": "sealed"}
+    assert plain.is_plain_topic(future_topic(**required), config_of())
+    assert not plain.is_plain_topic(future_topic(**required, new_option=3), config_of())

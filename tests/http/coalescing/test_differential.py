@@ -1,0 +1,229 @@
+"""Concurrent conversations get the same responses, records, counters and charges with and without coalescing."""
+
+import random
+from types import SimpleNamespace
+from unittest import mock
+
+import attrs
+import pytest
+import trio
+
+from ayder.config.loading import load_config
+from ayder.http.coalescing import coalescer
+from tests.http.coalescing.conversation import ODD_HEADERS, ODD_PARAMETERS, ODD_TRACES, ORIGIN, TRACE, Conversation
+from tests.http.frontends.nodes import produce, request, running, tokens
+from tests.support.soak import in_soak
+from tests.support.three_nodes import hand_over, three_nodes
+
+TOKENS = tokens(app='scopes = ["produce:t"]\ndaily = 100000', reader='scopes = ["read:t"]', quota='scopes = ["*"]\ndaily = 65')
+PLAIN = produce(b"NAME", "?key=uNAME", token="app")
+IDEMPOTENT = produce(b"NAME", "?idempotency_key=qNAME", token="app")
+
+
+@pytest.fixture(autouse=True)
+def rejoin_at_once(monkeypatch):
+    """Otherwise one unusual request would keep its connection on the ordinary path for the rest of a test."""
+    monkeypatch.setattr(coalescer, "REQUESTS_BEFORE_REJOINING", 0)
+
+
+async def generated_requests(talk, node):
+    for _ in range(5):
+        await talk.turns(5)
+        await trio.sleep(0.3)
+
+
+async def every_unusual_request(talk, node):
+    while len(talk.streams) > 2:
+        await talk.streams.pop().aclose()
+    queries = [query for odd in ODD_PARAMETERS for query in (f"?key=u&{odd}", f"?{odd}&key=u")]
+    unusual = [produce(b"1", query, f"traceparent: {TRACE}") for query in queries]
+    unusual += [produce(b"1", "?key=u", f"traceparent: {trace}") for trace in ODD_TRACES]
+    unusual += [produce(b"1", "?key=u", f"traceparent: {TRACE}", header) for header in ODD_HEADERS]
+    unusual += [produce(b"", "?key=u", f"traceparent: {TRACE}")]
+    unusual += [produce(b"1\n2", "?partition=1", f"traceparent: {TRACE}", endpoint="produce-ndjson")]
+    for data in unusual:
+        await talk.turns(2, produce(b"1", "?key=u", f"traceparent: {TRACE}"))
+        await talk.turns(3, data)
+
+
+async def short_writes(talk, node):
+    chance = random.Random(1)
+    if (owner := node.server.state.coalescer) is not None:
+        sockets = owner._services.sockets
+
+        def send_parts(members, responses):
+            parts = [response[: chance.choice([0, 1, 100, -1, None])] for response in responses]
+            assert not sockets.send_all(members, parts)
+            sends = zip(members, responses, parts, strict=True)
+            return [(member, whole[len(part) :]) for member, whole, part in sends if part != whole]
+
+        owner._services = attrs.evolve(owner._services, sockets=SimpleNamespace(read_all=sockets.read_all, send_all=send_parts))
+    await talk.turns(8, PLAIN)
+
+
+async def disconnects(talk, node):
+    for data in (PLAIN, IDEMPOTENT):
+        async with talk.while_pending(data):
+            await talk.reset_one()
+            await talk.streams[-1].send_eof()
+        assert await talk.receive() == {200}
+        talk.observed.pop()  # which allowance the reset connection got depends on the order across connections
+        async with talk.streams.pop() as half_closed:
+            assert await half_closed.receive_some() == b""
+
+
+async def pipelining(talk, node):
+    async with talk.while_pending(PLAIN):
+        talk.send(produce(b"second", "?key=u"))
+        talk.send(request("GET", "/kv/a/b"))
+    assert await talk.receive() == {200, 404}
+
+
+async def timeouts(talk, node):
+    for query in ("?key=u", "?idempotency_key=qNAME&timeout_ms=100"):
+        async with talk.while_pending(produce(b"NAME", query, token="app")):
+            await trio.sleep(0.3 if "timeout" in query else 3)
+        assert await talk.receive() == {504}
+
+
+async def one_key_on_every_connection(talk, node):
+    for number in range(6):
+        await talk.turns(1, produce(b"1", f"?idempotency_key=q{number}", token="app"))
+
+
+async def revoked_tokens(talk, node):
+    def reload(toml):
+        node.served.context.authenticator.reload(load_config({}, {}, toml).auth, local_only=False)
+
+    for toml, status in ((tokens(), 401), (tokens(app='scopes = ["produce:other"]'), 403)):
+        async with talk.while_pending(PLAIN):
+            reload(toml)
+        assert await talk.receive() == {200}
+        assert await talk.turns(2, PLAIN) == {status}
+        reload(TOKENS)
+
+
+async def a_topic_outside_the_scope(talk, node):
+    await talk.turns(4, produce(topic="other"))
+    await talk.turns(2, PLAIN)
+    assert await talk.turns(1, produce(topic="other", token="app")) == {403}
+
+
+async def an_exhausted_quota(talk, node):
+    assert await talk.turns(8, produce(b"1", "?key=u", token="quota")) == {200, 429}
+
+
+async def overload(talk, node):
+    await talk.turns(4, PLAIN)
+    with mock.patch.object(talk.client.node.broker.proposals, "_max_queued_bytes", 5000):
+        assert await talk.turns(1, produce(b"x" * 1000, "?key=u", token="app")) == {200, 503}
+
+
+async def a_deleted_topic(talk, node):
+    await talk.turns(4, PLAIN)
+    await talk.check_records()
+    async with trio.open_nursery() as nursery:
+        with mock.patch.object(talk.client.node.broker.proposals, "take_block", return_value=None):
+            nursery.start_soon(talk.client.call, "DELETE", "/broker/topics/t")
+            await trio.sleep(0.01)
+            talk.send(PLAIN)
+            await trio.sleep(0.01)
+        talk.client.node.driver.poke()
+    assert await talk.receive() == {404}
+    await talk.turns(3, PLAIN)
+
+
+async def replaced_topics(talk, node):
+    for options in ({"partitions": 1}, {"write_mode": "sync-all"}, {"write_mode": "async"}):
+        await talk.turns(4, produce(topic="other"))
+        await talk.check_records()
+        await talk.client.call("DELETE", "/broker/topics/t", ok=200)
+        await talk.client.post("/broker/topics", {"name": "t", **options})
+        await talk.turns(2, produce(b"NAME", "?partition=1"))
+
+
+async def added_partitions(talk, node):
+    await talk.turns(4, IDEMPOTENT)
+    await talk.client.call("PUT", "/broker/topics/t", {"partitions": 7}, ok=200)
+    await talk.turns(2, IDEMPOTENT)
+    await talk.turns(2, PLAIN)
+
+
+async def a_new_schema(talk, node):
+    await talk.turns(4, PLAIN)
+    await talk.client.call("PUT", "/schemas/s", {"type": "avro", "schema": '"long"'}, ok=200)
+    await talk.client.call("PUT", "/broker/topics/t/schema", {"name": "s"}, ok=200)
+    assert 200 not in await talk.turns(1, PLAIN)
+
+
+async def a_shutdown_during_writes(talk, node):
+    async with talk.while_pending(PLAIN):
+        node.server.state.drain()
+    assert await talk.receive() == {200}
+
+
+async def a_shutdown_between_writes(talk, node):
+    await talk.turns(4, PLAIN)
+    talk.client.node.begin_stop()
+    assert await talk.turns(1, PLAIN) == {503}
+
+
+SCENARIOS = (
+    short_writes, disconnects, pipelining, timeouts, one_key_on_every_connection, revoked_tokens, a_topic_outside_the_scope,
+    an_exhausted_quota, overload, a_deleted_topic, replaced_topics, added_partitions, a_new_schema, a_shutdown_during_writes,
+    a_shutdown_between_writes,
+)  # fmt: skip
+
+
+async def on_one_node(scenario, seed, **settings):
+    settings |= {"http__cors_origins": ORIGIN, "http__default_produce_timeout_ms": 2000}
+    async with running(0, TOKENS, **settings) as node, Conversation(node.client, node.port, seed) as talk:
+        await talk.turns(3)
+        await trio.sleep(0.3)
+        before = node.server.state.coalesced_produces
+        await scenario(talk, node)
+        await trio.sleep(0.1)
+        await talk.check_records()
+        return talk.observed, await talk.note_counters() - before
+
+
+async def through_a_leader_change(query, seed, **settings):
+    async with three_nodes(**settings) as cluster:
+        leader = cluster.leader
+        async with Conversation(leader, leader.node.config.http.port, seed) as talk:
+            data = produce(b"NAME", query)
+            async with talk.while_pending(data):
+                successor = await hand_over(cluster)
+            assert await talk.receive() == {200 if "forward" in query else 307}
+            await talk.turns(3, data)
+            await cluster.settle()
+            await talk.check_records(successor)
+            return talk.observed, await talk.note_counters()
+
+
+async def check_same(run, *arguments):
+    expected, coalesced = await run(*arguments, http__coalesce_produces=False)
+    assert coalesced == 0
+    for accelerator in (False, True):
+        observed, coalesced = await run(*arguments, http__accelerator=accelerator)
+        for ours, theirs in zip(observed, expected, strict=True):
+            assert ours == theirs
+        assert coalesced > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", [*SCENARIOS, every_unusual_request])
+async def test_events_have_the_same_effect(scenario):
+    await check_same(on_one_node, scenario, 0)
+
+
+@pytest.mark.parametrize("seed", [0, 3, *map(in_soak, range(4, 100))])
+async def test_generated_requests_have_the_same_effect(seed):
+    await check_same(on_one_node, generated_requests, seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("query", ["?key=uNAME", "?key=uNAME&forward=1"])
+async def test_a_leader_change_has_the_same_effect(query, monkeypatch):
+    monkeypatch.setattr("ayder.http.frontends.pool.FrontendPool.serve", mock.AsyncMock(return_value=False))  # TEST_FRONTENDS
+    await check_same(through_a_leader_change, query, 0)
