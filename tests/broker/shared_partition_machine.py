@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
+from ayder.broker.queues.fairness import Kind
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.model.queue_ops import QueueOp, QueueOpKind
@@ -37,7 +38,7 @@ class SharedPartitionMachine(RuleBasedStateMachine):
         self.ledger = InFlightRecords(0, keyed=keyed)
         self.shared = SharedPartition(self.ledger, 0, self.wake)
 
-    def wake(self) -> None:
+    def wake(self, _at_ms: int) -> None:
         self.woken += 1
 
     @rule(key=st.sampled_from(KEYS), delay=st.sampled_from([0, 0, 0, 30, 200]), count=st.integers(1, 3))
@@ -47,7 +48,8 @@ class SharedPartitionMachine(RuleBasedStateMachine):
     @rule(most=st.integers(1, 5))
     def ask(self, most: int) -> None:
         """A worker receives available in-flight records first, and unread records otherwise."""
-        free = self.shared.available_range(self.now, most)
+        kinds = sorted(Kind, reverse=most % 2 == 1)
+        free = self.shared.available_range(self.now, most, kinds[0]) or self.shared.available_range(self.now, most, kinds[1])
         if free is not None:
             first, count = free
             assert 1 <= count <= most

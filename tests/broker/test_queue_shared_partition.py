@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from ayder.broker.queues.fairness import Kind
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.state import in_flight as ledgers
 from ayder.broker.state.in_flight import InFlightRecords
@@ -52,21 +53,21 @@ def test_long_histories_with_many_late_workers(keyed):
 @pytest.mark.parametrize("limit", [1, 2, 5])
 def test_a_ready_record_that_its_late_worker_postpones_is_selected_once(late, offset, limit):
     ledger = InFlightRecords(0)
-    shared = SharedPartition(ledger, 0, lambda: None)
+    shared = SharedPartition(ledger, 0, lambda _at_ms: None)
     ledger.add(5, 50, 1, None)
-    assert shared.available_range(60, 1) == (0, 1)
+    assert shared.available_range(60, 1, Kind.REDELIVERY) == (0, 1)
     if late == "nack":
         ledger.release(offset, 80)
     else:
         ledger.extend(offset, 1, 80)
-    shared.put_back(*shared.available_range(100, limit))
-    ranges = iter(lambda: shared.available_range(100, limit), None)
+    shared.put_back(*shared.available_range(100, limit, Kind.REDELIVERY), Kind.REDELIVERY)
+    ranges = iter(lambda: shared.available_range(100, limit, Kind.REDELIVERY), None)
     assert sorted(one for first, count in ranges for one in range(first, first + count)) == [1, 2, 3, 4]
 
 
 def test_heap_entries_of_acknowledged_leases_are_dropped() -> None:
     ledger = InFlightRecords(0)
-    shared = SharedPartition(ledger, 0, lambda: None)
+    shared = SharedPartition(ledger, 0, lambda _at_ms: None)
     for number in range(20_000):
         op = shared.offer_plain(1, LEASE_MS)
         ledger.add(op.count, number + LEASE_MS, number + 1, None)

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Final
 
+from ayder.broker.queues.fairness import Kind
 from ayder.broker.state.in_flight import InFlightRecords
 
 _NEVER: Final = sys.maxsize
@@ -81,6 +82,10 @@ class ExclusivePartition:
         """Return whether the record after the leased ones exists and may be due. ``next_offset`` is the partition's end."""
         exists = self.records.frontier < next_offset or self._first_unleased(now_ms) is not None
         return exists and self._next_due_ms(now_ms) <= now_ms
+
+    def next_kind(self, now_ms: int) -> Kind:
+        """Return the kind of the record after the leased ones."""
+        return Kind.NEW if self._first_unleased(now_ms) is None else Kind.REDELIVERY
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return the log time at which a lease or delay next expires, or ``None`` if none is running."""

@@ -8,7 +8,7 @@ An in-flight record moves through two structures on its way to redelivery:
 
 1. ``_heap`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
    about the same with a million in flight as with one. Entries are not updated, so each is checked when it is popped.
-2. ``_ready`` holds the records that are due and wait for no other record. ``available_range`` takes them from there.
+2. ``_ready`` holds the records that are due and wait for no other record, by ``Kind``. ``available_range`` takes them from there.
 
 In a queue that is ordered by key, the unfinished records of each key form a linked list, and only its head may be delivered.
 """
@@ -25,6 +25,7 @@ from typing import Final
 import attrs
 
 from ayder.broker.queues.delays import Delivery
+from ayder.broker.queues.fairness import Kind
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.queues import Queue
 from ayder.model.queue_ops import QueueOp, QueueOpKind
@@ -36,6 +37,8 @@ _KEYED_ROW_GROUPS: Final = 1
 """Number of row groups that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
+_LOOKAHEAD: Final = 1_000
+"""Number of due records of one kind that a search for the other kind passes over. Those behind them wait in order."""
 
 
 def key_hash(key: bytes) -> int:
@@ -95,12 +98,12 @@ def _end(ends: Sequence[int], number: int) -> int:
 class SharedPartition:
     """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
 
-    Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
+    Implements ``Watcher``. ``on_available`` gets the log time at which a record may become available earlier than expected.
     """
 
     records: InFlightRecords
     _partition: int
-    _on_available: Callable[[], None]
+    _on_available: Callable[[int], None]
     _others: CrossPartitionOrder | None = None
 
     def __attrs_post_init__(self) -> None:
@@ -116,7 +119,7 @@ class SharedPartition:
         When an entry is popped, some of its records may not be due yet. They are pushed again only if ``requeue`` is true.
         Otherwise they already have a newer entry.
         """
-        self._ready: deque[tuple[int, int]] = deque()
+        self._ready: dict[Kind, deque[tuple[int, int]]] = {kind: deque() for kind in Kind}
         """Ranges that are available now, as (first offset, count)."""
         self._reserved: set[int] = set()
         """Offsets that are in ``_ready`` or in a lease that has not been applied yet."""
@@ -169,7 +172,7 @@ class SharedPartition:
         is_next = not self._heap or until_ms < self._heap[0][0]
         heappush(self._heap, (until_ms, first, count, requeue))
         if is_next:
-            self._on_available()
+            self._on_available(until_ms)
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
         if self._reserved:
@@ -224,32 +227,46 @@ class SharedPartition:
     # -- in-flight records ----------------------------------------------------------------------------------------
     def due_ms(self) -> int | None:
         """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
+        if any(self._ready.values()):
+            return 0
         heap = self._heap
         while heap:
             until_ms, first, count, _ = heap[0]
             if next(self.records.pieces(first, count), None) is not None:
-                return 0 if self._ready else until_ms
+                return until_ms
             heappop(heap)  # none of its records is still in flight
-        return 0 if self._ready else None
+        return None
 
-    def may_have_available(self, now_ms: int) -> bool:
-        return bool(self._ready) or (bool(self._heap) and self._heap[0][0] <= now_ms)
+    def may_have_available(self, now_ms: int, kind: Kind) -> bool:
+        return bool(self._ready[kind]) or self._can_search(now_ms, kind)
 
-    def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:
+    def has_available(self, now_ms: int, kind: Kind) -> bool:
+        """Like ``may_have_available``, but search first, so that the answer is rarely a false yes."""
+        self._find_due(now_ms, 1, kind)
+        return self.may_have_available(now_ms, kind)
+
+    def _can_search(self, now_ms: int, kind: Kind) -> bool:
+        if not self._heap or self._heap[0][0] > now_ms:
+            return False
+        has_other_kind = self._ready[Kind.NEW if kind is Kind.REDELIVERY else Kind.REDELIVERY]
+        return not has_other_kind or len(self._reserved) - len(self._selected) < _LOOKAHEAD
+
+    def available_range(self, now_ms: int, limit: int, kind: Kind) -> tuple[int, int] | None:
         """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``.
 
         If ``may_have_available`` is still true after ``None``, the search stopped early and continues in the next call.
         """
+        ready = self._ready[kind]
         while True:
-            self._find_due(now_ms, limit)
-            if not self._ready:
+            self._find_due(now_ms, limit, kind)
+            if not ready:
                 return None
-            first, count = self._ready.popleft()
+            first, count = ready.popleft()
             for begin, length, until_ms in self._runs(first, count, now_ms):
                 # ``until_ms`` is set if the lease was extended in the meantime.
                 if not until_ms and (taken := self._select(begin, begin + length, limit)):
                     if taken.stop < first + count:
-                        self._ready.appendleft((taken.stop, first + count - taken.stop))
+                        ready.appendleft((taken.stop, first + count - taken.stop))
                     return taken.start, len(taken)
 
     def _select(self, start: int, end: int, limit: int) -> range:
@@ -264,48 +281,61 @@ class SharedPartition:
         self._selected.update(offsets)
         return offsets
 
-    def _find_due(self, now_ms: int, limit: int) -> None:
-        """Move about ``limit`` due records to ``_ready``. After a long idle period, a million may be due."""
+    def _find_due(self, now_ms: int, limit: int, kind: Kind) -> None:
+        """Move about ``limit`` due records of a kind to ``_ready``. After a long idle period, a million may be due."""
         heap, stop = self._heap, self.examined + _MAX_EXAMINED
-        ready = self._ready[0][1] if self._ready else 0
-        while ready < limit and heap and heap[0][0] <= now_ms and self.examined < stop:
+        ready = self._ready[kind][0][1] if self._ready[kind] else 0
+        while ready < limit and self._can_search(now_ms, kind) and self.examined < stop:
             _, first, count, requeue = heappop(heap)
             self.examined += 1
             for begin, length, until_ms in self._runs(first, count, now_ms):
-                added = 0 if until_ms else self._make_ready(begin, length)
+                added = 0 if until_ms else self._make_ready(begin, length, kind)
                 ready += added
                 self.examined += length - added
                 if until_ms and requeue:
                     heappush(heap, (until_ms, begin, length, False))
 
-    def _make_ready(self, first: int, count: int) -> int:
-        """Add a range's records to ``_ready``, except those already selected or blocked by their key. Return how many."""
-        reserved, before = self._reserved, len(self._reserved)
-        if count > 1 and not self.records.keyed and reserved.isdisjoint(range(first, first + count)):
-            reserved.update(range(first, first + count))
-            self._add_ready(first, count)
-            return count
+    def _make_ready(self, first: int, count: int, wanted: Kind) -> int:
+        """Add a range's records to ``_ready``, except those already selected or blocked by their key.
+
+        Return how many of them are of the ``wanted`` kind.
+        """
+        reserved = self._reserved
+        released = self.records.released
+        offsets = range(first, first + count)
+        if count > 1 and not self.records.keyed and reserved.isdisjoint(offsets) and released.isdisjoint(offsets):
+            unattempted = self.records.attempts_of(first, count).count(0)
+            if unattempted in (0, count):  # all are of one kind
+                kind = Kind.NEW if unattempted else Kind.REDELIVERY
+                reserved.update(offsets)
+                self._add_ready(first, count, kind)
+                return count if kind is wanted else 0
+
+        added = 0
         for number, begin, end in self.records.pieces(first, count):
             rows = self.records.row_groups[number]
             for at in range(begin, end):
                 offset, key = rows.offsets[at], 0 if rows.keys is None else rows.keys[at]
                 if offset not in reserved and (not key or self._comes_first(key, offset)):
+                    kind = Kind.REDELIVERY if rows.attempts[at] or offset in released else Kind.NEW
                     reserved.add(offset)
-                    self._add_ready(offset, 1)
-        return len(reserved) - before
+                    self._add_ready(offset, 1, kind)
+                    added += kind is wanted
+        return added
 
-    def _add_ready(self, first: int, count: int) -> None:
-        if self._ready:
-            last_first, last_count = self._ready[-1]
+    def _add_ready(self, first: int, count: int, kind: Kind) -> None:
+        ready = self._ready[kind]
+        if ready:
+            last_first, last_count = ready[-1]
             if last_first + last_count == first:
-                self._ready[-1] = last_first, last_count + count
+                ready[-1] = last_first, last_count + count
                 return
-        self._ready.append((first, count))
+        ready.append((first, count))
 
-    def put_back(self, first: int, count: int) -> None:
+    def put_back(self, first: int, count: int, kind: Kind) -> None:
         """Put back records that were taken with ``available_range`` but not leased."""
         self._selected.difference_update(range(first, first + count))
-        self._ready.appendleft((first, count))
+        self._ready[kind].appendleft((first, count))
 
     def _comes_first(self, key: int, offset: int) -> bool:
         return self._heads.get(key) == offset and not self._is_blocked_elsewhere(key, offset)

@@ -1,0 +1,129 @@
+"""Redeliveries and new jobs take turns. In the expected orders, R is a redelivery and N a new job."""
+
+import pytest
+
+from ayder.broker.queues.coordinator import QueueCoordinator
+from ayder.broker.queues.page_source import CacheMiss, PageSource
+from ayder.model.errors import AyderError, ErrorCode
+from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
+from tests.support.clocks import Clocks
+from tests.support.in_process import running
+
+TURNS = "RRRRNNNN" * 3
+
+
+@pytest.fixture(autouse=True)
+def clocks(monkeypatch):
+    return Clocks().use(monkeypatch)
+
+
+async def prepare(client, clocks, *, failing=(0,), healthy=(0,), order="none", ending="nack", delay_ms=0):
+    """Make 12 redeliveries due in each of the ``failing`` partitions, and 12 new jobs in each of the ``healthy`` ones."""
+    await client.post("/broker/topics", {"name": "t", "partitions": max(*failing, *healthy) + 1})
+    await put(client, order=order, backoff_ms=[])
+    await send(client, *[{"value": "R", "partition": number} for number in failing] * 12)
+    held = await receive(client, "limit=1000&worker=w&lease_ms=500")
+    headers = {"ayder-deliver-after-ms": str(delay_ms)} if delay_ms else {}
+    await send(client, *[{"value": "N", "partition": number, "headers": headers} for number in healthy] * 12)
+    if delay_ms:
+        assert await receive(client, "worker=w") == []
+        await client.post(f"{QUEUE}/resume")  # any write, so that the queue has stored the delays before they end
+    if ending != "expire":
+        await client.post(f"{QUEUE}/{ending}", receipts(held))
+    clocks.pass_ms(900)
+
+
+async def deliveries(client, count, query):
+    delivered = []
+    while len(delivered) < count:
+        held = await receive(client, f"worker=w&{query}")
+        assert held
+        delivered += held
+    return delivered[:count]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("query", ["limit=1", "limit=3&prefetch=1", "limit=100"])
+@pytest.mark.parametrize("ending", ["nack", "release", "expire"])
+@pytest.mark.parametrize(
+    "layout",
+    [
+        {},
+        {"delay_ms": 700},
+        {"failing": (5,), "healthy": range(5)},
+        {"failing": range(5), "healthy": (5,), "order": "key"},
+        {"failing": (1, 2), "healthy": (0,), "order": "partition"},
+    ],
+    ids=str,
+)
+async def test_the_kinds_take_turns_of_four(clocks, layout, ending, query):
+    async with running() as client:
+        await prepare(client, clocks, ending=ending, **layout)
+        assert "".join(values(await deliveries(client, 24, query))) == TURNS
+
+
+@pytest.mark.parametrize("limit", [1, 4])
+async def test_every_partition_gets_turns_of_both_kinds(clocks, limit):
+    async with running() as client:
+        await prepare(client, clocks, failing=range(8), healthy=range(8))
+        delivered = await deliveries(client, 16 * limit, f"limit={limit}")
+        assert len({(job["partition"], job["value"]) for job in delivered}) == 16
+
+
+async def test_partition_order_takes_precedence(clocks):
+    async with running() as client:
+        await prepare(client, clocks, order="partition")
+        assert values(await receive(client, "worker=w&limit=100")) == ["R"] * 12
+
+
+async def test_a_job_that_is_released_forever_starves_no_retry(clocks):
+    async with running() as client:
+        await prepare(client, clocks)
+        offsets = set()
+        for _ in range(48):
+            held = await receive(client, "limit=1")
+            await client.post(f"{QUEUE}/release", receipts(held))
+            offsets.add(held[0]["offset"])
+        assert offsets == set(range(24))
+
+
+def keep_on_disk(client, monkeypatch, number):
+    """Make every delivery from a partition need a disk read."""
+    cold, page = client.node.broker.topic("t").partitions[number], PageSource.page
+
+    def page_if_loaded(source, partition, *bounds):
+        if partition is cold and source.loaded is None:
+            raise CacheMiss(partition, *bounds)
+        return page(source, partition, *bounds)
+
+    async def load_page(coordinator, dispatcher):
+        with monkeypatch.context() as patch:
+            patch.setattr(type(client.node.fetcher), "from_memory", lambda *_: None)
+            await load(coordinator, dispatcher)
+
+    load = QueueCoordinator._load_page
+    monkeypatch.setattr(PageSource, "page", page_if_loaded)
+    monkeypatch.setattr(QueueCoordinator, "_load_page", load_page)
+
+
+@pytest.mark.parametrize("cold", [0, 1])
+async def test_a_kind_keeps_its_turn_while_its_records_are_read_from_disk(clocks, monkeypatch, cold):
+    async with running() as client:
+        await prepare(client, clocks, healthy=(1,))
+        keep_on_disk(client, monkeypatch, cold)
+        assert "".join(values(await deliveries(client, 24, "limit=10"))) == TURNS
+
+
+@pytest.mark.parametrize(("damaged", "other_kind"), [(0, "N"), (1, "R")])
+async def test_unreadable_records_do_not_hold_up_the_other_kind(clocks, monkeypatch, damaged, other_kind):
+    async def fail(*_):
+        raise AyderError(ErrorCode.STORAGE_DAMAGED, "damaged")
+
+    async with running() as client:
+        await prepare(client, clocks, healthy=(1,))
+        keep_on_disk(client, monkeypatch, damaged)
+        monkeypatch.setattr(QueueCoordinator, "_read", fail)
+        delivered = []
+        for _ in range(6):
+            delivered += (await client.call("POST", f"{QUEUE}/receive")).json().get("messages", [])
+        assert values(delivered) == [other_kind] * 12
