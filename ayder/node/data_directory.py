@@ -12,7 +12,7 @@ import logging
 import os
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -188,7 +188,8 @@ def _begin_start(
     sealed = log.unsealed_first_index - 1 if serves_member(log) else 0
     for index in (applied_index, sealed):
         if max(start.committed_index, log.first_index - 1) < index <= log.last_index:
-            start = attrs.evolve(start, committed_index=index, committed_term=log.term_at(index))
+            with suppress(LookupError):  # the entry is in a lost segment
+                start = attrs.evolve(start, committed_index=index, committed_term=log.term_at(index))
     return start, start_file
 
 

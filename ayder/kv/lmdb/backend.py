@@ -168,7 +168,7 @@ class LmdbKv:
                 return EMPTY_STATS, 1, 0
         return decode_meta(data, self._directory)
 
-    def _begin(self, tree: Any = None, *, write: bool = False) -> lmdb.Transaction:
+    def _begin(self, tree: Any = None, *, write: bool = False) -> lmdb.Transaction[bytes]:
         """Begin a transaction. Raises ``KvDamaged`` or ``lmdb.Error``."""
         self._check_lengths()
         committed_id = self._committed_id
