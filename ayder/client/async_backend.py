@@ -17,6 +17,7 @@ import anyio.lowlevel
 from anyio.abc import TaskGroup
 
 from ayder.client.async_transport import AsyncTransport
+from ayder.client.attempts import Attempt, reject_unfinished
 from ayder.client.errors import AyderError
 from ayder.client.plans import (
     Effect,
@@ -32,7 +33,7 @@ from ayder.client.plans import (
     ending_signal,
     next_page_until_closed,
 )
-from ayder.client.pool import Attempt, Pool, reject_unfinished
+from ayder.client.pool import Pool
 from ayder.client.stop_signals import stop_signals
 
 T = TypeVar("T")
@@ -154,22 +155,20 @@ class AsyncBackend:
                 assert_never(effect)
         return None
 
-    async def _run_pool(self, pool: Pool) -> None:
+    async def _run_pool(self, pool: Pool[Any]) -> None:
         """Run a pool. Its tasks are shielded, so that a cancellation stops it in order, as if the grace period had ended."""
-        scopes = [anyio.CancelScope(shield=True) for _ in pool.sources]
+        scopes = [anyio.CancelScope(shield=True) for _ in pool.slots]
 
-        async def loop(source: Any, scope: anyio.CancelScope) -> None:
+        async def loop(slot: Any, scope: anyio.CancelScope) -> None:
             with scope:  # when asyncio shuts down, it cancels even shielded tasks
-                await self.run_or_clean_up(pool.loop(source, start), source.interrupted)
+                await self.run_or_clean_up(pool.loop(slot, start), slot.interrupted)
 
         def start(attempt: Attempt) -> None:
-            scope = anyio.CancelScope(shield=True)
-            attempt.cancel = scope.cancel
-            tasks.start_soon(_call_handler, pool, attempt, scope)
+            tasks.start_soon(_call_handler, pool, attempt)
 
         async with anyio.create_task_group() as tasks:
-            for source, scope in zip(pool.sources, scopes, strict=True):
-                tasks.start_soon(loop, source, scope)
+            for slot, scope in zip(pool.slots, scopes, strict=True):
+                tasks.start_soon(loop, slot, scope)
             try:
                 await self.run(pool.supervise())
             finally:
@@ -180,12 +179,35 @@ class AsyncBackend:
                     scope.cancel()
 
 
-async def _call_handler(pool: Pool, attempt: Attempt, scope: anyio.CancelScope) -> None:
-    with scope, attempt:
+async def _call_handler(pool: Pool[Any], attempt: Attempt) -> None:
+    with anyio.CancelScope(shield=True) as scope, attempt:
+        if attempt.outcomes:  # the grace period ended before this task started
+            return
+        attempt.cancel = _canceller(scope)
+        pool.start_timeout(attempt)
         if inspect.isawaitable(result := pool.handler(attempt.job)):
             result = await result
         reject_unfinished(result)
+        attempt.has_returned = True
         pool.check_timeout(attempt)  # the supervisor cannot do this while a handler blocks the event loop
+
+
+def _canceller(scope: anyio.CancelScope) -> Callable[[], None]:
+    """Return a function that cancels the current task, which runs in ``scope``, in the way that its libraries expect.
+
+    A cancelled scope interrupts every ``await``. Code for asyncio expects a single ``CancelledError``, after which it can await
+    a rollback, so there the scope is cancelled only if the cleanup takes too long.
+    """
+    is_asyncio = isinstance(anyio.lowlevel.current_token().native_token, asyncio.AbstractEventLoop)
+    task = asyncio.current_task() if is_asyncio else None
+    if task is None:
+        return scope.cancel
+
+    def cancel() -> None:
+        task.cancel()
+        scope.deadline = anyio.current_time() + CLEANUP_TIMEOUT_S
+
+    return cancel
 
 
 class _AsyncItems(Generic[T]):

@@ -17,14 +17,14 @@ import logging
 import math
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Protocol, cast
 
 from ayder.client.acks import AckBuffer, Messages
 from ayder.client.errors import AyderError, NotFound
+from ayder.client.lease_requests import SendReceipts, send_receipts
 from ayder.client.plans import Pause, Plan
-from ayder.client.records import as_bytes
 from ayder.client.renewal import Renewal
-from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Session
 
 logger = logging.getLogger("ayder.client")
@@ -54,8 +54,9 @@ class JobBatch:
         self.owns_partitions = False
         """Whether the node may have assigned partitions to the worker."""
         self.renewal = Renewal(session.policy.now, lease)
-        self._path = path
-        self._worker = worker
+        self.send_receipts: SendReceipts = partial(send_receipts, session.policy, path)
+        """Sends the requests for these records, also once they have become jobs."""
+        self.worker = worker
         self._lease = lease
         self._acks = acks
         self._pid = os.getpid()
@@ -87,6 +88,11 @@ class JobBatch:
             return self._waiting.popitem()[1]
         except KeyError:
             return None
+
+    def take_all(self) -> Messages:
+        """Undo ``fill``."""
+        waiting, self._waiting = self._waiting, {}
+        return list(reversed(waiting.values()))
 
     def put_back(self, message: Mapping[str, Any]) -> None:
         """Undo ``take``."""
@@ -120,7 +126,7 @@ class JobBatch:
 
     def release(self, timeout: float, *, leave: bool = False) -> Plan[None]:
         """Return the records to the queue. With ``leave``, also give up the worker's partitions. Never raises ``AyderError``."""
-        worker = self._worker if leave and self.owns_partitions else ""
+        worker = self.worker if leave and self.owns_partitions else ""
         if self._pid != os.getpid() or not (self._waiting or worker):
             return
         waiting, self._waiting = self._waiting, {}
@@ -181,17 +187,10 @@ class JobBatch:
         yield from self.close()
         return False
 
-    def _post(self, endpoint: str, timeout: float, **fields: object) -> Plan[Messages]:
+    def _post(self, endpoint: str, timeout: float, receipts: list[str], **fields: object) -> Plan[Messages]:
         """Send receipts to an endpoint, and return those that were rejected."""
-        request = Call(
-            "POST",
-            f"{self._path}/{endpoint}",
-            lambda reply: list(json_of(reply)["refused"]),
-            body=as_bytes(fields),
-            timeout=timeout,
-        )
         try:
-            return (yield from self.session.policy.execute(request))
+            return (yield from self.send_receipts(endpoint, receipts, fields, timeout))
         except AyderError as error:
             if "refused" not in error.details:
                 raise

@@ -33,6 +33,8 @@ class Session:
     """Returns a new random idempotency key."""
     now: Callable[[], datetime]
     """The wall clock, used to resolve relative start times."""
+    new_worker_name: Callable[[], str]
+    """Returns a new default name for a queue's worker."""
     buffers: WeakValueDictionary[int, Buffer] = field(default_factory=WeakValueDictionary)
 
     def flush(self) -> Plan[None]:

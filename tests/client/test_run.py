@@ -4,15 +4,19 @@ import asyncio
 import contextvars
 import os
 import signal
+import subprocess
 import threading
 import time
-import uuid
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import anyio
 import pytest
 
 from ayder.client import AsyncClient, Client, NotFound
+from ayder.client.attempts import Attempt
+from ayder.client.timed_out_threads import TimedOutThreads
+from tests.client.job_queues import dead, queue_of, remaining
 from tests.support.waiting import wait_for
 
 BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -26,22 +30,7 @@ def _short_polls(monkeypatch):
 @pytest.fixture
 def queue(ayder):
     """A queue with the jobs a, b and c, each of which has one attempt."""
-    name = uuid.uuid4().hex
-    ayder.topic(name).create(1)
-    ayder.topic(name).send_batch(["a", "b", "c"])
-    queue = ayder.queue(name, "g")
-    queue.configure(max_attempts=1, dead_letter=f"{name}.dead")
-    return queue
-
-
-def dead(queue):
-    return {job.preview: job.reason for job in queue.list_jobs("dead")}
-
-
-def remaining(queue):
-    found = []
-    queue.run(lambda job: found.append((job.text, job.attempt)), follow=False)
-    return "".join(sorted(text * attempt for text, attempt in found))
+    return queue_of(ayder, "abc")
 
 
 def run_async(node, queue, backend, handler, **options):
@@ -266,3 +255,147 @@ def test_jobs_are_released_through_a_failover(ayder_cluster):
         queue = client.queue("t", "g")
         queue.run(lambda job: (ayder_cluster.leader().kill(), client.close()), batch=3, lease=600)
         assert remaining(queue) == "bc"
+
+
+@pytest.mark.parametrize("cause", ["timeout", "grace", "cancel", pytest.param("lease", marks=pytest.mark.slow)])
+def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, cause):
+    queue = queue_of(ayder, "a")
+    states = []
+
+    async def handler(job):
+        try:
+            if cause == "grace":
+                signal.raise_signal(signal.SIGTERM)
+            elif cause == "cancel":
+                worker.cancel()
+            elif cause == "lease":
+                await job.queue.dead_letter(job.record)
+            await anyio.sleep_forever()
+        finally:
+            await asyncio.sleep(0.02)  # several of the supervisor's checks
+            states.append((await job.queue.get_job(job.record)).state)
+
+    async def main():
+        nonlocal worker
+        async with AsyncClient(ayder_node.url) as client:
+            options = {"timeout": 0.01 if cause == "timeout" else None, "grace": 0, "lease": 6, "follow": False}
+            worker = asyncio.create_task(client.queue(queue.topic, "g").run(handler, **options))
+            await asyncio.wait([worker])
+
+    worker = None
+    asyncio.run(main())
+    assert states == ["dead" if cause == "lease" else "leased"]
+
+
+def test_a_cleanup_that_hangs_is_cancelled_too(ayder_node, queue, monkeypatch):
+    monkeypatch.setattr("ayder.client.async_backend.CLEANUP_TIMEOUT_S", 0.01)
+
+    async def handler(job):
+        try:
+            await anyio.sleep_forever()
+        finally:
+            await anyio.sleep_forever()
+
+    run_async(ayder_node, queue, "asyncio", handler, timeout=0.01, follow=False)
+    assert len(dead(queue)) == 3
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
+def test_the_applications_handler_gets_the_signal_once_the_job_has_finished(ayder, ayder_node, backend, number):
+    queue = queue_of(ayder, "a")
+    run = queue.run if backend == "threads" else partial(run_async, ayder_node, queue, backend)
+    calls = []
+    before = signal.signal(number, lambda got, _frame: calls.append((got, queue.get_job((0, 0)).state)))
+    try:
+        run(lambda job: os.kill(os.getpid(), number))
+        run(print, follow=False)
+    finally:
+        signal.signal(number, before)
+    assert calls == [(number, "finished")]
+
+
+@pytest.mark.parametrize(
+    ("script", "check", "left"),
+    [
+        ("kill $PPID $$", True, "a"),
+        ("kill $PPID $$", False, "a"),  # the exception has no exit status
+        ("kill $PPID; exit 143", True, "a"),
+        ("kill $PPID; exit 1", True, ""),
+        ("kill $$", True, ""),
+    ],
+)
+def test_a_subprocess_that_dies_of_the_workers_signal_uses_no_attempt(ayder, script, check, left):
+    def handler(job):
+        try:
+            subprocess.run(["sh", "-c", script], check=check)
+        finally:
+            raise RuntimeError("the conversion failed")
+
+    queue = queue_of(ayder, "a")
+    queue.run(handler, follow=False)
+    assert remaining(queue) == left
+
+
+def test_another_failure_during_the_grace_period_counts(ayder, queue):
+    queue.run(lambda job: (ayder.close(), 1 / 0))
+    assert list(dead(queue)) == ["a"]
+
+
+def test_a_handler_that_exits_is_named(queue, caplog):
+    def exits(job):
+        raise SystemExit(0)
+
+    with pytest.raises(SystemExit):
+        queue.run(exits)
+    assert "exits called sys.exit(0) in job 0:0" in caplog.text
+
+
+def test_the_wait_to_replace_a_thread_doubles_until_a_job_succeeds():
+    threads = TimedOutThreads(concurrency=2)
+
+    def time_out():
+        threads.add("slot", Attempt(None))
+        return threads.wait_s("slot")
+
+    assert [time_out() for _ in range(10)] == [0, 0, 1, 2, 4, 8, 16, 32, 60, 60]
+    threads.job_succeeded()
+    assert [time_out(), time_out()] == [1, 2]
+
+
+@pytest.mark.parametrize(("ending", "started"), [("return", "abc"), ("stop", "ab")])
+def test_a_slot_takes_no_job_while_too_many_threads_hang(ayder, queue, monkeypatch, caplog, ending, started):
+    monkeypatch.setattr("ayder.client.timed_out_threads.FIRST_WAIT_S", 60)
+    may_return = threading.Event()
+    texts = []
+
+    def hangs(job):
+        texts.append(job.text)
+        may_return.wait(60)
+
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(queue.run, hangs, timeout=0.1, follow=False)
+        wait_for(lambda: len(dead(queue)) == 2, "the jobs did not time out", 60)
+        assert queue.get_job((0, 2)).state == "waiting"
+        assert caplog.text.count(", in hangs") == 2
+        may_return.set() if ending == "return" else ayder.close()
+        running.result(30)
+    may_return.set()
+    assert "".join(texts) == started
+
+
+@pytest.mark.parametrize("message", ["short", "é" * 2000, "\udcff" * 2000], ids=["short", "long", "surrogates"])
+@pytest.mark.parametrize("depth", [0, 100])
+def test_a_reason_keeps_the_innermost_frames(ayder, message, depth):
+    def innermost():
+        raise ValueError(message)
+
+    def handler(job, depth=depth):
+        return handler(job, depth - 1) if depth else innermost()
+
+    queue = queue_of(ayder, "a", backoff=[600])
+    queue.run(handler, tracebacks=True, follow=False)
+    summary, *outer, last = queue.get_job((0, 0)).reason.splitlines()
+    assert summary.startswith("ValueError: ")
+    assert {line.split()[-1] for line in outer} == {"handler"}
+    assert last.endswith(", in innermost")

@@ -1,0 +1,62 @@
+"""One call of a handler, which a ``Pool`` supervises and a backend runs in a thread, task or child process."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable
+
+from ayder.client.failures import may_be_shutdown, subprocess_usage
+from ayder.client.job_source import LeasedJob
+
+
+class NotStarted(Exception):
+    """The outcome of an attempt whose handler could not be called, through no fault of the job."""
+
+
+class Attempt:
+    """One call of the handler. Its outcome is the first of: the handler's result, a timeout, or the end of the grace period."""
+
+    def __init__(self, job: LeasedJob) -> None:
+        self.job = job
+        self.deadline = math.inf
+        self.outcomes: list[BaseException | None] = []
+        """Only the first counts. Appending is atomic, so threads need no lock."""
+        self.has_returned = False
+        self.may_be_shutdown = False
+        """Whether the handler's exception may mean that a stop signal has ended its subprocess."""
+        self._usage_before = subprocess_usage()
+        self.cancel: Callable[[], None] = lambda: None
+        """Set by the backend to cancel the handler's task or kill its process. A thread cannot be cancelled."""
+        self.format_stack: Callable[[], str] = lambda: ""
+        """Set by the backend to show what the handler's thread is doing."""
+
+    def __enter__(self) -> None:
+        """The backend calls the handler in this block, which records its result and suppresses any exception."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        if error is not None and not isinstance(error, Exception | KeyboardInterrupt | SystemExit):
+            cause = error
+            error = RuntimeError(f"the handler raised {cause!r}")  # as when it awaits a cancelled task
+            error.__cause__ = cause
+        if isinstance(error, Exception) and not isinstance(error, NotStarted) and not self.outcomes:
+            self.may_be_shutdown = may_be_shutdown(error, self._usage_before)
+        self.has_returned = True
+        self.end(error)
+        return True
+
+    def end(self, error: BaseException | None) -> None:
+        self.outcomes.append(error)
+        if len(self.outcomes) == 1 and not self.has_returned:
+            self.cancel()
+        self.job.stopping = True
+        self.job.wakeup.set()
+
+
+def reject_unfinished(result: object) -> None:
+    """Raise ``TypeError`` if a handler's result is code that has yet to run, because its job must not be acknowledged."""
+    if inspect.iscoroutine(result):
+        result.close()  # avoids a second report, as a RuntimeWarning
+        raise TypeError("the handler returned a coroutine that was not awaited; an async handler needs an AsyncClient")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler returned a generator, whose body has not run")

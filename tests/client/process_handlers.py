@@ -1,0 +1,64 @@
+"""Handlers for the tests of ``processes=True``, in a module that a child can import quickly."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+
+from ayder.client import Client, NotFound
+
+
+class Unpicklable(Exception):
+    def __reduce__(self):
+        raise TypeError
+
+
+def act(log, url, job):
+    """Append the process id to ``log``, and then do what each word of the job says."""
+    with open(log, "a") as file:
+        print(os.getpid(), file=file)
+
+    def acknowledge():
+        with Client(url) as client, client.transaction() as changes:
+            changes.ack(job)
+
+    def use_queue():
+        assert job.queue.get_job(job.record).state == "leased"
+        try:
+            job.queue.get_job((0, 10**6))
+        except NotFound:
+            return
+        raise AssertionError
+
+    def lose_lease():
+        assert not job.lost
+        job.queue.dead_letter(job.record, reason="taken")
+        while not job.lost:
+            time.sleep(0.01)
+
+    def fail():
+        raise Unpicklable("no")
+
+    def fork():
+        if not os.fork():
+            time.sleep(600)
+
+    actions = {
+        "pass": lambda: None,
+        "raise": fail,
+        "exit": sys.exit,
+        "quit": lambda: os._exit(0),
+        "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
+        "sigterm": lambda: signal.raise_signal(signal.SIGTERM),
+        "fork": fork,
+        "hang": lambda: subprocess.run(["sh", "-c", f"echo $$ >> {log}; exec sleep 600"], check=True),
+        "postpone": lambda: job.release(after=600),
+        "retry": lambda: job.retry(reason="asked"),
+        "dead": lambda: job.dead_letter("hopeless"),
+        "transaction": acknowledge,
+        "queue": use_queue,
+        "lose": lose_lease,
+    }
+    for word in job.text.split():
+        actions[word]()

@@ -1,0 +1,161 @@
+"""The requests that the slots of ``Queue.run`` share."""
+
+import os
+import re
+import socket
+import threading
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import anyio
+import pytest
+
+from ayder.client import AsyncClient
+from ayder.client.connections import Connection
+from tests.client.job_queues import dead, queue_of
+from tests.support.waiting import wait_for
+
+
+class Traffic:
+    """Records the requests of workers, and the connections that carry them."""
+
+    def __init__(self, monkeypatch):
+        self.requests = defaultdict(list)
+        self.connections = set()
+
+        def exchange(connection, method, request, original=Connection.exchange):
+            if found := re.match(rb"POST /broker/queue/\w+/g/([\w-]+)", request):
+                self.requests[found[1].decode()].append(request)
+                self.connections.add(connection)
+            return original(connection, method, request)
+
+        monkeypatch.setattr(Connection, "exchange", exchange)
+
+
+@pytest.fixture
+def traffic(monkeypatch):
+    return Traffic(monkeypatch)
+
+
+def run_on(backend, node, queue, handler, **options):
+    async def main():
+        async with AsyncClient(node.url) as client:
+            await client.queue(queue.topic, "g").run(handler, **options)
+
+    if backend == "threads":
+        queue.run(handler, **options)
+    else:
+        anyio.run(main, backend=backend)
+
+
+@pytest.mark.parametrize("order", ["none", "key", "partition"])
+def test_a_job_takes_one_request_and_starts_after_the_previous_ack(ayder, traffic, order):
+    queue = queue_of(ayder, "abcde", order=order)
+    states = []
+    queue.run(lambda job: states.append([job.preview for job in queue.list_jobs("leased")]), follow=False)
+    assert states == [[text] for text in "abcde"]
+    assert len(traffic.requests["receive"]) == 1 + 5 + 1
+    assert not traffic.requests["ack"]
+
+
+@pytest.mark.parametrize("batch", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
+def test_every_outcome_reaches_its_own_job_over_a_few_connections(ayder, ayder_node, traffic, backend, batch):
+    queue = queue_of(ayder, map(str, range(100)), max_attempts=2, dead_letter="outcomes.dead", backoff=[])
+    attempts = defaultdict(list)
+
+    def handler(job):
+        number = int(job.text)
+        attempts[number].append(job.attempt)
+        if number % 5 == 1:
+            job.retry(reason=f"reason {number % 3}")
+        elif number % 5 == 2:
+            job.dead_letter(f"reason {number % 3}")
+        elif number % 5 == 3 and len(attempts[number]) == 1:
+            job.release()
+
+    run_on(backend, ayder_node, queue, handler, concurrency=40, batch=batch, follow=False)
+    assert attempts == {number: {1: [1, 2], 3: [1, 1]}.get(number % 5, [1]) for number in range(100)}
+    assert dead(queue) == {str(number): f"reason {number % 3}" for number in range(100) if number % 5 in (1, 2)}
+    assert not list(queue.list_jobs())
+    assert len(traffic.connections) <= 7
+
+
+def test_a_rejected_ack_affects_only_its_own_job(ayder):
+    queue = queue_of(ayder, "abcdefgh")
+    barrier = threading.Barrier(8, partial(queue.dead_letter, (0, 3)), timeout=60)
+    jobs = []
+    queue.run(lambda job: (jobs.append(job), barrier.wait()), concurrency=8, follow=False)
+    assert [(job.text, job.failure.code) for job in jobs if job.lost] == [("d", "lease_lost")]
+
+
+def test_an_ack_does_not_wait_for_the_long_poll(ayder, traffic):
+    queue = queue_of(ayder, "a")
+
+    def long_polls():
+        return sum(b"wait_ms=10000" in request for request in traffic.requests["receive"])
+
+    with ThreadPoolExecutor() as threads, ayder:
+        threads.submit(queue.run, lambda job: wait_for(long_polls, "the free slots do not poll", 60), concurrency=20)
+        wait_for(lambda: queue.get_job((0, 0)).state == "finished", "the job was not acknowledged", 60)
+        assert long_polls() == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [1, 2])
+def test_only_free_slots_get_jobs_and_their_renewals_are_shared(ayder, traffic, batch):
+    queue = queue_of(ayder, map(str, range(100)), order="none")
+    may_return = threading.Event()
+    jobs = []
+
+    def fewest_renewals():
+        return min(sum(job.receipt.encode() in request for request in traffic.requests["extend"]) for job in jobs)
+
+    with ThreadPoolExecutor() as threads, ayder:
+        threads.submit(queue.run, lambda job: (jobs.append(job), may_return.wait(60)), concurrency=30, lease=6, batch=batch)
+        wait_for(lambda: len(jobs) == 30 and fewest_renewals() >= 2, "a lease was not renewed", 60)
+        assert queue.info()["in_flight"] == 30 * batch
+        assert len(traffic.requests["extend"]) < 30
+        may_return.set()
+    assert not any(job.lost for job in jobs)
+
+
+@pytest.mark.parametrize("worker", [None, "named"])
+@pytest.mark.parametrize("is_ordered_later", [False, True])
+def test_partitions_are_processed_in_parallel_and_in_order(ayder, traffic, worker, is_ordered_later):
+    topic = ayder.topic(f"partitions_{worker}_{is_ordered_later}")
+    topic.create(3)
+    queue = ayder.queue(topic.name, "g")
+    queue.configure(order="none" if is_ordered_later else "partition")
+    barrier = threading.Barrier(3, timeout=60)
+    seen = defaultdict(list)
+
+    def handler(job):
+        seen[job.record.partition].append((job.record.offset, job.attempt))
+        barrier.wait()
+
+    with ThreadPoolExecutor() as threads, ayder:
+        threads.submit(queue.run, handler, concurrency=3, worker=worker)
+        wait_for(lambda: len(traffic.requests["receive"]) > 1, "the worker does not poll", 60)
+        queue.configure(order="partition")
+        for partition in range(3):
+            topic.send_batch(["x"] * 4, partition=partition)
+        wait_for(lambda: not list(queue.list_jobs()), "the jobs did not finish", 60)
+
+    assert seen == {partition: [(offset, 1) for offset in range(4)] for partition in range(3)}
+    assert not any(queue.info()["workers"])
+    if worker:
+        assert {entry["worker"] for entry in queue.info()["recent_workers"]} == {"named-0", "named-1", "named-2"}
+
+
+@pytest.mark.parametrize(
+    ("host", "shown"), [("web-1.example", "web-1.example"), ("_Zoë's PC", "Zo--s-PC"), ("", "host"), ("h" * 200, "h" * 64)]
+)
+def test_a_worker_is_named_after_its_host_and_process(ayder, monkeypatch, host, shown):
+    monkeypatch.setattr(socket, "gethostname", lambda: host)
+    queue = queue_of(ayder, "abc")
+    queue.run(lambda job: None, concurrency=3, follow=False)
+    assert not list(queue.jobs(follow=False))
+    prefixes = Counter(entry["worker"].rpartition("-")[0] for entry in queue.info()["recent_workers"])
+    assert prefixes == {f"{shown}-{os.getpid()}": 2}

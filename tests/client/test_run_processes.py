@@ -1,0 +1,146 @@
+"""``Queue.run(processes=True)``."""
+
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from ayder.client import AsyncClient, Client
+from ayder.client.pool import Pool
+from tests.client.job_queues import dead, queue_of, remaining
+from tests.client.process_handlers import act
+from tests.support.waiting import wait_for
+
+KILLED = "the handler's process was killed by signal 9 (SIGKILL)"
+SCRIPT = """
+import os, re, subprocess, sys
+from ayder.client import Client
+
+def handle(job):
+    print(os.getpid(), subprocess.Popen(["sleep", "600"]).pid, flush=True)
+    re.fullmatch("(a+)+b", "a" * 100)  # never releases the GIL
+
+if {guard}:
+    Client(sys.argv[1]).queue(sys.argv[2], "g").run(handle, processes=True, grace=0.1)
+"""
+
+
+@pytest.fixture
+def handler(ayder_node, tmp_path):
+    return partial(act, str(tmp_path / "pids"), ayder_node.url)
+
+
+def pids(handler):
+    return list(map(int, Path(handler.args[0]).read_text().split()))
+
+
+def is_running(pid):
+    try:
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return False
+
+
+def test_one_child_serves_every_outcome(ayder, handler, caplog):
+    queue = queue_of(ayder, ["pass", "raise", "exit", "retry", "dead raise", "postpone", "transaction", "queue", "sigterm"])
+    queue.run(handler, processes=True, follow=False)
+
+    assert dead(queue) == {"raise": "Unpicklable: no", "exit": "SystemExit: ", "retry": "asked", "dead raise": "hopeless"}
+    assert [(job.preview, job.attempt) for job in queue.list_jobs()] == [("postpone", 0)]
+    (child,) = set(pids(handler))
+    assert not is_running(child)
+    assert "process_handlers.act called sys.exit" in caplog.text
+    assert ", in fail" in caplog.text
+    assert "cannot acknowledge" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_crash_fails_only_its_own_job(ayder, handler):
+    queue = queue_of(ayder, ["crash", "pass", "quit", "fork crash", "dead crash", "transaction crash", "pass", "raise"])
+    queue.run(handler, processes=True, follow=False, concurrency=2, tracebacks=True)
+
+    reasons = dead(queue)
+    assert reasons.pop("raise").endswith(", in fail")
+    exited = "the handler's process exited with status 0"
+    assert reasons == {"crash": KILLED, "quit": exited, "fork crash": KILLED, "dead crash": "hopeless"}
+    assert not list(queue.list_jobs())
+
+
+@pytest.mark.slow
+def test_a_timeout_kills_the_child_before_the_attempt_fails(ayder, handler, monkeypatch):
+    was_running = []
+
+    def report(pool, job, error, original=Pool.report):
+        was_running.append(is_running(pids(handler)[0]))
+        return original(pool, job, error)
+
+    monkeypatch.setattr(Pool, "report", report)
+    queue = queue_of(ayder, ["hang", "pass"])
+    queue.run(handler, processes=True, follow=False, timeout=2)
+
+    assert dead(queue) == {"hang": "TimeoutError: the handler did not return within 2 s"}
+    assert was_running == [False, False]
+    assert [is_running(pid) for pid in pids(handler)] == [False] * 3
+
+
+@pytest.mark.slow
+def test_a_child_sees_that_its_lease_is_lost(ayder, handler, caplog):
+    queue = queue_of(ayder, ["lose"])
+    queue.run(handler, processes=True, follow=False, lease=6, timeout=60)
+    assert dead(queue) == {"lose": "taken"}
+    assert "failed in attempt" not in caplog.text
+
+
+@pytest.mark.slow
+def test_the_death_of_an_idle_child_fails_no_job(ayder, handler):
+    queue = queue_of(ayder, ["pass"])
+    with ThreadPoolExecutor() as threads, ayder:
+        threads.submit(queue.run, handler, processes=True)
+        wait_for(lambda: not list(queue.list_jobs()), "the first job did not finish", 60)
+        (child,) = pids(handler)
+        os.kill(child, signal.SIGKILL)
+        os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+        ayder.topic(queue.topic).send("pass")
+        wait_for(lambda: not list(queue.list_jobs()), "the second job did not finish", 60)
+    assert dead(queue) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_no_process_outlives_the_worker(ayder, ayder_node, tmp_path, number):
+    queue = queue_of(ayder, "a")
+    script = tmp_path / "worker.py"
+    script.write_text(SCRIPT.format(guard='__name__ == "__main__"'))
+    with subprocess.Popen([sys.executable, script, ayder_node.url, queue.topic], stdout=subprocess.PIPE) as worker:
+        child, grandchild = map(int, worker.stdout.readline().split())
+        worker.send_signal(number)
+    try:
+        wait_for(lambda: not is_running(child) and not is_running(grandchild), "a process was left", 30)
+    finally:
+        if is_running(child):
+            os.killpg(child, signal.SIGKILL)
+    if number == signal.SIGTERM:
+        assert remaining(queue) == "a"
+
+
+@pytest.mark.slow
+def test_a_handler_that_cannot_be_imported_stops_the_worker_and_uses_no_attempt(ayder, ayder_node, tmp_path):
+    queue = queue_of(ayder, "a")
+    script = tmp_path / "worker.py"
+    script.write_text(SCRIPT.format(guard=True))
+    done = subprocess.run([sys.executable, script, ayder_node.url, queue.topic], capture_output=True, timeout=60, check=False)
+    assert done.returncode == 1
+    assert b"if __name__" in done.stderr
+    assert remaining(queue) == "a"
+
+
+def test_a_lambda_and_an_async_client_are_rejected(ayder_node):
+    with pytest.raises(TypeError, match="importable"):
+        Client(ayder_node.url).queue("t", "g").run(lambda job: None, processes=True)
+    with pytest.raises(TypeError, match="blocking"):
+        AsyncClient(ayder_node.url).queue("t", "g").run(print, processes=True)
