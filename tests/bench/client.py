@@ -56,6 +56,10 @@ def jobs(client: Client, batch: int, _count: int) -> None:
             pass
 
 
+def run_handler(client: Client, concurrency: int, _count: int) -> None:
+    client.queue("jobs", uuid.uuid4().hex).run(lambda job: None, concurrency=concurrency, follow=False, signals=False)
+
+
 def worker(client: Client, batch: int, _count: int) -> None:
     with client.queue("jobs", uuid.uuid4().hex).worker() as batching:
         for job in batching.jobs(follow=False, batch=batch):
@@ -123,6 +127,7 @@ def main() -> None:
         for backend in ("asyncio", "trio"):
             run = partial(anyio.run, send_async, node.url, backend=backend)
             workloads[f"send, {backend}"] = run, partial(xadd, redis, "sent")
+        workloads["run"] = partial(run_handler, client, 1), partial(xreadgroup, redis, 1)
         for loop in (jobs, worker):
             for batch in (1, 50):
                 workloads[f"{loop.__name__}, batch {batch}"] = partial(loop, client, batch), partial(xreadgroup, redis, batch)

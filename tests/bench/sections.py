@@ -308,6 +308,8 @@ def python_client(scale: Scale) -> Section:
             "`send`": (partial(client.send, ours), xadd, count),
             "`send` under asyncio": (partial(anyio.run, client.send_async, node.url), xadd, count),
             "`producer.send`": (partial(client.send_batched, ours), partial(client.xadd_pipelined, redis), 30 * count),
+            "`queue.run()`": (partial(client.run_handler, ours, 1), partial(client.xreadgroup, redis, 1), count),
+            "`queue.run(concurrency=8)`": (partial(client.run_handler, ours, 8), partial(client.xreadgroup, redis, 8), count),
             "`queue.jobs()`": (partial(client.jobs, ours, 1), partial(client.xreadgroup, redis, 1), count),
             "`queue.worker().jobs(batch=50)`": (partial(client.worker, ours, 50), partial(client.xreadgroup, redis, 50), count),
         }

@@ -14,6 +14,12 @@ class Unpicklable(Exception):
         raise TypeError
 
 
+def report_trace(job):
+    from opentelemetry import trace  # noqa: PLC0415
+
+    job.dead_letter(f"{trace.get_current_span().get_span_context().trace_id:032x}")
+
+
 def act(log, url, job):
     """Append the process id to ``log``, and then do what each word of the job says."""
     with open(log, "a") as file:

@@ -11,7 +11,7 @@ from functools import partial
 import anyio
 import pytest
 
-from ayder.client import AsyncClient
+from ayder.client import AsyncClient, Client
 from ayder.client.connections import Connection
 from tests.client.job_queues import dead, queue_of
 from tests.support.waiting import wait_for
@@ -159,3 +159,20 @@ def test_a_worker_is_named_after_its_host_and_process(ayder, monkeypatch, host, 
     assert not list(queue.jobs(follow=False))
     prefixes = Counter(entry["worker"].rpartition("-")[0] for entry in queue.info()["recent_workers"])
     assert prefixes == {f"{shown}-{os.getpid()}": 2}
+
+
+@pytest.mark.slow
+def test_running_jobs_keep_their_leases_through_a_failover(ayder_cluster):
+    barrier = threading.Barrier(20, lambda: ayder_cluster.leader().kill(), timeout=60)
+    jobs = []
+
+    def handler(job):
+        jobs.append(job)
+        if job.record.offset < 20:
+            barrier.wait()
+
+    with Client(ayder_cluster.urls) as client:
+        queue = queue_of(client, map(str, range(200)))
+        queue.run(handler, concurrency=20, lease=120, follow=False)
+        assert not list(queue.list_jobs())
+    assert sorted((job.record.offset, job.lost) for job in jobs) == [(offset, False) for offset in range(200)]

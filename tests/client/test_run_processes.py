@@ -13,7 +13,7 @@ import pytest
 from ayder.client import AsyncClient, Client
 from ayder.client.pool import Pool
 from tests.client.job_queues import dead, queue_of, remaining
-from tests.client.process_handlers import act
+from tests.client.process_handlers import act, report_trace
 from tests.support.waiting import wait_for
 
 KILLED = "the handler's process was killed by signal 9 (SIGKILL)"
@@ -137,6 +137,14 @@ def test_a_handler_that_cannot_be_imported_stops_the_worker_and_uses_no_attempt(
     assert done.returncode == 1
     assert b"if __name__" in done.stderr
     assert remaining(queue) == "a"
+
+
+@pytest.mark.slow
+def test_a_child_continues_the_trace(ayder):
+    queue = queue_of(ayder, ["imports OpenTelemetry"])
+    ayder.topic(queue.topic).send("traced", headers={"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"})
+    queue.run(report_trace, processes=True, follow=False)
+    assert dead(queue)["traced"] == "a" * 32
 
 
 def test_a_lambda_and_an_async_client_are_rejected(ayder_node):
