@@ -15,7 +15,7 @@ class Unpicklable(Exception):
 
 
 def report_trace(job):
-    from opentelemetry import trace  # noqa: PLC0415
+    from opentelemetry import trace
 
     job.dead_letter(f"{trace.get_current_span().get_span_context().trace_id:032x}")
 

@@ -133,14 +133,18 @@ def test_partitions_are_processed_in_parallel_and_in_order(ayder, traffic, worke
 
     def handler(job):
         seen[job.record.partition].append((job.record.offset, job.attempt))
-        barrier.wait()
+        if job.text == "together":
+            barrier.wait()
 
     with ThreadPoolExecutor() as threads, ayder:
         threads.submit(queue.run, handler, concurrency=3, worker=worker)
         wait_for(lambda: len(traffic.requests["receive"]) > 1, "the worker does not poll", 60)
         queue.configure(order="partition")
         for partition in range(3):
-            topic.send_batch(["x"] * 4, partition=partition)
+            topic.send_batch(["first"] * 2, partition=partition)
+        wait_for(lambda: len(set(filter(None, queue.info()["workers"]))) == 3, "a slot has no partition", 60)
+        for partition in range(3):
+            topic.send_batch(["together"] * 2, partition=partition)
         wait_for(lambda: not list(queue.list_jobs()), "the jobs did not finish", 60)
 
     assert seen == {partition: [(offset, 1) for offset in range(4)] for partition in range(3)}

@@ -23,7 +23,9 @@ VARYING = re.compile(r"batch_id|last_synced_batch_id|term|\w*index|timestamp_ms|
 def run(example: Example, prelude: Example, url: str, directory: pathlib.Path) -> str:
     """Run a block and return its output. It must exit with status 0 and write nothing to standard error."""
     if example.language == "python":
-        command = [sys.executable, "-c", example.code]
+        script = directory / "example.py"  # a file, so that a worker's child processes can import it
+        script.write_text(example.code, encoding="utf-8")
+        command = [sys.executable, str(script)]
     else:
         first = prelude.code.replace("http://127.0.0.1:1109", url)
         assert url in first
