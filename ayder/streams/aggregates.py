@@ -73,10 +73,10 @@ class Accumulator(Protocol):
 
 
 def accumulator(measure: Measure) -> Accumulator:
-    return accumulator_factory(measure)()
+    return accumulator_factory(measure, NEWEST)()
 
 
-def accumulator_factory(measure: Measure, rules: Rules = NEWEST) -> Callable[[], Accumulator]:
+def accumulator_factory(measure: Measure, rules: Rules) -> Callable[[], Accumulator]:
     """Return the accumulator constructor for an aggregate function, so that it is looked up once instead of once per group."""
     key_of_text = text_key_under(rules)
     match measure.op:

@@ -26,6 +26,7 @@ from ayder.streams.group_keys import FREED_AT_ONCE, Key, are_own_keys, clear_inc
 from ayder.streams.grouping import ACCUMULATOR_BYTES, GROUP_BYTES, Group
 from ayder.streams.measured_values import held_bytes, number_of
 from ayder.streams.ordering import column_getters, count_of, sort_key
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import Aggregate, Measure, Window
 
 _MAX_INTEGER: Final = (1 << 63) - 1
@@ -104,7 +105,7 @@ class _Column:
 
     def __init__(self, measure: Measure, cells: _Cells) -> None:
         self._op = measure.op
-        self._make = accumulator_factory(measure)
+        self._make = accumulator_factory(measure, NEWEST)
         self._update, initial = _INTEGER_OPS.get(measure.op, (None, 0))
         self._cells = cells
         self._index = 0 if self._update is None else cells.add_column(initial)
@@ -199,9 +200,9 @@ class ColumnarGroups:
         self.memory_bytes = 0
         """Upper estimate, which allows for a ``Group`` per row because sorting may need them all."""
         self._aggregate = aggregate
-        self._key_getters = [column_getter(path) for path in aggregate.group_by]
+        self._key_getters = [column_getter(path, NEWEST) for path in aggregate.group_by]
         fields = [measure.field for measure in aggregate.measures if measure.field is not None]
-        self._getters = {field: column_getter(field) for field in fields}
+        self._getters = {field: column_getter(field, NEWEST) for field in fields}
         self._numeric_fields = {measure.field for measure in aggregate.measures if measure.op in TAKE_NUMBERS}
         self._assign = None if window is None or window.type == "all" else assigner(window)
         self._tables: dict[_Bounds, dict[Key, int]] = {}

@@ -13,7 +13,7 @@ from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final
 
-from ayder.streams.rules import FIFTH, Rules
+from ayder.streams.rules import Rules
 
 Comparable = int | Decimal | str
 TextKey = Callable[[str], str]
@@ -62,7 +62,7 @@ def text_key(text: str) -> str:
 
 def text_key_under(rules: Rules) -> TextKey:
     """Return ``text_key``, or the identity for the versions that compare times as text."""
-    return text_key if rules >= FIFTH else str
+    return text_key if rules.compares_times_as_instants else str
 
 
 def comparable(value: Any) -> Comparable | None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from ayder.streams.calendar_periods import Periods, zone_named
 from ayder.streams.expressions import getter
-from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.rules import Rules
 from ayder.streams.spec import Window
 from ayder.streams.timestamps import EARLY_1970, TimeUnit, parse_timestamp
 
@@ -22,7 +22,7 @@ Assigner = Callable[[int], tuple[tuple[int, int], ...]]
 """Maps an event time to the ``(start, end)`` of each window that contains it, in ascending order."""
 
 
-def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWEST, time_zone: str | None = None) -> TimeOf:
+def time_of(field: str | None, unit: TimeUnit | None, rules: Rules, time_zone: str | None = None) -> TimeOf:
     """Return a function that reads event time from ``field``, or from the record timestamp if ``field`` is ``None``.
 
     ``unit`` is the unit of numeric times, and ``time_zone`` applies to strings that do not specify one.

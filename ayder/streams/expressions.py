@@ -21,7 +21,7 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable, normal_time, text_key, text_key_under
 from ayder.streams.field_names import field_names
-from ayder.streams.rules import FIFTH, FIRST, FOURTH, NEWEST, THIRD, Rules
+from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import Condition
 from ayder.streams.timestamps import TimeUnit, parse_timestamp
 
@@ -52,7 +52,7 @@ def segments(path: str) -> tuple[str, ...]:
     return tuple(part.replace("\\.", ".") for part in _DOTS.split(path))
 
 
-def getter(path: str, rules: Rules = NEWEST) -> Getter:
+def getter(path: str, rules: Rules) -> Getter:
     """Return a function that reads the value at ``path`` from an object, or returns ``MISSING``.
 
     A numeric segment is an array index, and ``a.*.b`` collects the ``b`` of each element of ``a`` that has one. If there is
@@ -61,7 +61,7 @@ def getter(path: str, rules: Rules = NEWEST) -> Getter:
     return _getter(segments(path), rules)
 
 
-def column_getter(path: str, rules: Rules = NEWEST) -> Callable[[list[Any]], list[Any]]:
+def column_getter(path: str, rules: Rules) -> Callable[[list[Any]], list[Any]]:
     """Return a function that applies ``getter(path)`` to each object in a list."""
     parts, get = segments(path), getter(path, rules)
     if len(parts) > 1:
@@ -78,7 +78,7 @@ def column_getter(path: str, rules: Rules = NEWEST) -> Callable[[list[Any]], lis
 
 
 def _getter(parts: Sequence[str], rules: Rules) -> Getter:
-    if "*" in parts[1:] and rules != FIRST:
+    if "*" in parts[1:] and rules.has_wildcard_paths:
         return _getter_of_each(parts, parts.index("*", 1), rules)
     if len(parts) == 1:
         name = parts[0]
@@ -94,7 +94,7 @@ def _getter(parts: Sequence[str], rules: Rules) -> Getter:
                 return MISSING
         return value
 
-    if rules == FIRST or len(parts) > _MAX_PARTS_WITH_DOTS:
+    if not rules.finds_names_with_dots or len(parts) > _MAX_PARTS_WITH_DOTS:
         return find_nested
     find_dotted = _dotted_getter(parts)
 
@@ -211,8 +211,8 @@ def _compile(condition: Condition, context: _FilterContext) -> Predicate:
 def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
     """Return a function that applies a comparison operator to two values of any types."""
     holds = _OPERATORS[op]
-    orders_numeric_text = rules >= FOURTH and op not in ("eq", "ne")
-    compares_times = rules >= FIFTH
+    orders_numeric_text = rules.orders_numeric_text_as_numbers and op not in ("eq", "ne")
+    compares_times = rules.compares_times_as_instants
 
     def compare(left: Any, right: Any) -> bool:
         if type(left) is not str or type(right) is not str:
@@ -237,16 +237,16 @@ def _is_numeric_text(value: Any, rules: Rules) -> bool:
 
     Versions 1 and 2 of the query semantics (``rules``) always convert such a string to a number, so for them this is false.
     """
-    return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
+    return rules.compares_strings_as_text and isinstance(value, str) and not isinstance(comparable(value), str)
 
 
 def _is_time(value: Any, rules: Rules) -> bool:
-    return rules >= FIFTH and isinstance(value, str) and normal_time(value) is not None
+    return rules.compares_times_as_instants and isinstance(value, str) and normal_time(value) is not None
 
 
 def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
     """Return the predicate that compares a field with a constant."""
-    orders_text = rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")
+    orders_text = rules.compares_strings_as_text and isinstance(value, str) and op not in ("eq", "ne")
     match op:
         case "exists":
             wanted = value is not False
@@ -282,11 +282,12 @@ def _equality(get: Getter, constant: Comparable, *, wanted: bool) -> Predicate:
 
 def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzinfo, *, wanted: bool) -> Predicate:
     """Return the predicate ``field >= value`` on times if ``wanted``, else ``field < value``. An invalid time never matches."""
-    border_ms = parse_timestamp(value, unit, zone=zone)
+    # These operators are newer than version 1 of the rules, so they never parse times as it did.
+    border_ms = parse_timestamp(value, unit, NEWEST, zone=zone)
     assert border_ms is not None, value
 
     def test(record: Any) -> bool:
-        time_ms = parse_timestamp(get(record), unit, zone=zone)
+        time_ms = parse_timestamp(get(record), unit, NEWEST, zone=zone)
         return time_ms is not None and (time_ms >= border_ms) is wanted
 
     return test
@@ -372,7 +373,7 @@ class _FilterContext:
             raise Undecodable(f"an array of more than {_MAX_SEARCHED_TIMES} items is too long to search for a time")
         for item in array:
             compared = comparable(text_key(item) if self.seeks_time and type(item) is str else item)
-            if type(item) is str and type(compared) is not str and self.rules >= THIRD:
+            if type(item) is str and type(compared) is not str and self.rules.compares_strings_as_text:
                 yield item
                 yield (compared,)
             else:
@@ -397,7 +398,7 @@ def _order(get: Getter, op: str, constant: Comparable) -> Predicate:
     return test
 
 
-def projection(paths: list[str], rules: Rules = NEWEST) -> Getter:
+def projection(paths: list[str], rules: Rules) -> Getter:
     """Return a function that selects these paths into a new object, keyed by ``field_names``. Missing fields are omitted."""
     fields = [(name, getter(path, rules)) for name, path in zip(field_names(paths, rules), paths, strict=True)]
     return lambda record: {name: value for name, get in fields if (value := get(record)) is not MISSING}

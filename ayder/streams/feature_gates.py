@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from ayder.model.commands import LEVEL_3, LEVEL_4
-from ayder.streams.rules import FOURTH, SECOND, THIRD
+from ayder.streams.rules import FIRST, Rules
 
 STREAMS_LEVEL: Final = 2
 """The feature level of release 0.3.0, which added ``rules`` 3, approximate aggregates, and groups stored in several KV keys."""
@@ -29,8 +29,7 @@ def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
 
 def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid query specification that release 0.2.0 rejects, possibly repeated."""
-    if definition.get("rules", 0) > SECOND:
-        yield f"rules {definition['rules']}"
+    yield from _rules_needing(STREAMS_LEVEL, definition)
     aggregate = definition.get("aggregate", {})
     yield from aggregate.keys() & {"order_by", "limit"}  # release 0.2.0 rejects these fields even if they are empty
     if _compares_fields(definition.get("filter")):
@@ -42,17 +41,21 @@ def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
 
 def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.3.0 rejects, possibly repeated."""
-    if definition.get("rules", 0) > THIRD:
-        yield f"rules {definition['rules']}"
+    yield from _rules_needing(LEVEL_3, definition)
     for name in ("source", "left", "right"):
         yield from (field for field in ("fallback", "proto_names") if field in definition.get(name, {}).get("decode", ()))
 
 
 def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.4.0 rejects."""
-    if definition.get("rules", 0) > FOURTH:
-        yield f"rules {definition['rules']}"
+    yield from _rules_needing(LEVEL_4, definition)
     yield from definition.get("join", {}).keys() & {"include_without_key"}
+
+
+def _rules_needing(level: int, definition: dict[str, Any]) -> Iterator[str]:
+    rules = Rules(definition.get("rules", FIRST.version))
+    if rules.feature_level >= level:
+        yield f"rules {rules.version}"
 
 
 def _compares_fields(condition: Any) -> bool:

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ayder.streams.rules import FIRST, NEWEST, Rules
+from ayder.streams.rules import Rules
 from ayder.streams.spec import Measure
 
 
-def field_names(paths: Sequence[str], rules: Rules = NEWEST) -> list[str]:
+def field_names(paths: Sequence[str], rules: Rules) -> list[str]:
     return _distinct(paths, [_plain(path) for path in paths], rules)
 
 
-def measure_names(measures: Sequence[Measure], rules: Rules = NEWEST) -> list[str]:
+def measure_names(measures: Sequence[Measure], rules: Rules) -> list[str]:
     """Return the output name of each aggregate: its ``as`` value, or ``<op>_<field>`` by default."""
     given = [measure.name for measure in measures]
     plain = [measure.as_ or _plain(measure.name) for measure in measures]
@@ -30,4 +30,4 @@ def _plain(path: str) -> str:
 def _distinct(given: Sequence[str], plain: list[str], rules: Rules) -> list[str]:
     """Return the unescaped names (``plain``), or the ``given`` ones if two would clash or the query semantics are version 1."""
     has_clash = len(set(plain)) < len(plain)
-    return list(given) if rules == FIRST or has_clash else plain
+    return plain if rules.unescapes_output_names and not has_clash else list(given)

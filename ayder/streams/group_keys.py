@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from ayder.streams.comparisons import TextKey, text_key, text_key_under
 from ayder.streams.expressions import getter
-from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.rules import Rules
 
 FREED_AT_ONCE: Final = 500
 """Number of objects to free between chances to pause."""
@@ -82,7 +82,7 @@ def clear_incrementally(table: dict[Any, Any]) -> Iterator[None]:
         yield
 
 
-def key_of_values(values: Sequence[Any], rules: Rules = NEWEST) -> Key:
+def key_of_values(values: Sequence[Any], rules: Rules) -> Key:
     """Return the key that ``group_keys`` produces for these field values."""
     key_of_text = text_key_under(rules)
     if len(values) > 1:

@@ -31,7 +31,7 @@ from ayder.streams.event_time import assigner, is_closed
 from ayder.streams.expressions import Getter, getter
 from ayder.streams.group_keys import FREED_AT_ONCE, Key, clear_incrementally, group_key, group_keys, key_of_values, large_table
 from ayder.streams.measured_values import held_bytes, number_of
-from ayder.streams.rules import FOURTH, NEWEST, Rules
+from ayder.streams.rules import Rules
 from ayder.streams.spec import Aggregate, Measure, Window
 
 GROUP_BYTES: Final = 400
@@ -104,7 +104,7 @@ class Grouping:
         self,
         aggregate: Aggregate,
         window: Window | None,
-        rules: Rules = NEWEST,
+        rules: Rules,
         *,
         track_changes: bool = False,
         factory: Callable[[Measure, Rules], Callable[[], Accumulator]] = accumulator_factory,
@@ -140,7 +140,7 @@ class Grouping:
             self._windows = _Unwindowed(self)
         elif window.type == "session":
             assert window.gap_ms is not None
-            self._windows = _Sessions(self, window.gap_ms, prevents_overlap=rules >= FOURTH)
+            self._windows = _Sessions(self, window.gap_ms, prevents_overlap=rules.prevents_overlapping_sessions)
         else:
             self._windows = _Aligned(self, window)
 

@@ -24,6 +24,7 @@ from ayder.schemas.decoding import Codec
 from ayder.streams.join_side import Events, JoinSide, pair_order
 from ayder.streams.json_rows import JsonArrayBuilder, join_key_fields, join_row
 from ayder.streams.machine import Batch, never
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import JoinRequest
 from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Block, JoinKey, Partner, WindowedJoin, key_parts
 
@@ -41,7 +42,7 @@ class JoinMachine:
         """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another."""
         self.stopped_by: str | None = None
         self.rows = JsonArrayBuilder()
-        self.sides = (JoinSide(request, LEFT, left), JoinSide(request, RIGHT, right))
+        self.sides = (JoinSide(request, LEFT, left, NEWEST), JoinSide(request, RIGHT, right, NEWEST))
         self.driver = RIGHT if request.join.type == "right" else LEFT
         self.is_full_join = request.join.type == "full"
         self.pairs = 0
@@ -53,7 +54,7 @@ class JoinMachine:
         """Says whether the time limit has passed."""
         self.request = request
         self._row_limit = row_limit
-        self._pair_order = pair_order(request)
+        self._pair_order = pair_order(request, NEWEST)
         self._missing = b"null" if request.emit.missing_as == "null" else b"{}"
         self._side = self.driver
         """The side that is being fed."""

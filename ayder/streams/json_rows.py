@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from ayder.streams.grouping import Group
-from ayder.streams.rules import FIRST, NEWEST, Rules
+from ayder.streams.rules import Rules
 
 _PIECE_BYTES: Final = 64 << 10
 _MAX_PLAIN_DIGITS: Final = 40
@@ -33,13 +33,13 @@ def text_of(value: Any) -> str:
     return value if isinstance(value, str) else encode(value).decode()
 
 
-def stored_text_of(value: Any, rules: Rules = NEWEST) -> str:
+def stored_text_of(value: Any, rules: Rules) -> str:
     """Format a value for the key of a continuous query's output row. Equal numbers, such as ``7.0`` and ``7``, give one text.
 
     Rules version 1 keeps numbers as written, so that its keys do not change.
     """
     number = Decimal(repr(value)) if type(value) is float else value
-    if rules == FIRST or not isinstance(number, Decimal) or abs(number.adjusted()) > _MAX_PLAIN_DIGITS:
+    if not rules.normalises_numbers_in_keys or not isinstance(number, Decimal) or abs(number.adjusted()) > _MAX_PLAIN_DIGITS:
         return text_of(value)
     if not number:
         return "0"

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from ayder.streams.expressions import MISSING, getter
+from ayder.streams.rules import NEWEST
 
 MAX_EXPLAINED: Final = 100
 _MAX_REASON_CHARACTERS: Final = 300
@@ -39,7 +40,7 @@ class UnseenFields:
     """The paths that have had no value in any record so far, and so are probably misspelt."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self.paths = {path: getter(path) for path in paths}
+        self.paths = {path: getter(path, NEWEST) for path in paths}
 
     def observe(self, records: Sequence[Any]) -> None:
         """Remove the paths at which any of these records has a value other than ``null``."""

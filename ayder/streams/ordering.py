@@ -16,6 +16,7 @@ from ayder.streams.comparisons import comparable, text_key
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group
 from ayder.streams.json_rows import group_key_parts
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import Aggregate
 
 _RUN_ENTRIES: Final = 1000
@@ -48,13 +49,13 @@ def column_getters(aggregate: Aggregate) -> dict[str, int | Callable[[Group], An
 
     The name of an aggregate function maps to its index, and any other name to a function that reads the column from a group.
     """
-    keys = field_names(aggregate.group_by)
+    keys = field_names(aggregate.group_by, NEWEST)
     getters: dict[str, int | Callable[[Group], Any]] = {
         "key": lambda group: "|".join(group_key_parts(keys, group)),
         "count": count_of,
         "window": lambda group: group.start_ms,
     }
-    for at, (measure, name) in enumerate(zip(aggregate.measures, measure_names(aggregate.measures), strict=True)):
+    for at, (measure, name) in enumerate(zip(aggregate.measures, measure_names(aggregate.measures, NEWEST), strict=True)):
         getters[name.replace("\\.", ".")] = getters[measure.name] = at
     for at, path in enumerate(aggregate.group_by):
         getters[path.replace("\\.", ".")] = getters[path] = _key_field(at)

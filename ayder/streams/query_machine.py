@@ -64,16 +64,18 @@ class QueryMachine(QueryTally):
         ``ends`` maps each partition that has records to read to its end offset. If it is given, the watermark follows the
         partition that is furthest behind in event time. A record is then late only if it is out of order in its own partition.
         """
-        super().__init__(request, codec, reads_all=request.is_whole_topic)
+        super().__init__(request, codec, NEWEST, reads_all=request.is_whole_topic)
         self.stopped_by: str | None = None
         self.rows = JsonArrayBuilder()
         self.aggregates = JsonArrayBuilder()
         """Encoded group rows."""
         self.scanned = 0
         self._request = request
-        self._accepts = predicate(request.conditions, time_zone=None if request.window is None else request.window.time_zone)
+        self._accepts = predicate(
+            request.conditions, NEWEST, time_zone=None if request.window is None else request.window.time_zone
+        )
         fields = request.transform.left_fields
-        self._project = None if not fields else projection(fields)
+        self._project = None if not fields else projection(fields, NEWEST)
         self._max_rows = request.transform.emit_rows
         aggregate, window = request.aggregate, request.window
         self._row_limit = row_limit
@@ -81,7 +83,7 @@ class QueryMachine(QueryTally):
         self._estimates_size = _estimates_size(request, self._group_bytes)
         self._decode_batch = batch_decoder(self.decoder, paths_of(request)) if self._can_batch() else None
         self._columnar = None if self._decode_batch is None else ColumnarGroups(aggregate, window)
-        self._grouping = Grouping(aggregate, window) if request.is_grouped and self._columnar is None else None
+        self._grouping = Grouping(aggregate, window, NEWEST) if request.is_grouped and self._columnar is None else None
         self._elements = elements_of(aggregate, window, NEWEST)
         if self._grouping is not None:
             self._grouping.on_no_number = self._count_non_numeric
@@ -96,7 +98,7 @@ class QueryMachine(QueryTally):
         """Groups of closed windows."""
         self.memory_limit = SCAN_MEMORY_BYTES if request.is_whole_topic else MEMORY_BYTES
         self.unseen_in_rows = UnseenFields(fields if fields and self._max_rows else ())
-        self._time_values = None if self._time_field is None else column_getter(self._time_field)
+        self._time_values = None if self._time_field is None else column_getter(self._time_field, NEWEST)
         self._orders_by_time = any(measure.op in ("first", "last") for measure in aggregate.measures)
         self._sorter = Sorter(aggregate.limit)
 
@@ -313,10 +315,10 @@ class QueryMachine(QueryTally):
         if table is None:
             return
         aggregate, window = self._request.aggregate, self._request.window
-        names, keys = measure_names(aggregate.measures), field_names(aggregate.group_by)
+        names, keys = measure_names(aggregate.measures, NEWEST), field_names(aggregate.group_by, NEWEST)
         groups: Iterator[Group | None] = chain(self._closed, table.finish())
         if not self.groups and not keys and (window is None or window.type == "all"):
-            groups = iter([Grouping(aggregate, None).open_group((), None, None)])  # as in SQL, the count of nothing is 0
+            groups = iter([Grouping(aggregate, None, NEWEST).open_group((), None, None)])  # as in SQL, the count of nothing is 0
         if aggregate.order_by:
             yield from self._sort(groups)
             groups = self._sorter.groups()

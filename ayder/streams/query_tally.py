@@ -23,7 +23,7 @@ from ayder.streams.windowed_join import Position
 class QueryTally:
     """The base class of the query operators. It counts skipped records and values, and tracks fields that never have a value."""
 
-    def __init__(self, request: QueryRequest, codec: Codec, rules: Rules = NEWEST, *, reads_all: bool) -> None:
+    def __init__(self, request: QueryRequest, codec: Codec, rules: Rules, *, reads_all: bool) -> None:
         """Create an empty tally.
 
         ``reads_all`` is true if the query covers a whole topic. In that case, a field in the filter that no record has is
@@ -71,7 +71,7 @@ class QueryTally:
         time_ms = self._time_of(record, timestamp_ms)
         if time_ms is None:
             assert self._time_field is not None
-            self.missing_time.add_value(*self._position, self._time_field, getter(self._time_field)(record))
+            self.missing_time.add_value(*self._position, self._time_field, getter(self._time_field, NEWEST)(record))
         elif EARLY_1970.stop > time_ms >= EARLY_1970.start:
             self.in_early_1970 += 1
         return time_ms

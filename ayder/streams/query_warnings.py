@@ -21,6 +21,7 @@ from ayder.streams.machine import SourceDecoder
 from ayder.streams.omissions import Omissions, describe_value
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.query_tally import QueryTally
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import MAX_RECORDS, Condition, JoinRequest, QueryRequest
 from ayder.streams.timestamps import EARLY_1970, TimeUnit, parse_timestamp
 from ayder.streams.windowed_join import key_parts
@@ -149,7 +150,7 @@ def _about_unseen(request: QueryRequest, run: QueryTally, record: dict[str, Any]
 def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> Iterator[str]:
     for condition in comparisons_in(conditions):
         if condition.op in ("since", "before") and condition.time_unit is None and condition.field is not None:
-            time_ms = parse_timestamp(getter(condition.field)(record), None)
+            time_ms = parse_timestamp(getter(condition.field, NEWEST)(record), None, NEWEST)
             if time_ms is not None and time_ms in EARLY_1970:
                 yield (
                     f"filter: read as milliseconds, {condition.field!r} is in early 1970, at least in the first record. "
@@ -172,7 +173,7 @@ def _about_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> It
     for condition in conditions:
         if condition.field is None:
             yield from _about_filter(chain(condition.all or (), condition.any or ()), record)
-        elif condition.op != "exists" and getter(condition.field)(record) is MISSING:
+        elif condition.op != "exists" and getter(condition.field, NEWEST)(record) is MISSING:
             array = _array_above(condition.field, record)
             if array:
                 path = f"{array}.*{condition.field[len(array) :]}"
@@ -181,7 +182,7 @@ def _about_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> It
                 )
             else:
                 yield f"filter: no record matched, and the first one has no field {condition.field!r}. Its fields are {names}"
-        elif (reason := _other_type(condition, getter(condition.field)(record))) is not None:
+        elif (reason := _other_type(condition, getter(condition.field, NEWEST)(record))) is not None:
             yield f"filter: no record matched. In the first record, {condition.field!r} {reason}"
 
 
@@ -195,7 +196,7 @@ def _other_type(condition: Condition, held: Any) -> str | None:
     wanted = comparable(value) if condition.op in ("eq", "gt", "ge", "lt", "le") else None
     if wanted is None or isinstance(compared, str) is isinstance(wanted, str):
         return None
-    are_times = parse_timestamp(held, None) is not None and parse_timestamp(value, None) is not None
+    are_times = parse_timestamp(held, None, NEWEST) is not None and parse_timestamp(value, None, NEWEST) is not None
     message = f"{describe_value(held)}, but the filter value {describe_value(value)}; numbers and strings cannot be compared"
     return f"{message}; use since or before to compare times" if are_times else message
 
@@ -204,7 +205,7 @@ def _array_above(path: str, record: dict[str, Any]) -> str:
     """Return the shortest prefix of ``path`` that is an array in this record, or an empty string."""
     parts = path.split(".")
     beginnings = (".".join(parts[:count]) for count in range(1, len(parts)))
-    return next((prefix for prefix in beginnings if isinstance(getter(prefix)(record), list)), "")
+    return next((prefix for prefix in beginnings if isinstance(getter(prefix, NEWEST)(record), list)), "")
 
 
 def _about_pairs(request: JoinRequest, left: JoinSide, right: JoinSide) -> Iterator[str]:

@@ -13,7 +13,7 @@ import msgspec
 
 from ayder.schemas.decoding import ReadOptions
 from ayder.streams.expressions import segments
-from ayder.streams.rules import FIRST, NEWEST, Rules
+from ayder.streams.rules import Rules
 from ayder.streams.spec import JoinRequest, QueryRequest
 
 _PATHS: Final = frozenset({
@@ -29,8 +29,8 @@ _OPS_FOR_MISSING: Final = frozenset({"before", "exists", "missing", "since"})
 """Filter operators that test presence or a time, for which defaults are not restored either."""
 
 
-def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> ReadOptions:
-    if rules == FIRST:  # an old continuous query keeps version 1 of the query semantics, which ignores the paths
+def read_options(request: QueryRequest | JoinRequest, rules: Rules) -> ReadOptions:
+    if not rules.adapts_decoding_to_request:
         return ReadOptions(unknown_fields=False, like_first_release=True)
     names, restored, left_missing = set[str](), set[str](), set[str]()
     for path, needs_default in _paths_in(msgspec.to_builtins(request)):

@@ -17,6 +17,7 @@ from ayder.model.records import TOPIC_NAME
 from ayder.schemas.decoding import INT64_MAX, Decode
 from ayder.schemas.errors import SpecRefused, Violation
 from ayder.streams.calendar_periods import PERIODS, zone_named
+from ayder.streams.rules import NEWEST
 from ayder.streams.timestamps import TimeUnit, parse_timestamp
 from ayder.streams.typed_requests import MAX_ITEMS, first_violations, typed
 
@@ -499,7 +500,7 @@ def _value(condition: Condition, path: str) -> Iterator[Violation]:
         elif any(isinstance(each, dict | list) for each in value):
             yield Violation(f"{path}.value", "must contain only numbers, strings and booleans")
     elif op in ("since", "before"):
-        if parse_timestamp(value, condition.time_unit) is None:
+        if parse_timestamp(value, condition.time_unit, NEWEST) is None:
             yield Violation(f"{path}.value", "must be a time, such as 2026-12-01T08:00:00Z, or 2026-12-01 for midnight UTC")
     elif op == "prefix":
         if not isinstance(value, str):

@@ -23,7 +23,7 @@ import attrs
 from ayder.formats.rfc3339 import EPOCH, MILLISECOND, parse_time
 from ayder.schemas.decoding import INT64_MAX
 from ayder.streams.comparisons import comparable
-from ayder.streams.rules import FIRST, NEWEST, Rules
+from ayder.streams.rules import Rules
 
 TimeUnit = Literal["s", "ms", "us", "ns", "ymd"]
 """Unit of a numeric time. ``ymd`` means the digits YYYYMMDD, optionally followed by hours, minutes and seconds."""
@@ -44,9 +44,9 @@ _DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?
 _EXACT: Final = Context(prec=100, traps=[])
 
 
-def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
+def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules, zone: datetime.tzinfo = datetime.UTC) -> int | None:
     """Return a value as Unix milliseconds, or ``None`` if it is not a time. ``zone`` applies if the value has no zone."""
-    if unit is None and rules == FIRST:
+    if unit is None and not rules.infers_time_units:
         unit = "ms"
     if type(value) is not int:
         value = None if type(value) is bool else comparable(value)
@@ -121,7 +121,7 @@ def _time_of_digits(number: int, zone: datetime.tzinfo) -> int | None:
 
 
 def _time_in(text: str, rules: Rules, zone: datetime.tzinfo) -> int | None:
-    if rules == FIRST:
+    if not rules.parses_times_leniently:
         return None if ":60" in text else _parsed(text, zone)
     text = text.strip()
     if len(text) > _MAX_CHARACTERS:

@@ -27,7 +27,7 @@ from ayder.streams.comparisons import text_key_under
 from ayder.streams.expressions import getter
 from ayder.streams.group_keys import clear_incrementally, group_key, large_table
 from ayder.streams.measured_values import held_bytes
-from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.rules import Rules
 
 LEFT: Final = 0
 RIGHT: Final = 1
@@ -49,7 +49,7 @@ _TABLES: Final = 16
 """Keys are split over several dicts, because resizing a dict copies all its entries at once."""
 
 
-def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], JoinKey | None]:
+def join_key(paths: Sequence[str], rules: Rules) -> Callable[[Any], JoinKey | None]:
     """Return a function that extracts a record's join key, or ``None`` if a part is missing, null, an array or an object."""
     getters, key_of_text = [getter(path, rules) for path in paths], text_key_under(rules)
     if len(getters) == 1:

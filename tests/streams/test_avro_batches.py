@@ -13,6 +13,7 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.join_side import JoinSide
 from ayder.streams.machine import ERASED, Batch
 from ayder.streams.query_machine import QueryMachine
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import read_join, read_query
 
 PRICE = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
@@ -128,7 +129,7 @@ def test_joins(key, window):
     request = read_join({**sides, "on": {"left_key": key, "right_key": key}, "window": {"size_ms": 1000, **window}})
     found = []
     for codec in codecs():
-        side, events = JoinSide(request, 0, codec), []
+        side, events = JoinSide(request, 0, codec, NEWEST), []
 
         def read(batch, side=side, events=events):
             one = side.read(batch)

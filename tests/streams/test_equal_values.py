@@ -15,6 +15,7 @@ from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.expressions import predicate
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import Condition
 from tests.schemas.orders import put as register
 from tests.streams.operator_world import CODEC, World
@@ -150,14 +151,14 @@ def test_normal_forms_sort_like_their_instants():
     ],
 )
 def test_only_whole_times_are_compared_as_times(held, op, value, matches):
-    assert predicate([Condition("t", op, value)])({"t": held}) is matches
+    assert predicate([Condition("t", op, value)], NEWEST)({"t": held}) is matches
 
 
 def test_an_array_can_be_too_long_to_search_for_a_time():
     record = {"t": [*SPELLINGS * 3400, "tea"]}
-    assert predicate([Condition("t", "contains", "tea")])(record)
+    assert predicate([Condition("t", "contains", "tea")], NEWEST)(record)
     with pytest.raises(Undecodable, match="for a time"):
-        predicate([Condition("t", "contains", SPELLINGS[0])])(record)
+        predicate([Condition("t", "contains", SPELLINGS[0])], NEWEST)(record)
 
 
 def restarted_after_each(world, events):

@@ -37,6 +37,7 @@ from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
 from ayder.streams.continuous.steps import MAX_STEP_CHANGES
 from ayder.streams.json_rows import stored_text_of, text_of
+from ayder.streams.rules import NEWEST
 from ayder.streams.scheduler import SLICE_S
 from ayder.streams.state_codec import pack, unpack
 
@@ -73,7 +74,7 @@ class _ErasedKeys:
         return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
 
     def matches_value(self, value: Any) -> bool:
-        return value is not None and any(self.matches(text.encode()) for text in {text_of(value), stored_text_of(value)})
+        return value is not None and any(self.matches(text.encode()) for text in {text_of(value), stored_text_of(value, NEWEST)})
 
     def matches_any(self, values: Iterable[Any]) -> bool:
         return any(map(self.matches_value, values))

@@ -31,7 +31,7 @@ from ayder.streams.aggregates import Accumulator, Distinct, Percentile, accumula
 from ayder.streams.continuous.steps import StateLimits, StepTooLarge
 from ayder.streams.grouping import Group, Grouping
 from ayder.streams.measured_values import finite_or_none, number_of
-from ayder.streams.rules import Rules
+from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import Measure
 from ayder.streams.state_codec import pack, unpack
 
@@ -166,7 +166,7 @@ class GroupState:
     def __init__(self, grouping: Grouping, measures: Sequence[Measure], limits: StateLimits) -> None:
         self._grouping = grouping
         self._limits = limits
-        empty = [accumulator_factory(measure)() for measure in measures]
+        empty = [accumulator_factory(measure, NEWEST)() for measure in measures]
         self._spilling = [index for index, accumulator in enumerate(empty) if isinstance(accumulator, Distinct | Percentile)]
         """Indexes of the measures that keep every value."""
         self.memory_bytes = 0

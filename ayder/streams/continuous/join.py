@@ -49,7 +49,6 @@ from ayder.streams.group_keys import key_of_values
 from ayder.streams.join_side import Event, JoinSide, pair_order
 from ayder.streams.json_rows import join_key_fields, join_row, stored_text_of
 from ayder.streams.machine import Batch, never
-from ayder.streams.rules import FIFTH
 from ayder.streams.state_codec import pack, unpack
 from ayder.streams.windowed_join import LEFT, RIGHT, JoinKey, key_parts
 
@@ -133,7 +132,7 @@ class ContinuousJoin:
         """Sequence number of the newest event."""
         self._to_topic = spec.into.topic is not None
         uses_timestamps = window.left_time_field is None and window.right_time_field is None
-        self.merges_by_timestamp = rules >= FIFTH and self._to_topic and uses_timestamps
+        self.merges_by_timestamp = rules.merges_inputs_by_timestamp and self._to_topic and uses_timestamps
         self._rows = StepRows(to_topic=self._to_topic, to_table=table_of(spec) is not None)
         self._changed: dict[int, _Event] = {}
         """The events that the current step must store, by number."""
@@ -269,7 +268,7 @@ class ContinuousJoin:
     def _emit(self, event: _Event, partner: _Event | None) -> None:
         left, right = (event, partner) if event.side == LEFT else (partner, event)
         # Show the left key, so that a row does not depend on which of its records was read last.
-        shown = left if left is not None and self._rules >= FIFTH else event
+        shown = left if left is not None and self._rules.joins_independently_of_read_order else event
         parts = key_parts(shown.written_key)
         row = join_row(
             join_key_fields(parts),
@@ -298,7 +297,7 @@ class ContinuousJoin:
         for number, event in self._changed.items():
             offset = _with_key(event.offset, event.record_key)
             fields = (event.side, event.written_key, event.time_ms, offset, event.body, event.matched)
-            effects.state[number] = pack((*fields, event.partition) if self._rules >= FIFTH else fields)
+            effects.state[number] = pack((*fields, event.partition) if self._rules.joins_independently_of_read_order else fields)
         for number in self._dropped:
             effects.state[number] = None
         self._changed, self._dropped = {}, []

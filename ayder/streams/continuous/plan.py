@@ -24,7 +24,7 @@ from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, 
 from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
 from ayder.streams.expressions import segments
 from ayder.streams.read_options import paths_of, read_options
-from ayder.streams.rules import FIFTH, FIRST, FOURTH
+from ayder.streams.rules import FIRST
 from ayder.streams.spec import DEFAULT_DECODE, Source
 from ayder.streams.topic_schemas import schemaless_codec, source_codec
 from ayder.streams.versioned_codec import StopConditions
@@ -42,7 +42,7 @@ _SOURCE_SHIFT: Final = 48
 @lru_cache(_CACHED_SPECS)
 def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
     """Decode a stored specification. Raise ``SpecRefused`` if it has fields that only another release supports."""
-    return read_stream({"rules": FIRST, **_decode(text)})
+    return read_stream({"rules": FIRST.version, **_decode(text)})
 
 
 async def build_machine(
@@ -52,9 +52,11 @@ async def build_machine(
     options = read_options(spec, spec.rules)
 
     async def codec(source: Source, name: str) -> Codec:
-        if source.decode is DEFAULT_DECODE and spec.rules >= FOURTH:
+        if source.decode is DEFAULT_DECODE and spec.rules.has_decoding_fallbacks:
             return await schemaless_codec(f"{name}.decode", schemas, options)
-        stops = StopConditions(accepted_id, _needed_paths(spec, name), has_old_rules=spec.rules < FIFTH)
+        stops = StopConditions(
+            accepted_id, _needed_paths(spec, name), has_old_rules=not spec.rules.reads_records_with_their_version
+        )
         return await source_codec(source.decode, f"{name}.decode", schemas, options, source.topic, stops)
 
     if isinstance(spec, StreamQuery):

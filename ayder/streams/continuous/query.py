@@ -50,7 +50,6 @@ from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, is_framed
 from ayder.streams.omissions import UnseenFields
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
 from ayder.streams.query_tally import QueryTally
-from ayder.streams.rules import FIFTH, FIRST, FOURTH, THIRD
 
 _GROWTH_PER_CHANGE: Final = 4096
 """A step ends when the groups' memory has grown by ``max_changes`` times this many bytes."""
@@ -80,7 +79,7 @@ class ContinuousQuery(QueryTally):
         self._group_names = field_names(spec.aggregate.group_by, spec.rules)
         self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
         self._is_grouped = spec.is_grouped
-        self.takes_keys = spec.rules >= THIRD and not self._is_grouped and not self._key_getters
+        self.takes_keys = spec.rules.keeps_record_keys and not self._is_grouped and not self._key_getters
         self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=spilling_accumulator_factory)
         self._grouping.on_no_number = self._count_non_numeric
         self._limits = limits or StateLimits()
@@ -94,7 +93,7 @@ class ContinuousQuery(QueryTally):
         self._horizon_ms: int | None = None
         """The latest end of any stored window, which is the watermark at which all of them are closed."""
         self._to_topic = spec.into.topic is not None
-        self.merges_by_timestamp = spec.rules >= FIFTH and self._to_topic and not self._is_grouped
+        self.merges_by_timestamp = spec.rules.merges_inputs_by_timestamp and self._to_topic and not self._is_grouped
         self._to_table = table_of(spec) is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=self._to_table)
         """Pending rows, used only by queries without grouping."""
@@ -172,7 +171,7 @@ class ContinuousQuery(QueryTally):
         if self._project is not None:
             value = encode_or_null(self._project(record))
         elif self._is_json and not is_framed(stored):
-            value = stored if self._rules == FIRST else readable(stored)
+            value = readable(stored) if self._rules.repairs_copied_json else stored
         else:
             value = encode_or_null(record)
         parts = [get(record) for get in self._key_getters]
@@ -181,7 +180,7 @@ class ContinuousQuery(QueryTally):
             key = batch.keys[index]
         table_key = None
         if self._to_table:
-            if self._rules != FIRST and any(part is MISSING or part is None for part in parts):
+            if self._rules.distinguishes_empty_table_keys and any(part is MISSING or part is None for part in parts):
                 self.counters.without_key += 1
             else:
                 table_key = table_key_of(key, self._rules)
@@ -266,7 +265,7 @@ class ContinuousQuery(QueryTally):
             row_bytes += self._write_row(group, effects, final=True)
             self._table_keys.pop(group.number, None)
             self._state.delete(group.number, effects.state)
-            if self._has_sessions and self._rules >= FOURTH:
+            if self._has_sessions and self._rules.prevents_overlapping_sessions:
                 self._state.save_session_end(group, effects.state)
             if row_bytes > MEMORY_BYTES:
                 break
@@ -310,7 +309,8 @@ class ContinuousQuery(QueryTally):
 
     def _table_key(self, group: Group) -> bytes:
         parts = self._key_parts(group)
-        if self._rules != FIRST and _NULL in group.values:  # avoid sharing a row with the group that lacks the field
+        if self._rules.distinguishes_empty_table_keys and _NULL in group.values:
+            # Avoid sharing a row with the group that lacks the field.
             parts = [
                 f'{name}="{_NULL}"' if value == _NULL else part
                 for name, value, part in zip(self._group_names, group.values, parts, strict=True)

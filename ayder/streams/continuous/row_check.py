@@ -28,7 +28,6 @@ from ayder.schemas.value_check import SchemaCheck
 from ayder.schemas.worker import in_worker
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped
 from ayder.streams.field_names import field_names, measure_names
-from ayder.streams.rules import FIFTH
 
 _EXAMPLE_VALUES: Final[tuple[Any, ...]] = (None, "x", 1, 1.5, True)
 _NEVER_KNOWN: Final = ("$.key", "$.key_parts", "$.group", "$.left", "$.right")
@@ -70,7 +69,8 @@ class RowCheck:
 
     async def stored_form(self, spec: StreamQuery | StreamJoin, rows: list[bytes]) -> list[bytes]:
         """Convert the decimals, times and bytes in rows to Avro's JSON encoding, if the output topic has an Avro schema."""
-        schema = self._schema(spec.into.topic) if rows and spec.into.topic and spec.rules >= FIFTH else None
+        topic = spec.into.topic if spec.rules.encodes_rows_for_output_schema else None
+        schema = self._schema(topic) if rows and topic else None
         if schema is None or (schema.encoding, schema.framing) != ("json", "none"):
             return rows
         writer = registered_for(self.schemas, schema)

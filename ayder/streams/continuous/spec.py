@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from ayder.schemas.decoding import Name
 from ayder.schemas.errors import Violation
-from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.rules import NEWEST, Rules, RulesVersion
 from ayder.streams.spec import (
     MAX_DURATION_MS,
     MAX_PAGE_MS,
@@ -50,7 +50,11 @@ class StreamQuery(QueryRequest, frozen=True, forbid_unknown_fields=True, kw_only
 
     into: Into
     idle_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = DEFAULT_IDLE_MS
-    rules: Rules = NEWEST
+    rules_version: RulesVersion = field(name="rules", default=NEWEST.version)
+
+    @property
+    def rules(self) -> Rules:
+        return Rules(self.rules_version)
 
 
 class StreamJoin(JoinRequest, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -59,7 +63,11 @@ class StreamJoin(JoinRequest, frozen=True, forbid_unknown_fields=True, kw_only=T
     max_ms: Annotated[int, Meta(ge=1, le=MAX_PAGE_MS)] = 10_000
     into: Into
     idle_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = DEFAULT_IDLE_MS
-    rules: Rules = NEWEST
+    rules_version: RulesVersion = field(name="rules", default=NEWEST.version)
+
+    @property
+    def rules(self) -> Rules:
+        return Rules(self.rules_version)
 
 
 def read_stream(body: Any) -> StreamQuery | StreamJoin:

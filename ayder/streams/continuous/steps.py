@@ -17,7 +17,7 @@ import attrs
 from ayder.schemas.decoding import Codec
 from ayder.streams.continuous.watermark import InputWatermark, PartitionRead
 from ayder.streams.machine import MEMORY_BYTES, Batch
-from ayder.streams.rules import FIRST, FOURTH, THIRD, Rules
+from ayder.streams.rules import Rules
 
 MAX_STEP_CHANGES: Final = 250
 """Maximum number of rows, and of state changes, in one step, so that it does not block the event loop."""
@@ -122,9 +122,9 @@ class Counters:
         A query with older rules may later run on an older release, so it stores only the counters which that release knows.
         """
         counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
-        if rules >= FOURTH:
+        if rules.stores_all_counters:
             return (*counts, self.dropped_at_ms, self.without_number)
-        return (*counts, self.dropped_at_ms) if rules >= THIRD else counts
+        return (*counts, self.dropped_at_ms) if rules.stores_time_of_last_drop else counts
 
 
 class StepRows:
@@ -208,7 +208,7 @@ class ContinuousMachine(Protocol):
 
 def row_timestamp(event_time_ms: int, rules: Rules) -> int | None:
     """Return the timestamp of an output record with this event time, or ``None`` if it gets the time at which it is written."""
-    if rules < FOURTH:
+    if not rules.keeps_event_time_in_output:
         return None
     return min(max(event_time_ms, 0), _MAX_TIMESTAMP_MS)
 
@@ -225,7 +225,9 @@ def table_key_of(key: bytes, rules: Rules) -> bytes:
 
     A KV key cannot be empty, so an empty ``key`` becomes two quotation marks, or the word ``all`` under rules version 1.
     """
-    return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
+    if not key and rules.distinguishes_empty_table_keys:
+        key = _EMPTY_TEXT
+    return truncate_key(key)
 
 
 def truncate_key(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:

@@ -26,7 +26,7 @@ import attrs
 import msgspec
 
 from ayder.streams.event_time import Watermark
-from ayder.streams.rules import THIRD, Rules
+from ayder.streams.rules import Rules
 
 _SAMPLES_PER_TIMEOUT: Final = 32
 _SILENT_AFTER_MS: Final = 10_000
@@ -77,7 +77,7 @@ class InputWatermark(Protocol):
 
 def input_watermark(rules: Rules, sources: int, lateness_ms: int, idle_ms: int) -> InputWatermark:
     """Return a watermark that tracks each partition, or each source before version 3 of the query semantics (``rules``)."""
-    if rules < THIRD:
+    if not rules.has_partition_watermarks:
         return CombinedWatermark(sources, lateness_ms, idle_ms)
     watermark = PartitionWatermarks(lateness_ms, idle_ms)
     watermark.track((source, 0) for source in range(sources))

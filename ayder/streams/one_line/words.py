@@ -18,6 +18,7 @@ from ayder.streams.expressions import getter
 from ayder.streams.machine import ERASED, Batch
 from ayder.streams.omissions import UnseenFields
 from ayder.streams.one_line.query import NUMBER, OPERATOR, USE_SQL, Word
+from ayder.streams.rules import NEWEST
 from ayder.streams.spec import COMPARISONS
 
 _MAX_WORDS: Final = 256
@@ -38,7 +39,7 @@ class _Evidence:
         """The possible field names between the word's arithmetic operators."""
         self.unseen = UnseenFields([word.text, *self.operands])
         """``unseen.paths`` starts as the word and its operands. A name is removed once a sampled record has it as a field."""
-        self._get = None if word.condition is None else getter(word.condition["field"])
+        self._get = None if word.condition is None else getter(word.condition["field"], NEWEST)
         """Reads the field that the word is compared with. ``None`` if the word is itself used as a field."""
         self.is_value = self.has_numbers = self.has_strings = False
         """Whether the compared field has held, respectively, the word itself, a number, and any other string."""

@@ -48,6 +48,7 @@ from ayder.streams.partition_reader import PartitionReader, merge_of
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.query_warnings import join_warnings, query_warnings
 from ayder.streams.read_options import read_options
+from ayder.streams.rules import NEWEST
 from ayder.streams.scheduler import CLEANUP_S, QueryScheduler, drain, execute, node_scheduler
 from ayder.streams.spec import (
     DEFAULT_DECODE,
@@ -178,7 +179,7 @@ class OneLineQuery:
 
     def sample_options(self) -> ReadOptions:
         """Return the options for decoding a sample of records. Any unquoted word of the query may name a Protobuf field."""
-        options = read_options(self.spec())
+        options = read_options(self.spec(), NEWEST)
         names = {name for word in self.words for path in (word.text, *OPERATOR.split(word.text)) for name in path.split(".")}
         return attrs.evolve(options, names=options.names | names)
 
@@ -346,7 +347,7 @@ async def _run_query(
     schemas: SchemaRegistry, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any], text: OneLineQuery | None = None
 ) -> Response:
     row_limit = None if text is None or spec.is_grouped else text.limit
-    codec = await opened.codec(schemas, "source", read_options(spec))
+    codec = await opened.codec(schemas, "source", read_options(spec, NEWEST))
     ends = {cursor.partition: cursor.end_offset for cursor in opened.cursors if cursor.has_more and spec.is_whole_topic}
     run = QueryMachine(spec, codec, row_limit=row_limit, ends=ends)
     is_whole_topic = spec.is_whole_topic or text is not None
@@ -392,7 +393,7 @@ async def _run_join(
     as_of: dict[str, Any],
     text: OneLineQuery | None = None,
 ) -> Response:
-    options, row_limit = read_options(spec), None if text is None else text.limit
+    options, row_limit = read_options(spec, NEWEST), None if text is None else text.limit
     left, right = sides
     codecs = await left.codec(context.schemas, "left", options), await right.codec(context.schemas, "right", options)
     run = JoinMachine(spec, *codecs, row_limit=row_limit)
