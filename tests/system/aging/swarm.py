@@ -7,6 +7,7 @@ from tests.system.aging.features.housekeeping import SMALL_WINDOW, Housekeeping
 from tests.system.aging.features.idle_groups import IdleGroups
 from tests.system.aging.features.jobs import Jobs
 from tests.system.aging.features.keys import Keys
+from tests.system.aging.features.lost_files import LostLogFiles
 from tests.system.aging.features.operations import Archive, Maintenance, Members, Restarts, Restores
 from tests.system.aging.features.queries import Queries
 from tests.system.aging.features.records import Records
@@ -17,7 +18,7 @@ from tests.system.aging.features.sqs import Sqs
 from tests.system.aging.features.webhooks import Webhooks
 
 WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules)
-EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles)
+EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles, LostLogFiles)
 FEATURES = (*WORKLOADS, *EVENTS)
 
 FIXED = {

@@ -44,7 +44,6 @@ _ONLY_AFTER_DAMAGE = "acts only on damaged or missing files, which the chaos tes
 TASKS_WITHOUT_CHECKED_WORK = {
     "catch_up_space": "acts only on a disk that cannot hold two copies of the log",
     "corruption_watch": _ONLY_AFTER_DAMAGE,
-    "directory_watch": _ONLY_AFTER_DAMAGE,
     "kv_export": _ONLY_AFTER_DAMAGE,
     "cluster_id": "acts only on a node that joins a cluster that was a standalone node",
     "member_directory": "acts only on a node that missed a change of addresses",

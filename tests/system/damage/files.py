@@ -2,6 +2,7 @@
 
 import builtins
 import errno
+import io
 import os
 
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
@@ -75,6 +76,14 @@ def _zero_block(path, position, size):
         file.write(bytes(min(BLOCK_BYTES, size - position)))
 
 
+def _fail(*_):
+    raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+
+class _UnreadableFile(io.FileIO):
+    read = readall = readinto = _fail
+
+
 def _make_unreadable(path, monkeypatch):
     """Make reads of a file fail with EIO, under any name. A file that replaces it is readable.
 
@@ -83,17 +92,14 @@ def _make_unreadable(path, monkeypatch):
     damaged = os.fstat(os.open(path, os.O_RDONLY))  # left open, so that no new file gets the same inode
     real_pread, real_open = os.pread, builtins.open
 
-    def check(file):
-        if os.path.samestat(os.stat(file), damaged):
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
-
     def pread(fd, length, position):
-        check(fd)
+        if os.path.samestat(os.fstat(fd), damaged):
+            _fail()
         return real_pread(fd, length, position)
 
     def open_file(file, mode="r", *args, **options):
-        if "r" in mode:
-            check(file)
+        if "r" in mode and os.path.samestat(os.stat(file), damaged):
+            return _UnreadableFile(file)
         return real_open(file, mode, *args, **options)
 
     monkeypatch.setattr(os, "pread", pread)

@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from ayder.model.errors import CorruptLog
+from ayder.node.directory_watch import INTERVAL_S as WATCH_INTERVAL_S
 from ayder.node.restore import restore
 from ayder.node.verify import verify
 from ayder.storage.meta import MetaFile
@@ -105,6 +106,7 @@ class Trial:
         await deployment.settle()
         self.damage()
         if self.cell.damage != "deleted" or not self.cell.row.is_watched:
+            await trio.sleep(WATCH_INTERVAL_S + 1)
             return
         nodes = {name: deployment.clients[name].node for name in self.paths}
         unaware = set(self.paths)

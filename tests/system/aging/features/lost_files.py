@@ -1,0 +1,77 @@
+"""Files of the log are lost, under running and stopped nodes.
+
+The damage table (``tests/system/damage``) tries each case on one small directory. This feature tries the cases that must heal on
+directories that all the other features have shaped.
+"""
+
+from contextlib import suppress
+
+import trio
+
+from ayder.node.verify import verify
+from tests.system.aging.application import Feature
+from tests.system.aging.features.decay import EXPECTED_ERRORS, SCRUB_HOURS
+from tests.system.damage.files import damage_file, files_by_kind
+
+REPLICATED_KINDS = ("oldest_packed", "packed", "compacted", "sealed")
+DAMAGES = ("deleted", "empty", "truncated", "first_block", "last_block")
+
+
+class LostLogFiles(Feature):
+    async def configure(self, nodes):
+        nodes.settings["storage.scrub_interval_hours"] = SCRUB_HOURS
+
+    def steps(self):
+        return {self.lose_files: 1, self.lose_meta: 0.3}
+
+    async def lose_files(self):
+        """Damage one file on a standalone node, or on one or two members."""
+        nodes = self.app.nodes
+        await nodes.start()
+        incarnations = self.incarnations()
+        victims = self.random.sample(nodes.names, self.random.randint(1, 2) if nodes.is_cluster else 1)
+        with self.app.errors.expecting(EXPECTED_ERRORS):
+            if self.random.random() < 0.5:
+                await nodes.stop_all(is_orderly=True)
+            for name in victims:
+                with suppress(FileNotFoundError):  # a running node may just have removed a file
+                    self.damage_a_file(name)
+            await nodes.start()
+            await trio.sleep(SCRUB_HOURS * 3600 + 10)
+            while any(running.node.broker.known_damage.files for running in nodes.running.values()):
+                await trio.sleep(5)
+        await self.verify_and_restart()
+        assert self.incarnations() == incarnations, "a lost file cost a member its vote"
+
+    def damage_a_file(self, name):
+        nodes = self.app.nodes
+        files = files_by_kind(nodes.data_dir(name))
+        kinds = sorted(files.keys() & {"dropped", *(REPLICATED_KINDS if nodes.is_cluster else ())})
+        if not kinds:
+            return
+        kind = self.random.choice(kinds)
+        damage = self.random.choice(DAMAGES)
+        self.note("  damaging", files[kind], kind, damage, "running:", name in nodes.running)
+        damage_file(files[kind], damage, monkeypatch=None)
+
+    async def lose_meta(self):
+        """Every running node can write this file again, so it may vanish on all of them."""
+        nodes = self.app.nodes
+        await nodes.start()
+        for name in nodes.names:
+            (nodes.data_dir(name) / "log" / "meta").unlink()
+        await trio.sleep(10)
+        await self.verify_and_restart()
+        self.app.effects.add("directory_watch")
+
+    def incarnations(self):
+        return {name: running.node.broker.store.incarnation for name, running in self.app.nodes.running.items()}
+
+    async def verify_and_restart(self):
+        nodes = self.app.nodes
+        await nodes.stop_all(is_orderly=True)
+        for name in nodes.names:
+            assert not (damages := verify(str(nodes.data_dir(name))).damages), damages
+        await nodes.start()
+        self.app.leader_changed()
+        await self.app.check()
