@@ -20,6 +20,7 @@ from typing import NoReturn, Protocol, TypeVar
 
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.runtime import platform
+from ayder.storage.hanging_reads import watched
 
 Buffer = bytes | bytearray | memoryview
 _Item = TypeVar("_Item")
@@ -95,8 +96,11 @@ class Files(Protocol):
         """Return the free space, in bytes, of the file system that contains ``path``."""
 
 
+_open_paths: dict[int, str] = {}
+"""The path with which each descriptor was opened, to name the file if a read hangs."""
+
+
 class RealFiles:
-    close = staticmethod(os.close)
     fsync = staticmethod(platform.fsync)
     fdatasync = staticmethod(platform.fdatasync)
     fallocate = staticmethod(platform.fallocate)
@@ -113,17 +117,24 @@ class RealFiles:
         flags = os.O_RDWR if write else os.O_RDONLY
         if create:
             flags |= os.O_CREAT | os.O_EXCL
-        return os.open(path, flags | os.O_CLOEXEC, _FILE_MODE)
+        fd = watched(path, os.open, path, flags | os.O_CLOEXEC, _FILE_MODE)
+        _open_paths[fd] = path
+        return fd
+
+    def close(self, fd: int) -> None:
+        _open_paths.pop(fd, None)
+        os.close(fd)
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
         """Read ``length`` bytes, using several system calls if the range exceeds the limit of one."""
-        data = os.pread(fd, min(length, _MAX_READ), position)
+        path = _open_paths.get(fd, "")
+        data = watched(path, os.pread, fd, min(length, _MAX_READ), position)
         if len(data) == length or not data:
             return data
         parts = [data]
         got = len(data)
         while got < length:
-            data = os.pread(fd, min(length - got, _MAX_READ), position + got)
+            data = watched(path, os.pread, fd, min(length - got, _MAX_READ), position + got)
             if not data:
                 break
             parts.append(data)
