@@ -298,9 +298,10 @@ MOVED_NAMES: Final = {
     ("ayder.storage.checkpoints", "ayder.storage.snapshots.checkpoints"): "mark_of_keys=read_keys_mark",
     ("ayder.storage.checksums", "ayder.storage.checksums"): "checksum_holds=checksum_matches",
     ("ayder.storage.damage", "ayder.storage.damage"): (
-        "cut_back=truncate_to_valid_prefix forget_lost=remove_lost_files keeps_lost=has_lost_files leave_mark=mark_corrupt "
+        "cut_back=truncate_to_valid_prefix leave_mark=mark_corrupt "
         "leave_useless=mark_unusable marked=is_marked_corrupt useless=is_marked_unusable"
     ),
+    ("ayder.storage.damage", "ayder.storage.set_aside"): "forget_lost=remove_lost_files keeps_lost=has_lost_files",
     ("ayder.storage.doubt", "ayder.storage.segments.rewrite_unsynced"): (
         "write_again=rewrite_in_place write_tail_again=rewrite_unsynced_tail"
     ),

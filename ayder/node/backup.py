@@ -113,7 +113,8 @@ class Backups:
         """Return the snapshot's index and size, and its KV export's index. Raises ``CorruptLog`` if either file is damaged."""
         kv_index = await self._kv_flusher.export_changes(self._cleaner.sealer.collectable_index)
         target = self._state.applied_index
-        await self._while_committing(partial(self._cleaner.sealer.seal_until, target))
+        # Entries that this member cannot commit may have been acknowledged by a leader, so a backup must not leave them out.
+        await self._while_committing(partial(self._cleaner.sealer.seal_until, target, needs_majority=True))
         try:
             index, size = await trio.to_thread.run_sync(snapshots.measure)
         except LookupError as missing:

@@ -3,7 +3,7 @@
 A member normally keeps its old files until their replacement is complete, which a disk that is over half full does not allow. It
 then deletes, in this order and only as far as necessary:
 
-1. The files that it set aside when it lost data: ``log/*.lost``, oldest first, and ``kv.aside``.
+1. The files that it set aside when it lost data: ``log/*.lost``, oldest first, its checkpoints and ``kv.aside``.
 2. Its log. The node then starts again with an empty one, and does not vote until it is repaired (``raft/repair.py``).
 
 Those files may hold the last good copy of a record, so two conditions apply:
@@ -36,6 +36,7 @@ from ayder.raft.driver import Driver
 from ayder.raft.membership import Membership
 from ayder.raft.messages import InstallSnapshot
 from ayder.raft.peers.network import PeerStatus
+from ayder.storage import set_aside
 from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import MemberLogStore
 from ayder.storage.meta import LOST_SUFFIX
@@ -101,7 +102,8 @@ class CatchUpSpace:
 
     # -- in worker threads ------------------------------------------------------------------------------------------
     def _set_aside(self) -> list[Path]:
-        return [*sorted(self._directory.glob(f"log/*{LOST_SUFFIX}")), *self._directory.glob("kv.aside*")]
+        checkpoints = self._directory.glob(f"checkpoints/*{LOST_SUFFIX}")
+        return [*sorted(self._directory.glob(f"log/*{LOST_SUFFIX}")), *checkpoints, *self._directory.glob("kv.aside*")]
 
     def _old_bytes(self) -> int:
         """Return the size of the files that a snapshot replaces or makes unnecessary."""
@@ -114,6 +116,7 @@ class CatchUpSpace:
 
     def _delete_set_aside(self, wanted_bytes: int) -> int:
         """Delete set-aside files until ``wanted_bytes`` are freed or none is left, and return the number of bytes freed."""
+        set_aside.make_final(REAL_FILES, str(self._directory / "log"))
         freed = 0
         for path in self._set_aside():
             if freed >= wanted_bytes:

@@ -30,7 +30,7 @@ import attrs
 from ayder.model.entries import LogIndex, Term
 from ayder.storage.checkpoint_files import checkpoint_directory, newest_valid_index
 from ayder.storage.files import open_file, pread_readable
-from ayder.storage.meta import DroppedSegments
+from ayder.storage.meta import DroppedSegments, MetaState
 from ayder.storage.segments import footer
 from ayder.storage.segments.footer import COMPACTED, NO_INDEX, TRAILER_BYTES, Trailer
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
@@ -81,12 +81,14 @@ class _File:
         return described is not None and bool(described.flags & COMPACTED)
 
 
-def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSegments, cluster_id: str) -> Inventory:
+def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSegments, meta: MetaState) -> Inventory:
     """Examine the segments ``ids``, which are those on disk. Raises ``OSError``, or ``CorruptLog`` for a newer format."""
-    found = _examine_all(reader, ids, dropped)
+    # The open segment may end with a client's bytes that look like a trailer. It is the newest file, unless it is lost.
+    open_id = ids[-1] if ids and 0 < meta.watermark.segment_id <= ids[-1] else None
+    found = _examine_all(reader, ids, dropped, open_id)
     stored = {file.segment_id for file in found if file.trailer is not None}
-    if len(stored) < len(found) - 1:
-        _derive_trailers(reader, found, cluster_id)
+    if any(file.trailer is None for file in found[:-1]):
+        _derive_trailers(reader, found, meta.cluster_id)
 
     inventory = Inventory([file.segment_id for file in found if file.trailer is not None or not file.gap_start])
     for file in found:
@@ -102,13 +104,13 @@ def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSe
     return inventory
 
 
-def _examine_all(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSegments) -> list[_File]:
+def _examine_all(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSegments, open_id: int | None) -> list[_File]:
     found = []
     previous = 0
     for segment_id in ids:
         if not dropped.covers(previous + 1, segment_id - 1):
             found.append(_gap(previous + 1, segment_id - 1, dropped))
-        found.append(_examine(reader, segment_id, is_newest=segment_id == ids[-1]))
+        found.append(_examine(reader, segment_id, is_open=segment_id == open_id))
         previous = segment_id
     return found
 
@@ -121,19 +123,19 @@ def _gap(first: int, last: int, dropped: DroppedSegments) -> _File:
     return _File(missing[-1], damage=damage, gap_start=first)
 
 
-def _examine(reader: SegmentReader, segment_id: int, *, is_newest: bool) -> _File:
+def _examine(reader: SegmentReader, segment_id: int, *, is_open: bool) -> _File:
     files = reader.files
     path = f"{reader.directory}/{segment_name(segment_id)}"
     file = _File(segment_id)
     try:
         with open_file(files, path, write=False) as fd:
             file.size = files.size(fd)
-            if not is_newest:  # which is never sealed
+            if not is_open:
                 file.trailer = Trailer.decode(pread_readable(files, fd, TRAILER_BYTES, max(0, file.size - TRAILER_BYTES)))
             if file.trailer is not None:
                 return file
             file.header = SegmentHeader.decode(pread_readable(files, fd, SEGMENT_HEADER_BYTES, 0))
-        if not is_newest:
+        if not is_open:
             file.trailer = footer.corrected_trailer(files, path)
     except OSError as error:
         if error.errno != errno.EIO:

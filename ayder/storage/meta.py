@@ -40,7 +40,7 @@ CORRUPTION_MARKER = "rot"
 UNUSABLE_MARKER = "useless"
 """Marker file created when the node has lost state and cannot rebuild it from its log. The next start empties the log."""
 LOST_SUFFIX = ".lost"
-"""Suffix of the segments moved aside when a damaged log was truncated. They are kept until the node is repaired."""
+"""Suffix of the files moved aside when a damaged log was truncated. They are kept until the node is repaired."""
 FORMAT_VERSION = 1
 
 _META_MAGIC = int.from_bytes(b"AYMT", "little")
@@ -94,8 +94,7 @@ class MetaFile(SlotFile[MetaState]):
     slot_bytes = _SLOT_BYTES
     slot_step = _SLOT_STEP
     lost_message = (
-        "both copies of the node's identity and synced watermark are corrupt, so it is unknown which writes were "
-        "acknowledged. Leave the directory unchanged and restore a backup, or rejoin the cluster under a new node ID"
+        "both copies of the node's identity and synced watermark are corrupt, so it is unknown which writes were acknowledged"
     )
 
     @classmethod

@@ -8,13 +8,16 @@ that held its term and vote. See guarantees S-1 and R-16, and ADR 0019.
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import attrs
 
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.storage import damage
+from ayder.storage import damage, set_aside
+from ayder.storage.checkpoint_files import checkpoint_directory
 from ayder.storage.files import NO_SPACE, Poison
 from ayder.storage.interface import StorageFull
-from ayder.storage.meta import META_FILE, DroppedSegments, MetaFile, MetaState
+from ayder.storage.meta import CORRUPTION_MARKER, META_FILE, UNUSABLE_MARKER, DroppedSegments, MetaFile, MetaState
 from ayder.storage.recovery import Listing, Recovered, recover_log
 from ayder.storage.segments.sealed import SegmentReader
 
@@ -26,6 +29,14 @@ class Opened:
     meta: MetaFile
     dropped: DroppedSegments
     log: Recovered
+    loss: str
+    """What a damaged member has lost and what the operator can do about it, or an empty string."""
+
+
+def loss_reasons(store: object) -> list[str]:
+    """Return what a damaged member's log store has lost and what to do about it, if the store keeps track of that."""
+    loss = getattr(store, "loss", "")
+    return [loss] if loss else []
 
 
 def open_directory(
@@ -37,60 +48,98 @@ def open_directory(
     if ``is_member`` is true. If ``start_over`` is true, the existing log is moved aside and replaced by an empty one. Raises
     ``CorruptLog``, ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
     """
+    files, directory = reader.files, reader.directory
+    with ExitStack() as on_failure:
+        try:
+            meta, losses = _open_meta(reader, poison, files.listdir(directory), identity, is_member=is_member)
+            on_failure.callback(meta.close)
+            if is_member or start_over:
+                set_aside.undo(files, directory, meta)
+                dropped, log = _recover_member(reader, meta, identity.incarnation, losses, start_over=start_over)
+            else:
+                dropped, log = _recover(reader, meta)
+        except LostBytes as lost:
+            raise LostBytes(
+                f"{lost}. Nothing was changed. Put the file back if you have it. Otherwise start from a restored backup, or "
+                f"{damage.salvage_advice(directory)}"
+            ) from lost
+
+        if losses:
+            set_aside.save_reason(files, directory, ". ".join(losses))
+        elif is_member and not meta.state.damaged:  # any that remain have been replaced by the operator's files
+            set_aside.remove_lost_files(files, directory)
+        reason = ". ".join(losses) or set_aside.load_reason(files, directory)
+        on_failure.pop_all()
+
+    loss = _with_member_advice(reason, directory) if reason else ""
+    if losses:
+        log.report.warnings.insert(0, loss)
+    return Opened(meta, dropped, log, loss)
+
+
+def _with_member_advice(reason: str, directory: str) -> str:
+    return (
+        f"{reason}. Files that cannot be used are kept as *.lost until this node is repaired from the other nodes. If they "
+        f"cannot elect a leader, stop this node, and either put the lost files back or {damage.salvage_advice(directory)}"
+    )
+
+
+def _recover(reader: SegmentReader, meta: MetaFile) -> tuple[DroppedSegments, Recovered]:
     names = reader.files.listdir(reader.directory)
-    meta, warnings = _open_meta(reader, poison, names, identity, is_member=is_member)
-    try:
-        if start_over:
-            dropped, log = _start_over(reader, meta, identity.incarnation)
-        elif is_member:
-            dropped, log = _recover_member(reader, names, meta, identity.incarnation, warnings)
-        else:
-            dropped = DroppedSegments.load_or_empty(reader.files, reader.directory, names)
-            log = recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
-    except BaseException:
-        meta.close()
-        raise
-    log.report.warnings[:0] = warnings
-    return Opened(meta, dropped, log)
+    dropped = DroppedSegments.load_or_empty(reader.files, reader.directory, names)
+    return dropped, recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
 
 
 def _recover_member(
-    reader: SegmentReader, names: list[str], meta: MetaFile, incarnation: int, warnings: list[str]
+    reader: SegmentReader, meta: MetaFile, incarnation: int, losses: list[str], *, start_over: bool
 ) -> tuple[DroppedSegments, Recovered]:
     """Recover a member's whole log, or else its longest valid prefix, or else start an empty log.
 
-    If data is lost, the node's incarnation number is raised, so that its peers repair it, and ``warnings`` gets the reason.
+    If data is lost, the node's incarnation number is raised, so that its peers repair it, and ``losses`` gets the reason.
     """
     files, directory = reader.files, reader.directory
-    is_marked_corrupt = damage.is_marked_corrupt(names)
-    if damage.is_marked_unusable(names):
-        warnings.append(
-            f"{directory}: state that the log depends on is lost, so the log starts empty and is repaired from the other nodes"
-        )
-        return _start_over(reader, meta, incarnation)
-    try:
-        dropped = DroppedSegments.load_or_empty(files, directory, names)
-        if is_marked_corrupt:
-            raise LostBytes(f"{directory}: corruption was detected before the last shutdown")
-        return dropped, recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
-    except LostBytes as lost:
-        warnings.append(f"{lost}. The log is truncated at that point and repaired from the other nodes")
-    try:
-        dropped = DroppedSegments.load_or_empty(files, directory, names)
-        ids = Listing.of(names, dropped).segments
-        if damage.truncate_to_valid_prefix(reader, ids, dropped, meta, incarnation, thorough=is_marked_corrupt):
-            return dropped, recover_log(reader, Listing.of(files.listdir(directory), dropped), dropped, meta.state)
-    except LostBytes as lost:
-        warnings.append(str(lost))
-    warnings.append(f"{directory}: no part of the log is usable, so it starts empty")
-    return _start_over(reader, meta, incarnation)
+    if start_over:
+        cause = f"{checkpoint_directory(directory)} has no valid checkpoint and KV export from which the log can be replayed"
+        earlier = set_aside.load_reason(files, directory)  # the loss that made them useless, if any
+        losses += [earlier, cause] if earlier and cause not in earlier else [cause]
+    elif damage.is_marked_unusable(files.listdir(directory)):
+        cause = damage.marker_text(files, directory, UNUSABLE_MARKER).rstrip(". ")
+        losses.append(f"{directory}: state that the log depends on is lost ({cause})")
+    elif (recovered := _recover_prefix(reader, meta, incarnation, losses)) is not None:
+        return recovered
+
+    losses.append("No part of the log is usable, so it starts empty")
+    damage.start_over(files, directory, meta, incarnation)
+    return _recover(reader, meta)
 
 
-def _start_over(reader: SegmentReader, meta: MetaFile, incarnation: int) -> tuple[DroppedSegments, Recovered]:
+def _recover_prefix(
+    reader: SegmentReader, meta: MetaFile, incarnation: int, losses: list[str]
+) -> tuple[DroppedSegments, Recovered] | None:
+    """Recover as much of the log as is valid. Return ``None``, with the segments unchanged, if nothing is."""
     files, directory = reader.files, reader.directory
-    damage.start_over(files, directory, files.listdir(directory), meta, incarnation)
-    dropped = DroppedSegments(files, directory, [])
-    return dropped, recover_log(reader, Listing(), dropped, meta.state)
+    suspect = damage.first_suspect(files, directory)
+    if suspect is None:
+        try:
+            return _recover(reader, meta)
+        except LostBytes as lost:
+            losses.append(str(lost))
+    else:
+        finding = damage.marker_text(files, directory, CORRUPTION_MARKER)
+        losses.append(f"{directory}: corruption was detected before the last shutdown ({finding})")
+
+    # The valid frames of unsealed segments may depend on lost ones, or their copy may not fit on the disk.
+    for sealed_only in (False, True):
+        try:
+            if damage.truncate_to_valid_prefix(reader, meta, incarnation, verify_from=suspect, sealed_only=sealed_only):
+                dropped, log = _recover(reader, meta)
+                losses.append(f"The log is truncated after entry {log.last_index}")
+                return dropped, log
+        except (LostBytes, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in NO_SPACE:
+                raise
+            set_aside.undo(files, directory, meta)
+    return None
 
 
 def _open_meta(
@@ -104,13 +153,12 @@ def _open_meta(
             return _require_own_identity(MetaFile.open(files, directory, poison), directory, identity, is_member=is_member), []
         if Listing.of(names, DroppedSegments(files, directory, [])).segments:
             raise LostBytes(
-                f"{directory}/{META_FILE} is missing although segments exist, so it is unknown which writes were "
-                "acknowledged. Leave the directory unchanged and restore a backup"
+                f"{directory}/{META_FILE} is missing although segments exist, so it is unknown which writes were acknowledged"
             )
     except LostBytes as lost:
         if not is_member:
             raise
-        warnings.append(f"{lost}. This node keeps the valid part of its log and is repaired from the other nodes")
+        warnings.append(str(lost))
     try:
         return MetaFile.create(files, directory, poison, identity), warnings
     except OSError as error:

@@ -44,10 +44,8 @@ from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, 
 _READ_BYTES = 1 << 20
 _UNKNOWN_TERM = -1
 _OTHER_LOG_FILES = frozenset((META_FILE, DROPPED_FILE, RESERVE_FILE, CORRUPTION_MARKER, UNUSABLE_MARKER))
-_ADVICE = (
-    "Nothing was changed. Synced data has been lost, so the log is not truncated automatically. Leave this directory "
-    "unchanged, and start from a restored backup or from another copy whose data loss you accept"
-)
+_MAX_PROLOGUE_BYTES = 512
+"""An upper bound for the size of a new segment's header and first frame."""
 
 
 @attrs.define
@@ -165,7 +163,7 @@ class _Recovery:
         """
 
     def run(self, listing: Listing) -> Recovered:
-        inventory = take_inventory(self._reader, listing.segments, self._dropped, self._meta.cluster_id)
+        inventory = take_inventory(self._reader, listing.segments, self._dropped, self._meta)
         self._log.damage.update(inventory.damage)
         ids = inventory.ids
         newest = ids[-1] if ids else 0
@@ -188,11 +186,13 @@ class _Recovery:
         if newest < self._watermark.segment_id:
             raise self._lost(self._watermark.segment_id, "the newest segment is missing")
         if not self._log.unsealed and (self._watermark.segment_id or self._log.sealed):
-            raise self._lost(newest, "the open segment is missing")
+            raise self._lost(max(inventory.sealed, default=0) + 1, "the open segment is missing")
         if self._missing_from:
             raise self._lost(
                 newest, f"the entries from {self._missing_from} onwards were replaced, but their replacements are missing"
             )
+        if newest and self._meta.damaged and not self._watermark.segment_id:
+            self._check_clean_end(newest)
         self._finish(leftovers)
         self._log.report.warnings += [
             f"{self._directory}/{name} is not part of the log and was ignored" for name in listing.unknown_files
@@ -222,11 +222,20 @@ class _Recovery:
 
     def _lost(self, segment_id: int, what: str) -> LostBytes:
         mark = self._watermark
-        return LostBytes(
-            f"{self._directory}/{segment_name(segment_id)}: {what}. The log was synced up to at least entry "
-            f"{mark.index} (segment {mark.segment_id}, byte {mark.position}), but entries after {self._log.last_index} "
-            f"cannot be read. {_ADVICE}"
-        )
+        loss = f"Entries after {self._log.last_index} cannot be read"
+        if mark.segment_id:
+            loss = (
+                f"The log was synced up to at least entry {mark.index} (segment {mark.segment_id}, byte {mark.position}), "
+                f"but entries after {self._log.last_index} cannot be read"
+            )
+        return LostBytes(f"{self._directory}/{segment_name(segment_id)}: {what}. {loss}")
+
+    def _check_clean_end(self, newest: int) -> None:
+        """Raise ``LostBytes`` if the newest segment has invalid bytes. Without a watermark, they need not be a torn tail."""
+        tails = {segment.segment_id: segment.tail for segment in self._log.unsealed}
+        with open_file(self._files, f"{self._directory}/{segment_name(newest)}", write=False) as fd:
+            if self._torn_bytes(fd, tails.get(newest, _MAX_PROLOGUE_BYTES)):
+                raise self._lost(newest, "a frame fails its checksum")
 
     def _check_no_gap(self, previous: int, segment_id: int, inventory: Inventory) -> None:
         if segment_id not in inventory.missing and not self._dropped.covers(previous + 1, segment_id - 1):

@@ -36,6 +36,7 @@ from ayder.storage.segments.footer import Trailer, read_trailer
 from ayder.storage.segments.lookup import View, Views
 from ayder.storage.segments.record_copy import RecordCopy
 from ayder.storage.segments.retained import count_retained
+from ayder.storage.segments.salvage import Survey
 from ayder.storage.segments.sealed import MISSING, SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed, verify_view
 
@@ -195,13 +196,13 @@ class SegmentChanges:
             self._require_space(files, first, needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1))
             return self._replace(group, write, needed)
 
-    def survey(self, segment_id: int, log_starts: Mapping[int, int]) -> salvage.Survey:
+    def survey(self, segment_id: int, log_starts: Mapping[int, int]) -> Survey:
         """Find the retained records of a sealed segment that cannot be read. Raises ``LookupError`` or ``CorruptLog``."""
         with self._sources_lock:
             self._poison.check()
             return self._survey(segment_id, log_starts)
 
-    def _survey(self, segment_id: int, log_starts: Mapping[int, int]) -> salvage.Survey:
+    def _survey(self, segment_id: int, log_starts: Mapping[int, int]) -> Survey:
         view = self._views.current
         return salvage.survey(view.sealed_segment(segment_id), {} if segment_id in view.copied else log_starts, view)
 
@@ -217,8 +218,7 @@ class SegmentChanges:
         with self._sources_lock:
             self._poison.check()
             survey = self._survey(segment_id, log_starts)
-            if is_erasure and survey.lost:
-                self._require_not_put_back(survey.segment)
+            if is_erasure and self._may_discard_unindexed(survey, mask):
                 survey = survey.with_estimated_entries()
             survey = survey.with_copies(copies)
             segment, files, packing = survey.segment, self._reserve.for_copies, self.packing
@@ -238,11 +238,18 @@ class SegmentChanges:
             self._replace([segment], write, survey.size_bytes, has_holes=bool(survey.lost))
             return survey.lost
 
-    def _require_not_put_back(self, segment: SealedSegment) -> None:
-        """Raise ``DamagedSegment`` if a file that was lost at start-up is back. Only a restart reads its trailer."""
-        with suppress(OSError):
-            if segment.is_derived and read_trailer(self._files, f"{self._directory}/{segment.name}")[0] is not None:
-                raise DamagedSegment(segment.name, f"{segment.name} was put back; restart the node to use it")
+    def _may_discard_unindexed(self, survey: Survey, mask: Mask) -> bool:
+        """Return whether an erasure must, and safely can, destroy the bytes that a damaged index no longer locates."""
+        segment = survey.segment
+        may_hold_erased_keys = mask.deleted and not segment.trailer.compacted
+        if not may_hold_erased_keys and not any(mask.covers(lost.uid, lost.first) for lost in survey.lost):
+            return False
+        try:
+            trailer, _ = read_trailer(self._files, f"{self._directory}/{segment.name}")
+        except OSError:
+            return False  # the whole file may become readable again
+        was_put_back = segment.is_derived and trailer is not None  # only a restart makes use of it
+        return not was_put_back
 
     def _require_space(self, files: Files, segment: SealedSegment, needed: int) -> None:
         """Check for space in advance. If a copy failed halfway, other programs could take what it had drawn from the reserve."""

@@ -83,13 +83,15 @@ def test_a_member_restarts_empty_and_marked_as_damaged(tmp_path: Path) -> None:
     files = RecordingFiles()
     store = collected(files, 7)
     last = store.last_index
-    with pytest.raises(LostBytes, match="Start this node again"):
-        open_kv(CONFIG, str(tmp_path / "kv"), store, rotten_export(tmp_path))
-    assert store.last_index == last and not store.damaged, "not while it runs"
     store.close()
     for incarnation in (8, 9):
+        store = open_log(files, incarnation)  # the second time, it checks whether the export was put back
+        with pytest.raises(LostBytes, match="Start this node again"):
+            open_kv(CONFIG, str(tmp_path / "kv"), store, rotten_export(tmp_path))
+        assert store.last_index == last and not store.damaged, "not while it runs"
+        store.close()
         store = open_log(files, incarnation)
-        assert store.damaged and store.incarnation == 8 and (store.first_index, store.last_index) == (1, 0)
+        assert store.damaged and store.incarnation == incarnation and (store.first_index, store.last_index) == (1, 0)
         keys = open_kv(CONFIG, str(tmp_path / "kv"), store, rotten_export(tmp_path))
         assert keys.keys == 0 and keys.applied_index == 0
         keys.backend.close()
@@ -102,7 +104,7 @@ def test_a_member_restarts_empty_and_marked_as_damaged(tmp_path: Path) -> None:
 
 
 def test_a_power_failure_while_the_log_is_being_reset(tmp_path: Path) -> None:
-    """Until the marker is removed, the log is either unchanged or empty. The next start finds it empty and damaged."""
+    """The log is either unchanged, or empty and damaged. In both cases, a later start can return to the whole log."""
     files = RecordingFiles()
     store = collected(files, 7)
     last = store.last_index
@@ -112,17 +114,17 @@ def test_a_power_failure_while_the_log_is_being_reset(tmp_path: Path) -> None:
     store = open_log(files, 8)
     assert store.start_over_next("the keys are lost")
     store.close()
-    told = len(files.operations)
     open_log(files, 9).close()
     found = {True: 0, False: 0}
-    for done, image in crash_images(start, files.operations, random.Random(1), 10**9, targeted=True):
+    for _, image in crash_images(start, files.operations, random.Random(1), 10**9, targeted=True):
+        is_marked = any(name.endswith("useless") for name in image.names)
         again = open_log(image, 10)
         found[again.damaged] += 1
         assert (again.last_index, again.damaged) in ((0, True), (last, False))
-        assert again.damaged or done <= told
+        assert again.damaged == is_marked
         again.close()
         once_more = open_log(image, 11)
-        assert (once_more.last_index, once_more.damaged) == (again.last_index, again.damaged)
+        assert (once_more.last_index, once_more.damaged) == (last, False)
         once_more.close()
     assert min(found.values()) > 10, found
 

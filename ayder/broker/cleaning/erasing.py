@@ -75,7 +75,8 @@ class SegmentEraser:
             if not await self._cover(end):
                 return False
             await self._wait_for_followers(end)
-            return await self._rewrite_segments(store, mask, until)
+            # A damaged member keeps the files that it has set aside until it is repaired.
+            return await self._rewrite_segments(store, mask, until) and not store.damaged
         except (CorruptLog, StorageFull) as error:
             _log_retry(error)
             return False

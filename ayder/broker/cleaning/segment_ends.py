@@ -39,6 +39,10 @@ class SegmentEnds:
         self.is_recent = True
         """Whether the current segment is one of the two newest. Records from older ones are not worth caching."""
 
+    @property
+    def applied_index(self) -> LogIndex:
+        return self._state.applied_index
+
     async def wait(self) -> None:
         """Wait until a segment has ended since the previous call."""
         await self._added.wait()

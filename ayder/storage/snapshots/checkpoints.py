@@ -35,6 +35,7 @@ from ayder.storage.files import (
     replace_file,
 )
 from ayder.storage.interface import Scrub, StorageFull
+from ayder.storage.meta import LOST_SUFFIX
 
 __all__ = [
     "FORMAT_VERSION", "KEPT", "FileCheckpointStore", "MemoryCheckpointStore", "checkpoint_name", "read_checkpoint",
@@ -137,9 +138,10 @@ class FileCheckpointStore:
             raise CorruptLog(f"{path} fails its checksum")
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
+        """Set the checkpoints after ``index`` aside until the log is repaired (``storage/set_aside.py``)."""
         beyond = [at for at in self._indexes() if at > index]
         for at in beyond:
-            self._files.unlink(self._path(at))
+            self._files.rename(self._path(at), self._path(at) + LOST_SUFFIX)
         if beyond:
             self._files.fsync_dir(self._directory)
         return beyond

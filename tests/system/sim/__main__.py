@@ -27,8 +27,8 @@ from tests.system.sim.world import Failure, Outcome, run_decaying, run_seed
 CHUNK = 5
 
 
-def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = run_seed) -> int:
-    """Run consecutive seeds from ``first`` for ``minutes`` (at least one seed), and return the number of failures."""
+def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = run_seed, seeds: int = 0) -> int:
+    """Run consecutive seeds from ``first`` for ``minutes``, or ``seeds`` of them if given. Return the number of failures."""
     began, spent, seed, failures = time.perf_counter(), time.process_time(), first, 0
     totals: collections.Counter[str] = collections.Counter()
     while True:
@@ -41,7 +41,7 @@ def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = 
             if keep:
                 print(f"kept as {corpus.save(keep, shrink(Script.of_seed(seed)))}", flush=True)
         seed += 1
-        if time.perf_counter() - began >= 60 * minutes:
+        if seed - first == seeds or (not seeds and time.perf_counter() - began >= 60 * minutes):
             break
     hours, rate = totals["simulated_ms"] / 3_600_000, (seed - first) / (time.process_time() - spent)
     print(f"{seed - first} seeds from {first}, {failures} failed, {rate:.1f} a second of a core, {hours:.3f} simulated hours")
@@ -103,6 +103,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.system.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000_000, help="the first seed (default: random)")
     parser.add_argument("--minutes", type=float, default=1.0)
+    parser.add_argument("--seeds", type=int, default=0, help="run this many seeds, instead of for --minutes")
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--keep", default="", help="shrink a failing seed and save it under this name")
     either.add_argument("--founding", action="store_true", help="inject faults during and right after cluster bootstrap")
@@ -116,7 +117,7 @@ def main() -> int:
     if options.mutants:
         return run_mutation_tests(options.mutant_seconds, options.keep)
     run = bootstrap_scenario.run if options.founding else run_decaying if options.decay else run_seed
-    return soak(options.seed, options.minutes, options.keep, run)
+    return soak(options.seed, options.minutes, options.keep, run, options.seeds)
 
 
 if __name__ == "__main__":

@@ -347,6 +347,11 @@ class AofDisk:
         if self._writing is None:
             self._alive(self.index.idle)
 
+    def move_entries(self, move: Callable[[], int | None]) -> int | None:
+        """Run a store call that changes the placements of unapplied entries."""
+        self._placements.clear()
+        return self._alive(move)
+
     def seal(self, end: SegmentEnd, state: bytes | None, kill_after: int) -> bool:
         """Seal a fully applied segment, as the log cleaner does. Return ``False`` if the disk is full; may raise ``Crash``."""
         self.switch.countdown = kill_after

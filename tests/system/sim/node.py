@@ -87,6 +87,15 @@ class SimDriver:
     def connect(self, network: Any, **_keywords: Any) -> None:
         self.network = network
 
+    async def move_unapplied(self, move: Callable[[int], int | None], moved: Callable[[int], None]) -> None:
+        disk = cast(AofDisk, self.node.disk)
+        async with self.applying:
+            while self.consensus.in_flight is not None:
+                await SimulatedTrio.sleep(0.001)
+            segment_id = disk.move_entries(lambda: move(self.node.state.applied_index))
+            if segment_id is not None:
+                moved(segment_id)
+
     def became_ready(self) -> None:
         self.ready = True
         self._caught_up.set()
