@@ -18,7 +18,8 @@ A sealed segment                           It is repaired like any damaged segme
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from functools import partial
 from typing import Protocol, runtime_checkable
 
 import trio
@@ -54,8 +55,6 @@ class DirectoryWatch:
         self._directory = config.storage.data_dir
         self._driver = driver
         self._store = store if isinstance(store, _ChecksFiles) else None
-        self._lock_path = f"{self._directory}/{LOCK_FILE}"
-        self._original_lock: os.stat_result | None = None
         self._token_path = token_path(config)
         self._uses_token_file = any(token.name == GENERATED_TOKEN_NAME for token in config.auth.tokens)
         self._lacks_token_file = False
@@ -76,44 +75,58 @@ class DirectoryWatch:
 
         Each check has its own task, so that one that waits for the disk does not delay the others.
         """
-        self._original_lock = await trio.to_thread.run_sync(os.stat, self._lock_path)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_repeat, self._driver.between_writes, self._check_written_files)
-            nursery.start_soon(_repeat, trio.to_thread.run_sync, self._check_other_files)
+            nursery.start_soon(watch_directory, self._directory, self._check_other_files)
+            nursery.start_soon(self._watch_written_files)
             while True:
                 await trio.sleep_until(next_wake(trio.current_time(), _HANG_INTERVAL_S))
                 report_hangs()
 
-    def _check_written_files(self) -> None:
+    async def _watch_written_files(self) -> None:
+        lock = await trio.to_thread.run_sync(_LockFile, self._directory)
+        while True:
+            await self._driver.between_writes(partial(self._check_written_files, lock))
+            await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
+
+    def _check_written_files(self, lock: _LockFile) -> None:
         """Check the files that belong to the writer thread, on that thread."""
-        if self._is_directory_gone():
-            return  # the other task stops the node, and nothing may be written into a new directory
+        if lock.is_gone():
+            return  # ``watch_directory`` stops the node, and nothing may be written into a new directory
         if self._store is not None:
             self._store.check_open_files()
         if self._driver.start_file is not None:
             self._driver.start_file.rewrite_if_lost()
 
     def _check_other_files(self) -> None:
-        if self._is_directory_gone():
-            raise DirectoryGone(
-                f"{self._directory} was removed or replaced while the node was running, or its {LOCK_FILE} file was. "
-                "If the other files are still there, start the node again"
-            )
         self._lacks_token_file = self._uses_token_file and not os.path.exists(self._token_path)
         if self._store is not None:
             self._store.check_sealed_files()
 
-    def _is_directory_gone(self) -> bool:
-        assert self._original_lock is not None
+
+async def watch_directory(directory: str, check_files: Callable[[], None] = lambda: None) -> None:
+    """Call ``check_files`` periodically in a worker thread. Raises ``DirectoryGone`` if the directory is removed or replaced."""
+    lock = await trio.to_thread.run_sync(_LockFile, directory)
+    while True:
+        await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
+        if await trio.to_thread.run_sync(lock.is_gone):
+            raise DirectoryGone(
+                f"{directory} was removed or replaced while the node was running, or its {LOCK_FILE} file was. "
+                "If the other files are still there, start the node again"
+            )
+        await trio.to_thread.run_sync(check_files)
+
+
+class _LockFile:
+    """Identifies a data directory by its lock file, which is never replaced. The methods block."""
+
+    def __init__(self, directory: str) -> None:
+        self._path = f"{directory}/{LOCK_FILE}"
+        self._original = os.stat(self._path)
+
+    def is_gone(self) -> bool:
         try:
-            return not os.path.samestat(watched(self._lock_path, os.stat, self._lock_path), self._original_lock)
+            return not os.path.samestat(watched(self._path, os.stat, self._path), self._original)
         except FileNotFoundError:
             return True
         except OSError:  # this does not show that the file is gone, so the node keeps running
             return False
-
-
-async def _repeat(run_in_thread: Callable[[Callable[[], None]], Awaitable[None]], check: Callable[[], None]) -> None:
-    while True:
-        await run_in_thread(check)
-        await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
