@@ -9,11 +9,12 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["postgresql", "programs"]
+from tests.support.waiting import wait_for
+
+__all__ = ["PostgreSQL", "postgresql", "programs"]
 
 START_S = 60
 
@@ -26,31 +27,53 @@ def programs() -> Path | None:
     return found[0] if found and shutil.which("psql") else None
 
 
-@contextlib.contextmanager
-def postgresql(programs: Path) -> Iterator[dict[str, str]]:
-    """Run a server and yield the environment that ``psql`` needs to reach it."""
-    with tempfile.TemporaryDirectory(prefix="pg-", dir="/tmp") as name:  # a socket path is limited to 107 bytes
-        user = {}
+class PostgreSQL:
+    """A server that can be started repeatedly on the data in ``directory``."""
+
+    def __init__(self, programs: Path, directory: Path) -> None:
+        self.environment = {"PGHOST": str(directory), "PGPORT": "5432", "PGUSER": "example", "PGDATABASE": "postgres"}
+        """The variables with which a client reaches the server."""
+        self._programs = programs
+        self._directory = directory
+        self._options = {"cwd": directory, "env": os.environ | self.environment}
+        self._process: subprocess.Popen[bytes] | None = None
         if os.geteuid() == 0:  # initdb refuses to run as root
             nobody = pwd.getpwnam("nobody")
-            user = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
-            os.chown(name, nobody.pw_uid, nobody.pw_gid)
-        data = f"{name}/data"
-        initdb = [programs / "initdb", "-D", data, "--auth=trust", "--username=example", "--encoding=UTF8", "--no-sync"]
-        subprocess.run(initdb, cwd=name, check=True, capture_output=True, timeout=START_S, **user)
-        command = [programs / "postgres", "-D", data, "-k", name, "-c", "listen_addresses="]
-        with open(f"{name}/log", "w+") as log, subprocess.Popen(command, cwd=name, stdout=log, stderr=log, **user) as server:
-            try:
-                reach = {"PGHOST": name, "PGUSER": "example", "PGDATABASE": "postgres"}
-                await_server(server, reach, Path(log.name))
-                yield reach
-            finally:
-                server.send_signal(signal.SIGQUIT)  # immediate shutdown, including child processes
-                server.wait(START_S)
+            self._options |= {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+            os.chown(directory, nobody.pw_uid, nobody.pw_gid)
+        initdb = [programs / "initdb", "-D", "data", "--auth=trust", "--username=example", "--encoding=UTF8", "--no-sync"]
+        subprocess.run(initdb, check=True, capture_output=True, timeout=START_S, **self._options)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def start(self) -> None:
+        """Start the server, and wait until it accepts connections."""
+        command = [self._programs / "postgres", "-D", "data", "-k", self._directory, "-c", "listen_addresses=", "-c", "fsync=off"]
+        log = self._directory / "log"
+        with log.open("ab") as output:
+            self._process = subprocess.Popen(command, stdout=output, stderr=output, **self._options)
+
+        def is_ready() -> bool:
+            assert self._process.poll() is None, log.read_text()
+            return subprocess.run([self._programs / "pg_isready", "--quiet"], **self._options).returncode == 0
+
+        wait_for(is_ready, log.read_text, START_S)
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.send_signal(signal.SIGQUIT)  # immediate shutdown, including child processes
+            self._process.wait(START_S)
 
 
-def await_server(server: subprocess.Popen[bytes], reach: dict[str, str], log: Path) -> None:
-    deadline = time.monotonic() + START_S
-    while subprocess.run(["psql", "-c", "SELECT 1"], env=os.environ | reach, capture_output=True, check=False).returncode:
-        assert server.poll() is None and time.monotonic() < deadline, log.read_text()
-        time.sleep(0.1)
+@contextlib.contextmanager
+def postgresql(programs: Path) -> Iterator[PostgreSQL]:
+    """Run a server in a temporary directory."""
+    with tempfile.TemporaryDirectory(prefix="pg-", dir="/tmp") as name:  # a socket path is limited to 107 bytes
+        server = PostgreSQL(programs, Path(name))
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()

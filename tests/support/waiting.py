@@ -32,13 +32,13 @@ async def until(condition, complaint=_NEVER_HELD, seconds=30):
     return value
 
 
-def wait_for(condition, complaint=_NEVER_HELD, seconds=60):
-    """Poll ``condition`` in real time. The arguments are those of ``until``."""
+def wait_for(condition, complaint=_NEVER_HELD, seconds=60, *, interval=0.02):
+    """Poll ``condition`` in real time, every ``interval`` seconds. The other arguments are those of ``until``."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         if time.monotonic() >= deadline:
             raise _timeout(complaint)
-        time.sleep(0.02)
+        time.sleep(interval)
     return value
 
 

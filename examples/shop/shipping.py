@@ -1,0 +1,60 @@
+"""The shipping service: a FastAPI application with a worker in its lifespan. Run it with ``uvicorn shipping:app``."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import asyncpg
+from fastapi import FastAPI, HTTPException, Request
+
+from ayder.client import AsyncClient, Job
+
+JOB_TIMEOUT = float(os.environ.get("JOB_TIMEOUT", "15"))
+INSERT_SHIPMENT = "INSERT INTO shop_shipment (order_id, tracking_number) VALUES ($1, $2) ON CONFLICT DO NOTHING"
+
+
+async def book_parcel(*, idempotency_key: str) -> str:
+    """Return a tracking number. This is a stand-in for a request to a carrier."""
+    await asyncio.sleep(0.2)
+    return f"parcel-{idempotency_key}"
+
+
+async def ship(database: asyncpg.Pool, job: Job) -> None:
+    order_id = job.json()["order"]
+    tracking_number = await book_parcel(idempotency_key=order_id)
+    async with database.acquire() as connection, connection.transaction():
+        await connection.execute(INSERT_SHIPMENT, order_id, tracking_number)
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
+    async with asyncpg.create_pool(min_size=0, max_size=5) as database, AsyncClient() as ayder:
+        queue = ayder.queue("orders.billed", "shipping")
+        handler = partial(ship, database)
+        worker = asyncio.create_task(queue.run(handler, concurrency=100, timeout=JOB_TIMEOUT, lease=10, tracebacks=True))
+        try:
+            yield {"database": database, "worker": worker}
+        finally:
+            await ayder.close()  # stops the worker, if no signal has
+            await worker
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.get("/health")
+async def health(request: Request) -> dict[str, bool]:
+    if request.state.worker.done():
+        raise HTTPException(503, "the worker has stopped")
+    return {"ok": True}
+
+
+@app.get("/shipments/{order_id}")
+async def shipment(request: Request, order_id: str) -> dict[str, str]:
+    query = "SELECT tracking_number FROM shop_shipment WHERE order_id = $1"
+    tracking_number = await request.state.database.fetchval(query, order_id)
+    if tracking_number is None:
+        raise HTTPException(404, "the order has not been shipped")
+    return {"tracking_number": tracking_number}

@@ -1,0 +1,22 @@
+"""The order is the primary key of its invoice and its shipment, so a redelivered job cannot create a second one."""
+
+from django.db import models
+
+
+class Order(models.Model):
+    id = models.SlugField(primary_key=True)
+    item = models.CharField(max_length=100)
+    card = models.CharField(max_length=100, help_text="The payment provider's token for the card.")
+    job_sent = models.BooleanField(default=False, db_index=True)
+
+
+class Invoice(models.Model):
+    order = models.OneToOneField(Order, models.PROTECT, primary_key=True)
+    payment = models.CharField(max_length=100)
+
+
+class Shipment(models.Model):
+    """Written by the shipping service."""
+
+    order = models.OneToOneField(Order, models.PROTECT, primary_key=True)
+    tracking_number = models.CharField(max_length=100)

@@ -1,0 +1,29 @@
+"""The shop has no accounts or sessions. Add authentication before you expose it."""
+
+import os
+
+ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+INSTALLED_APPS = ["shop"]
+ROOT_URLCONF = "shop.urls"
+
+# The driver reads PGHOST, PGUSER and PGPASSWORD itself.
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": os.environ["PGDATABASE"],
+        "CONN_MAX_AGE": 600,
+        "CONN_HEALTH_CHECKS": True,
+        # Make PostgreSQL end the query of a handler that was killed at its timeout.
+        "OPTIONS": {"options": "-c client_connection_check_interval=1s"},
+    }
+}
+
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"console": {"class": "logging.StreamHandler"}},
+    "root": {"handlers": ["console"], "level": "WARNING"},
+}
+
+JOB_TIMEOUT = float(os.environ.get("JOB_TIMEOUT", "15"))
+"""Seconds that a job may take."""

@@ -1,0 +1,216 @@
+"""Runs ``examples/shop`` on loopback under production's conditions: three nodes, TLS, scoped tokens and connection limits."""
+
+import hashlib
+import json
+import os
+import re
+import secrets
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import urllib.error
+import urllib.parse
+import urllib.request
+from contextlib import suppress
+from pathlib import Path
+
+import attrs
+import psycopg
+import trustme
+
+from ayder.client import Client
+from ayder.config.settings import HttpConfig, StorageConfig
+from tests.support.ports import free_ports
+from tests.support.server import Server, by_serve
+from tests.support.waiting import wait_for
+
+SHOP = Path(__file__).parents[3] / "examples" / "shop"
+LIMIT_S = 120
+JOB_TIMEOUT_S = 3
+REMOTE_LIMIT = HttpConfig().max_connections_per_address
+SCOPES = {
+    "deploy": ["admin", "produce:orders.*", "consume:orders.*"],
+    "web": ["produce:orders.placed"],
+    "billing": ["consume:orders.placed", "produce:orders.billed"],
+    "shipping": ["consume:orders.billed"],
+}
+_OVER_TLS = attrs.evolve(by_serve, url=re.compile(r"listens on (https://\S+)"))
+
+
+def peer_host():
+    """Return the address for connections between nodes.
+
+    A member's address has a higher connection limit, so it should differ from the applications' address, 127.0.0.1.
+    """
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return "::1"
+    return "127.0.0.1"
+
+
+def request(url, form=None, *, tls=None):
+    """Return the status of a GET, or a POST of ``form``, and the JSON of a success. The status is 0 without a response."""
+    body = None if form is None else urllib.parse.urlencode(form).encode()
+    try:
+        with urllib.request.urlopen(url, body, timeout=30, context=tls) as response:
+            return response.status, json.load(response)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, {}
+    except OSError:
+        return 0, {}
+
+
+class Cluster:
+    """Three nodes, which ``closing`` kills."""
+
+    def __init__(self, directory, closing):
+        ports = free_ports(6)
+        self.ports = ports[:3]
+        self.urls = [f"https://127.0.0.1:{port}" for port in self.ports]
+        self.tokens = {name: secrets.token_hex(16) for name in SCOPES}
+        self.ca_file = directory / "ca.pem"
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(self.ca_file)
+        self.tls = ssl.create_default_context(cafile=self.ca_file)
+        members = [
+            {"id": name, "host": peer_host(), "raft_port": port, "http_url": url}
+            for name, port, url in zip("abc", ports[3:], self.urls, strict=True)
+        ]
+        tokens = [
+            {"name": name, "sha256": hashlib.sha256(token.encode()).hexdigest(), "scopes": SCOPES[name]}
+            for name, token in self.tokens.items()
+        ]
+        self.nodes = []
+        for name, port in zip("abc", self.ports, strict=True):
+            certificate = directory / f"{name}.pem"
+            authority.issue_cert(name, "127.0.0.1").private_key_and_cert_chain_pem.write_to_path(certificate)
+            node = Server(
+                directory / name,
+                _OVER_TLS,
+                raft__node_id=name,
+                auth__tokens=json.dumps(tokens),
+                cluster__nodes=json.dumps(members),
+                cluster__tls_ca=self.ca_file,
+                cluster__tls_certificate=certificate,
+                cluster__tls_key=certificate,
+                http__port=port,
+                http__tls_certificate=certificate,
+                http__tls_key=certificate,
+                http__max_connections_loopback=REMOTE_LIMIT,
+                storage__segment_bytes=StorageConfig().segment_bytes,
+                storage__segment_blocks=StorageConfig().segment_blocks,
+                logging__level="info",
+            )
+            self.nodes.append(closing.enter_context(node))
+
+    def start(self):
+        """Start the nodes that are not running, and wait for a leader."""
+        for node in self.nodes:
+            if not node.running:
+                node.spawn()
+        wait_for(lambda: all(node.said_url() for node in self.nodes), "a node did not start", LIMIT_S)
+        self.leader()
+
+    def leader(self):
+        def is_leader(node):
+            _, status = request(f"{node.url}/ready", tls=self.tls)
+            return status.get("role") == "leader"
+
+        return wait_for(lambda: next(filter(is_leader, self.nodes), None), "there is no leader", LIMIT_S)
+
+
+class Service:
+    """One of the shop's long-running programs."""
+
+    def __init__(self, arguments, environment, log):
+        self._command = [sys.executable, *arguments.split()]
+        self._environment = environment
+        self.log = log
+        self.process = None
+
+    def __enter__(self):
+        self.start()
+        return self
+
+    def __exit__(self, *_error):
+        if self.process.poll() is None:
+            os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait()
+        print(f"--- {self.log}\n{self.log.read_text()[-4000:]}")
+
+    def start(self):
+        with self.log.open("ab") as output:
+            self.process = subprocess.Popen(
+                self._command, cwd=SHOP, env=self._environment, stdout=output, stderr=output, start_new_session=True
+            )
+
+
+class Shop:
+    """The running shop, which ``closing`` stops."""
+
+    def __init__(self, directory, database, closing):
+        self.database = database
+        self.cluster = Cluster(directory, closing)
+        self.cluster.start()
+        assert self.manage("deploy", "migrate") == 0
+        assert self.manage("deploy", "create_queues") == 0
+
+        operator = Client(self.cluster.urls, token=self.cluster.tokens["deploy"], verify=self.cluster.tls, timeout=LIMIT_S)
+        closing.enter_context(operator)
+        self.billing_queue = operator.queue("orders.placed", "billing")
+        self.shipping_queue = operator.queue("orders.billed", "shipping")
+
+        web_port, shipping_port = free_ports(2)
+        self.web_url = f"http://127.0.0.1:{web_port}"
+        self.shipping_url = f"http://127.0.0.1:{shipping_port}"
+        commands = {
+            "web": f"-m gunicorn shop.wsgi --preload --workers 2 --bind 127.0.0.1:{web_port}",
+            "billing": "manage.py bill_orders",
+            "shipping": f"-m uvicorn shipping:app --port {shipping_port}",
+        }
+        self.services = {
+            name: closing.enter_context(Service(command, self._environment(name), directory / f"{name}.log"))
+            for name, command in commands.items()
+        }
+        self.orders = {}
+        """The card of each order that the web server has accepted, by the order's id."""
+
+    def _environment(self, token):
+        return {
+            **os.environ,
+            **self.database.environment,
+            "HOME": str(self.cluster.ca_file.parent),  # gunicorn puts its control socket there
+            "AYDER_URL": ",".join(self.cluster.urls),
+            "AYDER_TOKEN": self.cluster.tokens[token],
+            "SSL_CERT_FILE": str(self.cluster.ca_file),
+            "JOB_TIMEOUT": str(JOB_TIMEOUT_S),
+        }
+
+    def manage(self, token, command):
+        """Run a management command, and return its exit status."""
+        return subprocess.call([sys.executable, "manage.py", command], cwd=SHOP, env=self._environment(token), timeout=LIMIT_S)
+
+    def connect(self):
+        variables = self.database.environment
+        return psycopg.connect(
+            host=variables["PGHOST"], port=variables["PGPORT"], user=variables["PGUSER"], dbname=variables["PGDATABASE"]
+        )
+
+    def select(self, query):
+        """Return the values of a query's only column."""
+        with self.connect() as connection:
+            return {value for (value,) in connection.execute(query)}
+
+    def order(self, card="visa"):
+        """Place an order as a customer does, who repeats a request that fails. Return its id."""
+        order_id = f"{card}-{len(self.orders)}"
+
+        def is_accepted():
+            status, _ = request(f"{self.web_url}/orders/{order_id}", {"item": "tea", "card": card})
+            return status in (200, 201)
+
+        wait_for(is_accepted, f"order {order_id} was not accepted", LIMIT_S)
+        self.orders[order_id] = card
+        return order_id

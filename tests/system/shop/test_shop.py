@@ -1,0 +1,275 @@
+"""``examples/shop`` processes every order through the ordinary failures of production, and its guide quotes it correctly."""
+
+import http.client
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from tests.support.postgresql import postgresql, programs
+from tests.support.waiting import wait_for
+from tests.system.docs.pages import examples, text_of
+from tests.system.shop.deployment import LIMIT_S, REMOTE_LIMIT, SCOPES, SHOP, Cluster, Shop, peer_host, request
+from tests.system.shop.usage import connections_by_port, live_processes, peak_usage, with_children
+
+GUIDE = "guides/django-and-fastapi.md"
+MAXIMUM_USAGE = {
+    "web processes": 3,
+    "web threads": 8,
+    "billing processes": 7,  # a sample may catch both a killed child and its replacement
+    "billing threads": 30,
+    "shipping processes": 1,
+    "shipping threads": 10,
+    "database processes": 30,
+    "connections to a node": 25,
+}
+REASONS = {
+    "test-declined": "the card was declined",
+    "test-error": "payments.py",  # from the traceback
+    "test-hang": "TimeoutError",
+    "test-crash": "SIGKILL",
+}
+
+
+@pytest.fixture
+def database():
+    found = programs()
+    if found is None:
+        pytest.skip("PostgreSQL is not installed: initdb and psql are needed")
+    with postgresql(found) as server:
+        yield server
+
+
+@pytest.mark.slow
+@pytest.mark.chaos
+@pytest.mark.timeout(900)
+def test_every_order_is_processed_with_bounded_threads_and_connections(tmp_path, database):
+    with ExitStack() as closing:
+        shop = Shop(tmp_path, database, closing)
+        for queue in (shop.billing_queue, shop.shipping_queue):
+            queue.update(backoff=[1], max_attempts=10_000)  # so that the speed of the machine decides no outcome
+        steps = [
+            ship_the_first_order,
+            restart_the_database,  # before any child process is replaced, which would hide a stale connection
+            lock_the_tables,
+            order_without_a_quorum,
+            send_jobs_that_always_fail,  # they are retried during the next two steps
+            redeploy_the_workers,
+            kill_the_leader,
+            give_up_the_failing_jobs,
+        ]
+        with peak_usage(shop) as peaks:
+            for step in steps:
+                started = time.monotonic()
+                step(shop)
+                wait_until_shipped(shop)
+                print(f"{step.__name__} took {time.monotonic() - started:.1f} s; peak usage: {peaks}")
+        assert shop.select("SELECT order_id FROM shop_invoice") == payable_orders(shop)
+        assert {name: peaks[name] for name, maximum in MAXIMUM_USAGE.items() if not 0 < peaks[name] <= maximum} == {}
+        kill_the_billing_worker(shop)
+
+
+# -- the steps --
+def ship_the_first_order(shop):
+    order_id = shop.order()
+    wait_until_shipped(shop)
+    assert request(f"{shop.web_url}/orders/{order_id}") == (200, {"item": "tea", "billed": True, "shipped": True})
+    poll(lambda: request(f"{shop.shipping_url}/health") == (200, {"ok": True}), "the shipping service is not healthy")
+    assert request(f"{shop.shipping_url}/shipments/{order_id}") == (200, {"tracking_number": f"parcel-{order_id}"})
+
+
+def restart_the_database(shop):
+    place_orders(shop, 40)  # so that the handlers have open connections
+    wait_until_shipped(shop)
+    prepare_jobs(shop, shipping=10, billing=10)
+    shop.database.stop()
+    for queue in (shop.billing_queue, shop.shipping_queue):
+        queue.resume()
+        wait_for_failure(queue, "Error")
+    shop.database.start()
+    place_orders(shop, 10)
+
+
+def lock_the_tables(shop):
+    """Every slot of both workers times out, inside a transaction or while it waits for a connection."""
+    prepare_jobs(shop, shipping=110, billing=10)
+    with shop.connect() as connection:
+        connection.execute("LOCK TABLE shop_invoice, shop_shipment")
+        shop.billing_queue.resume()
+        shop.shipping_queue.resume()
+        query = "SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'shop_invoice'::regclass"
+        blocked = poll(lambda: shop.select(query), "no handler waits for the lock")
+        wait_for_failure(shop.billing_queue, "TimeoutError")
+        wait_for_failure(shop.shipping_queue, "TimeoutError")
+        poll(lambda: blocked.isdisjoint(shop.select(query)), "the query of a killed handler still waits")
+
+
+def order_without_a_quorum(shop):
+    for node in shop.cluster.nodes[:2]:
+        node.kill()
+    order_id = shop.order()
+    assert unsent_orders(shop) == {order_id}
+    shop.cluster.start()
+
+
+def send_jobs_that_always_fail(shop):
+    """There are enough of them that a retry is always due."""
+    for card in ["test-declined", "test-hang", "test-crash", *["test-error"] * 50]:
+        shop.order(card)
+    place_orders(shop, 100)
+    wait_for_failure(shop.billing_queue, REASONS["test-declined"], "dead")
+    for card in ("test-error", "test-hang", "test-crash"):
+        wait_for_failure(shop.billing_queue, REASONS[card])
+
+
+def redeploy_the_workers(shop):
+    place_orders(shop, 20)
+    billing = shop.services["billing"]
+    shipping = shop.services["shipping"]
+    old_processes = with_children(billing.process.pid, live_processes()).keys()
+    for service in (billing, shipping):
+        os.killpg(service.process.pid, signal.SIGTERM)
+    assert billing.process.wait(LIMIT_S) == 0
+    assert old_processes.isdisjoint(live_processes())
+    assert shipping.process.wait(LIMIT_S) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
+    assert "Application shutdown complete" in shipping.log.read_text()
+    place_orders(shop, 10)
+    billing.start()
+    shipping.start()
+
+
+def kill_the_leader(shop):
+    place_orders(shop, 20)
+    shop.cluster.leader().kill()
+    place_orders(shop, 20)
+    wait_until_shipped(shop)
+    shop.cluster.start()
+
+
+def give_up_the_failing_jobs(shop):
+    def unfinished_orders():
+        return {order_of(job) for job in shop.billing_queue.list_jobs()}
+
+    poll(lambda: unfinished_orders().isdisjoint(payable_orders(shop)), "a shipped order was not acknowledged")
+    shop.billing_queue.update(max_attempts=1)
+    poll(lambda: not list(shop.billing_queue.list_jobs()), "billing jobs are unfinished")
+    poll(lambda: not list(shop.shipping_queue.list_jobs()), "shipping jobs are unfinished")
+    dead = {order_of(job) for job in shop.billing_queue.list_jobs("dead")}
+    assert dead == shop.orders.keys() - payable_orders(shop)
+    assert list(shop.shipping_queue.list_jobs("dead")) == []
+
+
+def kill_the_billing_worker(shop):
+    """No child outlives the worker, not even one whose handler hangs."""
+    shop.billing_queue.update(max_attempts=10_000)
+    place_orders(shop, 1, "test-hang")
+    poll(lambda: list(shop.billing_queue.list_jobs("leased")), "the job was not received")
+    worker = shop.services["billing"].process
+    children = poll(lambda: with_children(worker.pid, live_processes()).keys() - {worker.pid}, "the worker has no children")
+    worker.kill()
+    poll(lambda: children.isdisjoint(live_processes()), "a child has outlived the worker")
+
+
+# -- helpers --
+def poll(condition, complaint):
+    """Wait for a condition that is expensive to check."""
+    return wait_for(condition, complaint, LIMIT_S, interval=0.2)
+
+
+def order_of(job):
+    return json.loads(job.preview)["order"]
+
+
+def payable_orders(shop):
+    return {order_id for order_id, card in shop.orders.items() if card not in REASONS}
+
+
+def unsent_orders(shop):
+    return shop.select("SELECT id FROM shop_order WHERE NOT job_sent")
+
+
+def send_unsent_orders(shop):
+    """Stand in for the cron job. It fails, and runs again, if an election takes longer than its timeout."""
+    poll(lambda: not unsent_orders(shop) or shop.manage("web", "send_unsent_orders") == 0, "some jobs were never sent")
+
+
+def place_orders(shop, count, card="visa"):
+    for _ in range(count):
+        shop.order(card)
+    send_unsent_orders(shop)
+
+
+def prepare_jobs(shop, *, shipping, billing):
+    """Pause both queues, with the given numbers of jobs waiting in them."""
+    shop.shipping_queue.pause()
+    place_orders(shop, shipping)
+    poll(lambda: not list(shop.billing_queue.list_jobs()), "billing jobs are unfinished")
+    shop.billing_queue.pause()
+    place_orders(shop, billing)
+
+
+def wait_for_failure(queue, reason, state=None):
+    def reasons():
+        return {job.reason for job in queue.list_jobs(state) if job.reason}
+
+    poll(lambda: any(reason in text for text in reasons()), lambda: f"no job failed with {reason!r}: {reasons()}")
+
+
+def wait_until_shipped(shop):
+    """Wait until exactly the payable orders have been shipped."""
+
+    def differences():
+        for name, service in shop.services.items():
+            assert service.process.poll() is None, f"the {name} service has exited"
+        return payable_orders(shop) ^ shop.select("SELECT order_id FROM shop_shipment")
+
+    send_unsent_orders(shop)
+    poll(lambda: not differences(), lambda: f"not shipped, or shipped without payment: {sorted(differences())}")
+
+
+# -- the test's conditions, the example's own tests, and the guide --
+@pytest.mark.slow
+@pytest.mark.skipif(peer_host() == "127.0.0.1", reason="without IPv6, the applications share the members' address")
+def test_the_applications_have_the_connection_limit_of_a_remote_address(tmp_path):
+    with ExitStack() as closing:
+        cluster = Cluster(tmp_path, closing)
+        cluster.start()
+        port = cluster.leader().port
+        for _ in range(REMOTE_LIMIT + 20):
+            connection = http.client.HTTPSConnection("127.0.0.1", port, context=cluster.tls, timeout=LIMIT_S)
+            closing.callback(connection.close)
+            with suppress(OSError):  # at the limit, the node closes this connection or an idle one
+                connection.request("GET", "/health")
+                connection.getresponse().read()
+        wait_for(lambda: 0 < connections_by_port()[port] <= REMOTE_LIMIT, "the limit does not apply", 5)
+
+
+@pytest.mark.slow
+def test_the_tests_of_the_example_pass(database):
+    command = [sys.executable, "manage.py", "test"]
+    done = subprocess.run(
+        command, cwd=SHOP, env=os.environ | database.environment, capture_output=True, text=True, timeout=LIMIT_S
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Ran 2 tests" in done.stderr
+
+
+def test_the_code_in_the_guide_comes_from_the_example():
+    def words(text):
+        return " ".join(text.split())
+
+    source = words("\n".join(path.read_text() for path in SHOP.rglob("*.py")))
+    blocks = [example.code for example in examples(text_of(GUIDE)) if example.language == "python"]
+    assert blocks
+    assert [block for block in blocks if words(block) not in source] == []
+
+
+@pytest.mark.parametrize("token", SCOPES)
+def test_the_guide_lists_the_scopes_that_are_tested(token):
+    scopes = ", ".join(f"`{scope}`" for scope in SCOPES[token])
+    assert f"| {scopes} |" in text_of(GUIDE)
