@@ -13,7 +13,8 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime, time
-from typing import Any, Final, TypeVar, get_args, get_type_hints
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_type_hints
 from weakref import WeakSet
 
 from ayder.client.model_aliases import with_input_names
@@ -22,6 +23,9 @@ from ayder.client.typed_values import declared_fields, decode, field_names, is_m
 logger = logging.getLogger("ayder.client")
 
 _MASK: Final = "**********"
+_SCALARS: Final = (str, int, float, type(None))
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+_to_json = json.JSONEncoder(allow_nan=False).encode
 _warned_of_change = WeakSet[type]()
 _warned_of_aliases = WeakSet[type]()
 
@@ -30,7 +34,7 @@ def checked_plain(instance: Any) -> object:
     """Convert an instance like ``to_plain``, and log any warnings. Raises ``ValueError`` if a secret would be masked."""
     kind = type(instance)
     plain = to_plain(instance, _check_model)
-    text = json.dumps(plain, allow_nan=False)
+    text = _to_json(plain)
     if not is_model(kind):
         _reject_masked_secrets(instance, text)
 
@@ -42,10 +46,10 @@ def checked_plain(instance: Any) -> object:
 
 def _check_model(model: Any, plain: Any) -> None:
     kind = type(model)
-    text = json.dumps(plain)
+    text = _to_json(plain)
     _reject_masked_secrets(model, text)
 
-    with suppress(RecursionError):
+    with suppress(Exception):  # reading it back will report the same error
         if kind not in _warned_of_aliases and with_input_names(text.encode(), kind):
             _warned_of_aliases.add(kind)
             logger.warning(
@@ -55,14 +59,74 @@ def _check_model(model: Any, plain: Any) -> None:
             )
 
 
+# -- the contents of an instance ----------------------------------------------------------------------------------
+_Path = tuple[tuple[type, str], ...]
+"""The classes and field names that lead to a value."""
+
+
+class _Traits(NamedTuple):
+    """What the checks need to know about a class."""
+
+    is_secret: bool
+    sent_fields: list[str]
+    generated_fields: list[str]
+    """The fields that a post-init method sets, whatever the JSON says."""
+
+
+@lru_cache(maxsize=1024)
+def _traits_of(kind: Any) -> _Traits:
+    excluded = [name for name, field in _model_fields(kind).items() if field.exclude]
+    has_post_init = hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__")
+    return _Traits(
+        is_secret=hasattr(kind, "get_secret_value"),
+        sent_fields=[name for name in field_names(kind) or () if name not in excluded],
+        generated_fields=[field.name for field in declared_fields(kind) if has_post_init and not field.init],
+    )
+
+
+def _model_fields(kind: Any) -> dict[str, Any]:
+    return getattr(kind, "model_fields", {}) if is_model(kind) else {}
+
+
+def _contents(instance: Any) -> Iterator[tuple[_Path, Any, _Traits]]:
+    """Yield an instance and the objects that are sent with it, apart from JSON's own scalars and containers."""
+    pending: list[tuple[_Path, Any]] = [((), instance)]
+    seen: set[int] = set()  # a serializer may hide a cycle
+    while pending:
+        path, value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+
+        if isinstance(value, dict):
+            value = [*value, *value.values()]
+        if isinstance(value, _COLLECTIONS):
+            pending += [(path, item) for item in value if not isinstance(item, _SCALARS)]
+            continue
+
+        kind: Any = type(value)
+        traits = _traits_of(kind)
+        yield path, value, traits
+        for name in traits.sent_fields:
+            if not isinstance(item := _field_value(value, name), _SCALARS):
+                pending.append(((*path, (kind, name)), item))
+
+
+def _field_value(instance: Any, name: str) -> Any:
+    try:
+        return instance.__dict__[name]  # getattr would warn if pydantic knows the field as deprecated
+    except (AttributeError, KeyError):
+        return getattr(instance, name, None)
+
+
 # -- secrets ------------------------------------------------------------------------------------------------------
 def _reject_masked_secrets(instance: Any, text: str) -> None:
     """Raise ``ValueError`` if ``text`` has a mask in place of one of the instance's secrets.
 
     A serializer may reveal a secret. A field that accepts any value is plain JSON, like a dict, and is left to the warning.
     """
-    for path, value in _contents(instance):
-        if not hasattr(type(value), "get_secret_value"):
+    for path, value, traits in _contents(instance):
+        if not traits.is_secret:
             continue
         masks = {_MASK, str(value)} - {""}
         is_masked = any(json.dumps(mask) in text for mask in masks)
@@ -73,31 +137,6 @@ def _reject_masked_secrets(instance: Any, text: str) -> None:
                 f"this {type(instance).__name__} was not sent, because the secret in {field} would be masked: "
                 "exclude the field, or reveal it with a serializer"
             )
-
-
-def _contents(instance: Any) -> Iterator[tuple[tuple[tuple[type, str], ...], Any]]:
-    """Yield an instance and the objects that are sent with it, each with the classes and field names that lead to it."""
-    pending: list[tuple[tuple[tuple[type, str], ...], Any]] = [((), instance)]
-    seen = set[int]()  # a serializer may hide a cycle
-    while pending:
-        path, value = pending.pop()
-        if value is None or isinstance(value, str | int | float) or id(value) in seen:
-            continue
-        seen.add(id(value))
-        yield path, value
-
-        kind = type(value)
-        if isinstance(value, dict):
-            pending += [(path, item) for item in (*value, *value.values())]
-        elif isinstance(value, list | tuple | set | frozenset | deque):
-            pending += [(path, item) for item in value]
-        else:
-            excluded = [name for name, field in _model_fields(kind).items() if field.exclude]
-            pending += [((*path, (kind, name)), item) for name, item in _field_values(value).items() if name not in excluded]
-
-
-def _model_fields(kind: Any) -> dict[str, Any]:
-    return getattr(kind, "model_fields", {}) if is_model(kind) else {}
 
 
 def _annotation(kind: Any, name: str) -> Any:
@@ -121,8 +160,8 @@ def _read_back_problem(instance: Any, text: str) -> str:
     if getattr(kind, "__parameters__", ()):  # a generic class, whose type arguments only the reader knows
         return ""
     # Building a copy of such a class could change the values that follow, for example by using up a serial number.
-    for _, value in _contents(instance):
-        if names := _generated_fields(type(value)):
+    for _, value, traits in _contents(instance):
+        if names := traits.generated_fields:
             return f"{', '.join(names)} may be read back changed, because {type(value).__name__} sets it after __init__"
 
     try:
@@ -136,13 +175,6 @@ def _read_back_problem(instance: Any, text: str) -> str:
     return f"{', '.join(changed) or 'it'} would be read back changed"
 
 
-def _generated_fields(kind: Any) -> list[str]:
-    """Return the fields that a class sets in its post-init method, whatever the JSON says."""
-    if not (hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__")):
-        return []
-    return [field.name for field in declared_fields(kind) if not field.init]
-
-
 def _without_values(error: Any) -> str:
     """Describe an error. Pydantic's own message quotes the input, which does not belong in a log."""
     if not hasattr(error, "error_count"):
@@ -152,10 +184,8 @@ def _without_values(error: Any) -> str:
 
 
 def _field_values(instance: Any) -> dict[str, Any]:
-    names = field_names(type(instance)) or ()
-    if hasattr(type(instance), "__pydantic_extra__"):  # getattr would warn of a deprecated field
-        return {name: vars(instance).get(name) for name in names} | (instance.__pydantic_extra__ or {})
-    return {name: getattr(instance, name, None) for name in names}
+    values = {name: _field_value(instance, name) for name in field_names(type(instance)) or ()}
+    return values | (getattr(instance, "__pydantic_extra__", None) or {})
 
 
 def _is_same(first: Any, second: Any) -> bool:

@@ -84,7 +84,8 @@ def plain_scalar(value: Any) -> object:
 
 def has_fields(value: Any) -> bool:
     """Return whether a value is stored as its fields. An enum is stored as its value, even if it is also a dataclass."""
-    return not isinstance(value, Enum) and field_names(type(value)) is not None
+    kind = type(value)
+    return not isinstance(value, Enum) and (is_model(kind) or field_names(kind) is not None)
 
 
 def to_plain(value: Any, on_model: abc.Callable[[Any, Any], None] = lambda _model, _plain: None) -> Any:

@@ -72,7 +72,7 @@ def find_document(lines: Iterable[bytes], meter: WorkMeter = UNMETERED, *, split
     unfinished_at = 0
     is_first_value = True
     for position, line in enumerate(lines):
-        meter.spend(8 + len(line) // 64)
+        meter.spend(15 + len(line) // 64)
         if unfinished and line.lstrip().startswith(b"/*"):  # the value continues after the comment, however long that is
             return unfinished_at
         code = _without_comments(line)
