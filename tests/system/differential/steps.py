@@ -1,0 +1,61 @@
+"""What a release did with a case, and the rule by which this checkout is compared with the releases."""
+
+import re
+from typing import Any, NamedTuple
+
+
+class Step(NamedTuple):
+    """One action of a case, and its outcome in one release."""
+
+    action: str
+    is_accepted: bool
+    result: Any
+    """What a program would see, without warnings and times; or the error."""
+
+
+class Difference(NamedTuple):
+    """A step that a release accepted, and that this checkout rejects or gives another result."""
+
+    release: str
+    expected: Step
+    actual: Step
+
+    def is_listed_in(self, entry):
+        """Return whether a ``[[generated]]`` entry of ``differences.toml`` describes this difference."""
+        if entry["release"] != self.release or not re.search(entry["action"], self.expected.action):
+            return False
+        if not re.search(entry.get("was", ""), str(self.expected.result)):
+            return False
+        if "error" not in entry:
+            return self.actual.is_accepted
+        return not self.actual.is_accepted and bool(re.search(entry["error"], str(self.actual.result)))
+
+
+def differences(actual_steps, steps_by_release, *, is_stateful):
+    """Compare each step with the first release that accepted it, and yield the differences.
+
+    If the steps depend on each other, a release that has disagreed once is in another state, and says nothing about later steps.
+    """
+    comparable = list(steps_by_release)
+    for position, actual in enumerate(actual_steps):
+        steps = {release: steps_by_release[release][position] for release in comparable}
+        reference = next((release for release in comparable if steps[release].is_accepted), None)
+        if reference and not _agree(steps[reference], actual):
+            yield Difference(reference, steps[reference], actual)
+        if is_stateful:
+            comparable = [release for release in comparable if _agree(steps[release], actual)]
+
+
+def _agree(expected, actual):
+    if expected.is_accepted and actual.is_accepted:
+        return _includes(actual.result, expected.result)
+    return expected.is_accepted == actual.is_accepted
+
+
+def _includes(actual, expected):
+    """Compare like ``==``, except that a response may gain fields. Stored values are compared as text, so they may not."""
+    if isinstance(actual, dict) and isinstance(expected, dict):
+        return all(name in actual and _includes(actual[name], item) for name, item in expected.items())
+    if isinstance(actual, list) and isinstance(expected, list):
+        return len(actual) == len(expected) and all(map(_includes, actual, expected))
+    return actual == expected
