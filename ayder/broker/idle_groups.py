@@ -28,10 +28,11 @@ from ayder.broker.skipped_copies import SkippedCopies
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
 from ayder.kv.command_waiter import CommandWaiter
 from ayder.model.clocks import next_wake
-from ayder.model.commands import CommitOffset, CommitOffsets, DeleteQueue
+from ayder.model.commands import CommitOffset, CommitOffsets, DeleteQueue, Guard, encode_command
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.model.records import partition_of, topic_of
@@ -82,6 +83,19 @@ async def remove_groups(state: StateMachine, proposer: Proposer, names: Iterable
             raise AyderError(ErrorCode.COMMIT_TIMEOUT, message) from error
         raise
     return log_index or state.applied_index
+
+
+async def remove_queue(state: StateMachine, proposer: Proposer, queue: Queue, topic: Topic) -> None:
+    """Delete a queue and its group's offsets in that topic, in one log entry. Raises ``AyderError``."""
+    committed = state.groups.committed.get(queue.group, {})
+    commits = list[CommitOffset]()
+    for number, partition in enumerate(topic.partitions):
+        if partition.next_offset or partition.uid in committed:
+            # Acknowledgements that are not applied yet may change the offset, so ``removal`` cannot be used. Whatever it is,
+            # the first two commits leave it at the start, and the third deletes it.
+            commits += [CommitOffset(topic.topic_id, number, queue.group, AT_START, reset) for reset in (True, False, True)]
+    commands = [encode_command(DeleteQueue(queue.queue_id)), encode_command(CommitOffsets(tuple(commits)))]
+    await proposer.execute_guarded(Guard((), len(commands)), commands)
 
 
 def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[CommitOffsets | DeleteQueue]]:

@@ -81,6 +81,8 @@ class QueueSample:
     paused: bool = False
     lag_s: float = 0.0
     lease_s: float = 0.0
+    acked: int = 0
+    failed: int = 0
 
 
 @attrs.define(slots=True)
@@ -473,6 +475,8 @@ class _Families(Collector):
         ):
             yield _filled(GaugeMetricFamily(name, help, labels=("group", "topic")), self._sample.queues.items(), field)
         for name, field, help in (
+            ("ayder_queue_acked_attempts", "acked", "Attempts that were acknowledged; counted by the leader"),
+            ("ayder_queue_failed_attempts", "failed", "Attempts that failed or whose lease expired; counted by the leader"),
             ("ayder_queue_dead_records", "dead", "Records that were dead-lettered"),
             ("ayder_queue_removed_records", "removed", "Unacknowledged records removed by retention"),
         ):

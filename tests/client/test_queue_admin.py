@@ -23,6 +23,18 @@ def test_redrive_selects_by_reason_filter_and_limit(ayder: Client) -> None:
         queue.redrive(limit="3")
 
 
+def test_a_job_names_its_worker_and_deleting_its_queue_warns(ayder: Client, caplog) -> None:
+    sent = ayder.topic("deleted-queue").send("job")
+    queue = ayder.queue("deleted-queue", "g")
+    for job in queue.jobs(follow=False, worker="host-1"):
+        with job:
+            info = queue.get_job(sent)
+    assert info.worker == "host-1"
+    assert info.running_for is not None
+    assert [queue.delete(), queue.delete()] == [True, False]
+    assert "from the beginning" in caplog.text
+
+
 def test_update_keeps_the_other_settings(ayder: Client) -> None:
     ayder.topic("updated").create()
     queue = ayder.queue("updated", "g")

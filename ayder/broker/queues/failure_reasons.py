@@ -20,7 +20,7 @@ from typing import Final
 from ayder.broker.queues.dead_letters import EXPIRED_REASON, LeasedRecord
 from ayder.broker.queues.record_lookup import look_up
 from ayder.broker.record_reader import Fetcher
-from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.in_flight import Failure, InFlightRecords
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError
@@ -68,6 +68,10 @@ def last_reason(records: InFlightRecords, record: LeasedRecord, now_ms: int) -> 
     failure = records.failures.get(record.offset)
     if failure is None or failure.attempt != state.attempts:
         return None
+    return decrypted(failure, record)
+
+
+def decrypted(failure: Failure, record: LeasedRecord) -> str:
     return _cipher(record, failure.lease, failure.encrypted).decode("utf-8", "replace")
 
 

@@ -72,6 +72,7 @@ class ListedJob:
     reason: str | None = None
     dead_letter: Position | None = None
     """The position of a dead job's copy in the dead-letter topic."""
+    lease: int = 0
 
 
 JobPage = tuple[list[ListedJob], Position | None]
@@ -222,6 +223,7 @@ class UnfinishedJobs:
             timestamp_ms,
             ends_in_ms=max(0, state.until_ms - self._now_ms),
             reason=last_reason(self._queue.in_flight[partition.uid], record, self._now_ms),
+            lease=state.lease,
         )
 
 

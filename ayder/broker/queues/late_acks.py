@@ -112,6 +112,7 @@ class LateAck:
                     late[Position(partition, offset)] = expired
                     leases[Position(partition, offset)] = lease
         await self._accept(late)
+        self._queue.attempts.add(self._broker.state.log_time_ms, acked=len(self._accepted))
 
         remaining = list[Outcome]()
         for (partition, _, _, lease), rejected in zip(ranges, outcomes, strict=True):

@@ -67,9 +67,9 @@ class LeasedBatch:
     The records have already been read, but are not leased until the operations have been applied.
     """
 
-    __slots__ = ("_on_resolved", "_pages", "count", "incomplete", "leased", "limit", "may_redeliver", "on_done", "ops")
+    __slots__ = ("_on_resolved", "_pages", "count", "incomplete", "leased", "limit", "may_redeliver", "on_done", "ops", "worker")
 
-    def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0) -> None:
+    def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0, worker: str = "") -> None:
         """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
         self._on_resolved: Callable[[LeasedBatch, bool], None] | None = on_resolved
         """Set to ``None`` once the callback has returned."""
@@ -78,6 +78,7 @@ class LeasedBatch:
         self.ops: list[QueueOp] = []
         self.count = 0
         self.limit = limit
+        self.worker = worker
         self.incomplete = Incomplete.NO
         """Why due records may have been missed. If the batch is empty and this is not ``NO``, the worker should ask again."""
         self.may_redeliver = False

@@ -1,28 +1,55 @@
-"""The workers that have recently asked a queue for records. Only the leader knows them, so a new leader starts with none."""
+"""The workers of a queue: when each last asked for records, and which leases it holds.
+
+Only the leader knows this, so a new leader starts with none. A lease is noted when it is granted. Whether it still holds records
+is looked up in the replicated state, so that acknowledgements cost nothing here.
+"""
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+import attrs
+
+from ayder.broker.state.queues import Queue
+from ayder.broker.time_slices import TimeSlice
+
 RECENT_MS: Final = 300_000
 MAX_WORKERS: Final = 1000
+MAX_LEASES: Final = 10_000
+"""Number of a queue's leases whose holders are sure to be known. The oldest are kept, because they may be hung jobs."""
+_MIN_PRUNED: Final = 64
+
+_Grant = tuple[str, int, int, int, int]
+"""A lease's worker, log time, partition uid, first offset and record count. It is a plain tuple for speed."""
 
 
-class WorkerPoll(NamedTuple):
-    """A worker's latest poll. The field names are also JSON fields."""
+class Holder(NamedTuple):
+    """Who holds a lease, and for how long. The field names are also JSON fields."""
+
+    worker: str | None
+    running_ms: int
+
+
+@attrs.define
+class WorkerStatus:
+    """The field names are also JSON fields."""
 
     worker: str | None
     """The worker's name, or ``None`` for all the workers that give none."""
     polled_ms_ago: int
+    leased: int = 0
+    """Number of records on which it has an unexpired lease."""
+    running_ms: int | None = None
+    """The longest time for which it has held one of them."""
 
 
+@attrs.define(eq=False, repr=False)
 class RecentWorkers:
-    """The log time at which each worker last polled."""
-
-    __slots__ = ("_polled_at",)
-
-    def __init__(self) -> None:
-        self._polled_at: dict[str, int] = {}
+    _queue: Queue
+    _polled_at: dict[str, int] = attrs.Factory(dict)
+    _grants: dict[int, _Grant] = attrs.Factory(dict)
+    """By lease number, oldest first."""
+    _prune_at: int = _MIN_PRUNED
 
     def polled(self, worker: str, now_ms: int) -> None:
         """Record a poll. Short-lived workers use random names, so the older half is forgotten when there are too many."""
@@ -30,7 +57,59 @@ class RecentWorkers:
         if len(self._polled_at) > MAX_WORKERS:
             self._polled_at = dict(sorted(self._polled_at.items(), key=lambda poll: poll[1])[MAX_WORKERS // 2 :])
 
-    def recent(self, now_ms: int) -> list[WorkerPoll]:
-        """Return the polls of the last five minutes, most recent first."""
-        polls = [WorkerPoll(worker or None, max(0, now_ms - at_ms)) for worker, at_ms in self._polled_at.items()]
-        return sorted([poll for poll in polls if poll.polled_ms_ago <= RECENT_MS], key=lambda poll: poll.polled_ms_ago)
+    def granted(self, lease: int, grant: _Grant) -> None:
+        """Record a lease that has just been applied."""
+        self._grants[lease] = grant
+        if len(self._grants) >= self._prune_at:
+            self._prune()
+
+    def _prune(self) -> None:
+        """Forget the leases that hold no records any more."""
+        in_flight = self._queue.in_flight
+        kept = {}
+        for lease, grant in self._grants.items():
+            _, _, uid, first, count = grant
+            records = in_flight[uid]
+            if first + count <= records.floor:  # the usual case, which needs no search
+                continue
+            for number, begin, end in records.pieces(first, count):
+                if lease in records.row_groups[number].leases[begin:end]:
+                    kept[lease] = grant
+            if len(kept) == MAX_LEASES:
+                break
+        self._grants = kept
+        self._prune_at = len(kept) + min(4 * len(kept), MAX_LEASES) + _MIN_PRUNED
+
+    def has_polled_since(self, at_ms: int) -> bool:
+        return any(polled_ms >= at_ms for polled_ms in self._polled_at.values())
+
+    def holder(self, lease: int, now_ms: int) -> Holder | None:
+        if lease not in self._grants:
+            return None
+        worker, granted_ms, *_ = self._grants[lease]
+        return Holder(worker or None, max(0, now_ms - granted_ms))
+
+    async def statuses(self, now_ms: int) -> list[WorkerStatus]:
+        """Return the workers that are busy or have polled in the last five minutes, the most recent poll first."""
+        statuses = {worker: WorkerStatus(worker or None, max(0, now_ms - at_ms)) for worker, at_ms in self._polled_at.items()}
+        time_slice = TimeSlice()
+        for lease, grant in list(self._grants.items()):
+            if leased := self._count_unexpired(lease, grant, now_ms):
+                worker, granted_ms, *_ = grant
+                running_ms = max(0, now_ms - granted_ms)
+                status = statuses.setdefault(worker, WorkerStatus(worker or None, running_ms))
+                status.leased += leased
+                status.running_ms = max(running_ms, status.running_ms or 0)
+            await time_slice.next_if_over()
+
+        listed = [status for status in statuses.values() if status.leased or status.polled_ms_ago <= RECENT_MS]
+        return sorted(listed, key=lambda status: status.polled_ms_ago)
+
+    def _count_unexpired(self, lease: int, grant: _Grant, now_ms: int) -> int:
+        _, _, uid, first, count = grant
+        records = self._queue.in_flight[uid]
+        total = 0
+        for number, begin, end in records.pieces(first, count):
+            rows = records.row_groups[number]
+            total += sum(rows.leases[at] == lease and rows.until[at] > now_ms for at in range(begin, end))
+        return total

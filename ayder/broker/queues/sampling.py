@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
+import attrs
+
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.queues.lag import QueueLag
 from ayder.broker.queues.stats import QueueStats, queue_stats
@@ -47,9 +49,8 @@ class QueueSampler:
         self._measured: dict[int, _Measured] = {}
         self._next = 0
         """The position of the rotation among the queues that are not reported individually."""
-        self._dead = 0
-        self._removed = 0
-        """Counters of those queues' dead-lettered and removed records. Unlike sums, they do not fall when a queue is deleted."""
+        self._counters = dict.fromkeys(("dead", "removed", "acked_attempts", "failed_attempts"), 0)
+        """Those queues' counters, by ``QueueStats`` field. Unlike sums, they do not fall when a queue is deleted."""
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
         """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""
@@ -70,12 +71,14 @@ class QueueSampler:
 
     async def _measure(self, shown: list[Queue], rest: list[Queue]) -> None:
         measured = await queue_stats(self._state, self._lag, shown + rest)
+        if not self._driver.ready:  # only the leader's counts of attempts have a defined start
+            measured = {queue: attrs.evolve(stats, acked_attempts=0, failed_attempts=0) for queue, stats in measured.items()}
         summed, time_slice = set(rest), TimeSlice()
         for queue, stats in measured.items():
             now_ms, last = self._driver.clock_ms(), self._measured.get(queue.queue_id)
             if last is not None and queue in summed:
-                self._dead += max(0, stats.dead - last.sampled.stats.dead)
-                self._removed += max(0, stats.removed - last.sampled.stats.removed)
+                for name in self._counters:
+                    self._counters[name] += max(0, getattr(stats, name) - getattr(last.sampled.stats, name))
             leases = _estimate_lease_starts(queue, last, now_ms)
             sampled = SampledQueue(stats, now_ms - min(leases.values(), default=now_ms))
             self._measured[queue.queue_id] = _Measured(sampled, now_ms, leases)
@@ -93,7 +96,8 @@ class QueueSampler:
                 if not queue.is_paused:
                     lag_ms, lease_ms = max(lag_ms, stats.lag_ms), max(lease_ms, measured.sampled.lease_ms)
             await time_slice.next_if_over()
-        return SampledQueue(QueueStats(ready, in_flight, delayed, self._dead, self._removed, oldest_ms, lag_ms=lag_ms), lease_ms)
+        total = QueueStats(ready, in_flight, delayed, oldest_ms=oldest_ms, paused=False, lag_ms=lag_ms, **self._counters)
+        return SampledQueue(total, lease_ms)
 
 
 def _estimate_lease_starts(queue: Queue, last: _Measured | None, now_ms: int) -> dict[int, int]:

@@ -34,6 +34,8 @@ class QueueStats:
     paused: bool = False
     lag_ms: int = 0
     """How long the longest-waiting due record has waited for a worker."""
+    acked_attempts: int = 0
+    failed_attempts: int = 0
 
 
 @attrs.frozen(slots=True)
@@ -43,7 +45,8 @@ class InFlightRecord:
     partition: int
     offset: int
     attempt: int
-    leased: bool
+    lease: int
+    """0 if the record has none."""
     until_ms: int
     """Log time at which the lease or the delay expires."""
 
@@ -58,7 +61,16 @@ async def queue_stats(state: StateMachine, lag: QueueLag, queues: Sequence[Queue
             ready += 0 if partition is None else records.unread(partition.next_offset)
             leased, size = leased + records.leased, size + records.size
         stats[queue] = QueueStats(
-            ready, leased, size - leased, queue.dead, queue.removed, ages.oldest_ms, queue.is_paused, ages.lag_ms
+            ready=ready,
+            in_flight=leased,
+            delayed=size - leased,
+            dead=queue.dead,
+            removed=queue.removed,
+            oldest_ms=ages.oldest_ms,
+            paused=queue.is_paused,
+            lag_ms=ages.lag_ms,
+            acked_attempts=queue.attempts.acked,
+            failed_attempts=queue.attempts.failed,
         )
         await time_slice.next_if_over()
     return stats
@@ -113,4 +125,4 @@ def _in_flight(queue: Queue) -> Iterator[InFlightRecord]:
     for uid, records in queue.in_flight.items():
         for rows in records.row_groups:
             for offset, until_ms, lease, attempts in zip(rows.offsets, rows.until, rows.leases, rows.attempts, strict=True):
-                yield InFlightRecord(partition_of(uid), offset, attempts, lease > 0, until_ms)
+                yield InFlightRecord(partition_of(uid), offset, attempts, lease, until_ms)

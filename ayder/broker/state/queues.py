@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 import attrs
 import msgspec
 
+from ayder.broker.state.attempt_counts import AttemptCounts
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
 from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
@@ -111,6 +112,7 @@ class Queue:
     """
     is_paused: bool = False
     """Whether the leader must not deliver records. Leases that were granted earlier can still be settled."""
+    attempts: AttemptCounts = attrs.field(factory=AttemptCounts)
 
 
 @attrs.define(slots=True, eq=False)
@@ -196,6 +198,7 @@ class QueueTable:
         moved: set[int] = set()  # the partitions whose committed offset may advance
         in_order = queue.settings.order == BY_PARTITION
         in_flight, first_uid = queue.in_flight, queue.topic_id << 16
+        acked = 0
         for op in decode_ops(payload, position, length):
             kind, partition, first, count, lease, _, _, is_each, _ = op
             records = in_flight.get(first_uid | partition)
@@ -215,6 +218,10 @@ class QueueTable:
                 outcomes.append(())
             else:
                 outcomes.append(_settle(queue, records, op, now_ms))
+            if kind == _ACK and isinstance(rejected := outcomes[-1], tuple):
+                acked += count - len(rejected)
+        if acked:
+            queue.attempts.add(now_ms, acked=acked)
         for partition in moved:
             uid = partition_uid(queue.topic_id, partition)
             _commit(queue, uid, queue.in_flight.get(uid), now_ms, groups)
@@ -234,8 +241,11 @@ class QueueTable:
         else:
             if queue.settings.order == BY_PARTITION and records.is_free(op.first, now_ms):
                 records.end_leases(op.first + 1)  # to keep the order, all later records are redelivered too
+            leased_before = records.leased
             if not records.lease_again(op.first, op.count, now_ms, now_ms + op.ms, lease):
                 return 0
+            expired = op.count - (records.leased - leased_before)  # these records already had a lease
+            queue.attempts.add(now_ms, failed=expired)
         self.last_lease = lease + op.count - 1 if op.is_each else lease
         return lease
 
@@ -515,6 +525,7 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
     if op.kind == QueueOpKind.EXTEND:
         records.extend(first, count, now_ms + op.ms)
     elif op.kind == QueueOpKind.NACK:
+        queue.attempts.add(now_ms, failed=count)
         backoff = queue.settings.backoff_ms
         for offset, attempt in zip(range(first, first + count), records.attempts_of(first, count), strict=True):
             delay_ms = op.ms
@@ -530,6 +541,9 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
     else:
         if op.kind == QueueOpKind.DEAD_LETTER:
             queue.dead += count
+            # A lease beyond the limit is the leader's own. The attempt was counted when that lease replaced the expired one.
+            failed = sum(attempt <= queue.settings.max_attempts for attempt in records.attempts_of(first, count))
+            queue.attempts.add(now_ms, failed=failed)
         records.finish(first, count)
 
 

@@ -12,7 +12,7 @@ export function deadLetters(queue, letters) {
     const why = "This queue has no dead-letter topic, so records are redelivered until acknowledged. Add one in Settings.";
     return { element: h("p.quiet", {}, why), load: () => {} };
   }
-  const list = deadJobs(queue, letters);
+  const list = deadJobs(queue);
   const about = h("p.quiet", {}, "Dead letters are stored in ", topicLink(letters), ". To redrive many at once:");
   return { element: h("div", {}, list.element, about, h("div.box", {}, redriveForm(queue))), load: () => list.load() };
 }

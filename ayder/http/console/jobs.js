@@ -2,7 +2,7 @@
 
 import { call, get } from "./api.js";
 import { bytes, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
-import { fragment, recordUrl, setParameters, withParameters } from "./location.js";
+import { fragment, jobUrl, setParameters, withParameters } from "./location.js";
 import { action, askToConfirm, errorNotice, Table } from "./parts.js";
 
 const PAGE = 25;
@@ -10,7 +10,7 @@ const MAX_REQUESTS = 10;
 
 /** The name of each state of an unfinished job, for counters, columns and tabs. */
 export const STATES = { waiting: "Waiting", delayed: "Delayed", leased: "Leased", retrying: "Retrying" };
-const LEVELS = { leased: "good", retrying: "warn" };
+const LEVELS = { leased: "good", retrying: "warn", dead: "bad" };
 const BINARY = /[\0-\x08\x0e-\x1f]|\ufffd./;
 const REFUSALS = {
   leased: "a worker is processing it",
@@ -54,9 +54,20 @@ const ACTIONS = {
   },
 };
 
-const positionText = ({ partition, offset }) => `${partition} : ${offset}`;
+export const positionText = ({ partition, offset }) => `${partition} : ${offset}`;
 const jobKey = (job) => `${positionText(job)} ${job.dead_letter ? positionText(job.dead_letter) : ""}`;
-const longText = (text) => (text ? h("span", { title: text }, text) : "–");
+const firstLine = (text) => (text ? h("span", { title: text }, text.trim().split("\n")[0]) : "–");
+
+export const stateBadge = ({ state }) => h("span.badge", { class: LEVELS[state] }, state);
+export const runningTime = ({ running_ms: time }) => duration(time >= 1000 ? Math.round(time / 1000) * 1000 : time);
+
+/** Return a leased job's worker, which is unknown if it gave no name or received the job from an earlier leader. */
+export const workerName = ({ worker }) => worker ?? "unknown";
+
+const HOLDER_COLUMNS = [
+  { title: "Worker", kind: "topic", of: (job) => (job.state === "leased" ? workerName(job) : null) },
+  { title: "Running for", kind: "number", of: runningTime, by: (job) => job.running_ms ?? -1 },
+];
 
 function valueCell({ key, preview, value_bytes: size }) {
   const value = BINARY.test(preview) ? h("em", {}, bytes(size)) : h("span.preview", { title: preview }, preview);
@@ -69,18 +80,18 @@ class JobList {
   #latestRequest = 0;
 
   /**
-   * `queue` is `{path, reload, signal}`: the queue's API path, a function that refreshes the whole view, and the view's signal.
-   * `link` returns the URL of a job's record.
+   * `queue` is `{topic, group, path, reload, signal}`: the queue's names and API path, a function that refreshes the whole view,
+   * and the view's signal.
    */
-  constructor(queue, { state, link, columns, verbs, empty }) {
+  constructor(queue, { state, columns, verbs, empty }) {
     Object.assign(this, { queue, state });
     [this.problem, this.pages, this.outcome] = [h("div"), h("span.buttons"), h("div.outcome", { "aria-live": "polite" })];
     this.table = new Table(
       [
-        { title: "Job", kind: "wide", of: (job) => this.#choice(job, link(job)) },
-        { title: "Key and value", kind: "content brief", of: valueCell },
+        { title: "Job", kind: "wide", of: (job) => this.#choice(job, jobUrl(queue, job)) },
+        { title: "Key and value", kind: columns.includes(HOLDER_COLUMNS[0]) ? "content narrow" : "content brief", of: valueCell },
         ...columns,
-        { title: "Failure reason", kind: "text long", of: (job) => longText(job.reason) },
+        { title: "Failure reason", kind: "text long", of: (job) => firstLine(job.reason) },
       ],
       { key: jobKey, empty },
     );
@@ -198,24 +209,23 @@ export function stateTabs(state) {
 }
 
 /** Create the list of the jobs in one of `STATES`, or in all of them if `state` is empty. */
-export const unfinishedJobs = (queue, topic, state) =>
+export const unfinishedJobs = (queue, state) =>
   new JobList(queue, {
     state,
-    link: (job) => recordUrl(topic, job),
     columns: [
-      { title: "State", of: (job) => h("span.badge", { class: LEVELS[job.state] }, job.state) },
+      { title: "State", of: stateBadge },
       { title: "Attempt", kind: "number", of: (job) => count(job.attempt), by: (job) => job.attempt },
+      ...(state === "" || state === "leased" ? HOLDER_COLUMNS : []),
       { title: "Time left", kind: "number", of: (job) => duration(job.ends_in_ms || null), by: (job) => job.ends_in_ms ?? 0 },
     ],
     verbs: ["run-now", "cancel", "dead-letter"],
     empty: `No ${state || "unfinished"} jobs.`,
   });
 
-/** Create the list of the dead letters that can still be redriven. `letters` is the dead-letter topic. */
-export const deadJobs = (queue, letters) =>
+/** Create the list of the dead letters that can still be redriven. */
+export const deadJobs = (queue) =>
   new JobList(queue, {
     state: "dead",
-    link: (job) => recordUrl(letters, job.dead_letter),
     columns: [
       { title: "Attempts", kind: "number", of: (job) => count(job.attempt) },
       { title: "Time", of: (job) => dateTime(job.timestamp_ms) },

@@ -26,3 +26,4 @@ export const topicLink = (topic) => h("a", { href: topicUrl(topic) }, topic);
 export const recordUrl = (topic, { partition, offset }) =>
   `${topicUrl(topic)}?partition=${partition}&from=offset&offset=${offset}`;
 export const queueUrl = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
+export const jobUrl = (queue, { partition, offset }) => `${queueUrl(queue)}/${partition}/${offset}`;

@@ -1,9 +1,11 @@
 // Queue views: the list of queues, and one queue with its jobs, dead letters, workers and settings.
 
 import { call, get, poll } from "./api.js";
+import { Chart } from "./chart.js";
 import { deadLetters } from "./dead_letters.js";
-import { count, duration, h, lagText, plural, show } from "./dom.js";
-import { STATES, stateTabs, unfinishedJobs } from "./jobs.js";
+import { count, duration, h, lagText, plural, short, show } from "./dom.js";
+import { jobView } from "./job.js";
+import { runningTime, STATES, stateTabs, unfinishedJobs } from "./jobs.js";
 import { queueUrl, topicLink } from "./location.js";
 import {
   action,
@@ -22,10 +24,17 @@ import {
 const PAGE = 200;
 const SHOWN_PROBLEMS = 20;
 const SHOWN_WORKERS = 50;
+const HISTORY_MS = 30 * 60_000;
 
-export const queuesView = (route) => (route.path.length === 2 ? queueView(route) : listView(route));
+export const queuesView = (route) => (({ 2: queueView, 4: jobView })[route.path.length] ?? listView)(route);
 
 const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
+
+// Retaining is what keep_unfinished is for, so it is shown as a note and not as a problem.
+const isRetaining = ({ problems = [] }) => problems.some(({ kind }) => kind === "retaining");
+const retainingBadge = (item) => (isRetaining(item) ? [" ", h("span.badge", {}, "retaining")] : []);
+const retainingNote = (subject) =>
+  h("p.quiet", {}, `${subject} an unfinished job that is older than the topic's retention, so keep_unfinished delays deletion.`);
 
 async function listView({ page, query, signal }) {
   const stateColumn = ([state, title]) => ({
@@ -34,7 +43,7 @@ async function listView({ page, query, signal }) {
     of: (item) => stateCount(item, state),
     by: (item) => item.states?.[state] ?? 0,
   });
-  const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), pausedBadge(item)];
+  const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), pausedBadge(item), retainingBadge(item)];
   const table = new Table(
     [
       { title: "Queue", kind: "wide", of: nameOf, by: ({ group }) => group },
@@ -50,21 +59,26 @@ async function listView({ page, query, signal }) {
   let listed = [];
   const update = () => table.update(listed.filter(({ group, topic }) => filter.matches(`${group} ${topic}`)));
   const filter = filterField("Filter queues", update);
-  const [problems, more] = [h("div"), h("p.buttons")];
-  page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter.element)), problems, table.element, more);
+  const [problems, more, note] = [h("div"), h("p.buttons"), h("div")];
+  const title = h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter.element));
+  page.append(title, problems, table.element, more, note);
   await poll(3000, signal, async () => {
     const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after"), states: 1 }, signal });
     listed = response.queues;
     update();
     show(more, pageLinks(response.next_after));
-    const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: SHOWN_PROBLEMS }, signal });
+    const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: PAGE }, signal });
     const link = (item) => [h("a", { href: queueUrl(item) }, `${item.group} on ${item.topic}`), " is "];
-    show(problems, queues.map((item) => problemNotices(item, link(item))));
+    const notices = queues.flatMap((item) => problemNotices(item, link(item)));
+    show(problems, notices.slice(0, SHOWN_PROBLEMS));
+    show(note, listed.some(isRetaining) && retainingNote("Queues marked as retaining have"));
   });
 }
 
 const problemNotices = ({ problems = [] }, subject = ["This queue is "]) =>
-  problems.map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
+  problems
+    .filter(({ kind }) => kind !== "retaining")
+    .map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
 
 /** Show the number of jobs in a state. In a long backlog, some jobs that count as waiting may be delayed. */
 function stateCount({ states = {} }, state) {
@@ -78,22 +92,26 @@ const deadBadge = ({ dead_letters: letters }) => (letters === null ? "counting â
 async function queueView({ page, path: [topic, group], query, signal }) {
   const state = [...Object.keys(STATES), "dead"].find((name) => name === query.get("state")) ?? "";
   const path = ["broker", "queue", topic, group];
-  const describe = () => get(path, { query: { limit: 1, states: 1 }, signal });
-  const [head, pausing, tab, workers, outcome] = [h("div"), h("div"), h("section"), h("section"), h("div.outcome")];
+  const describe = () => get(path, { query: { limit: 1, states: 1, history: 1 }, signal });
+  const [head, pausing, tab, outcome] = [h("div"), h("div"), h("section"), h("div.outcome")];
+  const workers = workerList();
+  const chart = attemptChart();
   let [info, jobs, letters] = [null, null, null];
   const reload = async () => {
     info = await describe();
-    show(head, problemNotices(info), info.paused && pausedNotice(), queueStats(info));
+    const note = isRetaining(info) && retainingNote("This queue is retaining records: it has");
+    show(head, problemNotices(info), info.paused && pausedNotice(), queueStats(info), note);
     show(pausing, info.paused ? resume : pause);
-    show(workers, recentWorkers(info.recent_workers ?? []));
+    workers.update(info.recent_workers ?? []);
+    chart.update((info.history ?? []).map((item) => ({ ...item, time: item.start_ms + item.duration_ms })), HISTORY_MS);
     if (!jobs || letters !== info.dead_letter) {
       letters = info.dead_letter;
-      jobs = state === "dead" ? deadLetters(queue, letters) : unfinishedJobs(queue, topic, state);
+      jobs = state === "dead" ? deadLetters(queue, letters) : unfinishedJobs(queue, state);
       tab.replaceChildren(h("h2", {}, "Jobs"), stateTabs(state), jobs.element);
     }
     await jobs.load();
   };
-  const queue = { path, reload, signal };
+  const queue = { topic, group, path, reload, signal };
   const control = (label, verb) => action(label, () => call("POST", [...path, verb]).then(reload), { where: outcome });
   const [pause, resume] = [control("Pause", "pause"), control("Resume", "resume")];
   page.append(
@@ -103,19 +121,57 @@ async function queueView({ page, path: [topic, group], query, signal }) {
     head,
   );
   info = await describe();
-  page.append(tab, workers, settings(path, info, reload), purgeSection(queue, group, () => info));
+  page.append(h("section", {}, chart.element), tab, workers.element, settings(path, info, reload));
+  page.append(purgeSection(queue, group, () => info), deleteSection(queue, () => info));
   await poll(2000, signal, reload);
 }
 
 const pausedNotice = () =>
   h("div.notice.forbidden", {}, h("strong", {}, "This queue is paused. "), "Workers receive no jobs until you resume it.");
 
-function recentWorkers(polls) {
-  const title = h("h2", {}, "Recent workers");
-  if (!polls.length) return [title, h("p.quiet", {}, "No worker has polled the leader in the last 5 minutes.")];
-  const polled = (ago) => `polled ${duration(Math.max(1, Math.round(ago / 1000)) * 1000)} ago`;
-  const shown = polls.slice(0, SHOWN_WORKERS).map((item) => [item.worker || "unnamed workers", polled(item.polled_ms_ago)]);
-  return [title, properties([...shown, polls.length > shown.length && ["Others", count(polls.length - shown.length)]])];
+function attemptChart() {
+  // The last interval may just have begun, when a single attempt would look like a high rate.
+  const line = (name, field) => ({ name, of: (item) => (60_000 * item[field]) / Math.max(5000, item.duration_ms) });
+  return new Chart("Attempts per minute", [line("acknowledged", "acked"), line("failed", "failed")], short);
+}
+
+/** Create the list of busy and recent workers, with the longest-running job first. Return its `element` and `update`. */
+function workerList() {
+  const polled = ({ polled_ms_ago: ago }) => `${duration(Math.max(1, Math.round(ago / 1000)) * 1000)} ago`;
+  const table = new Table(
+    [
+      { title: "Worker", kind: "wide", of: (item) => item.worker ?? "unnamed workers" },
+      { title: "Jobs held", kind: "number", of: (item) => count(item.leased) },
+      { title: "Longest running", kind: "number", of: runningTime },
+      { title: "Last poll", kind: "number", of: polled },
+    ],
+    { key: (item) => item.worker, empty: "No worker has polled the leader in the last 5 minutes." },
+  );
+  const others = h("p.quiet");
+  const update = (workers) => {
+    const sorted = workers.toSorted((one, other) => (other.running_ms ?? -1) - (one.running_ms ?? -1));
+    table.update(sorted.slice(0, SHOWN_WORKERS));
+    show(others, sorted.length > SHOWN_WORKERS && `And ${count(sorted.length - SHOWN_WORKERS)} more.`);
+  };
+  return { element: h("section", {}, h("h2", {}, "Workers"), table.element, others), update };
+}
+
+function deleteSection({ path, group }, latestInfo) {
+  const outcome = h("div.outcome");
+  const remove = async () => {
+    const workers = latestInfo().recent_workers?.length;
+    const consequence = [
+      "A running worker would start the queue again from the beginning of the topic, and repeat finished jobs.",
+      workers ? ` ${plural(workers, "worker")} used it in the last 5 minutes.` : "",
+    ];
+    if (!(await askToConfirm(`Delete ${group}?`, consequence.join(""), "Delete", { name: group }))) return;
+    const { warning } = await call("DELETE", path);
+    notify(warning ? `Queue deleted, but ${warning}.` : "Queue deleted.", warning ? "failed" : "done");
+    location.hash = "#/queues";
+  };
+  const about = h("p", {}, "Delete this queue's settings and progress. The records and the group's other queues are kept.");
+  const button = action("Delete queue", remove, { kind: "danger", where: outcome });
+  return h("section.danger", {}, h("h2", {}, "Delete"), about, button, outcome);
 }
 
 function purgeSection({ path, reload }, group, latestInfo) {
@@ -136,6 +192,9 @@ function purgeSection({ path, reload }, group, latestInfo) {
 
 const ORDERS = { none: "none", key: "by key", partition: "by partition" };
 
+const sinceElection = (attempts) => h("span", { title: "Since the last restart or failover" }, count(attempts));
+const longestRunning = ({ recent_workers: workers = [] }) => Math.max(...workers.map((item) => item.running_ms ?? -1));
+
 const queueStats = (info) =>
   properties([
     ...Object.entries(STATES).map(([state, title]) => [title, stateCount(info, state)]),
@@ -144,6 +203,9 @@ const queueStats = (info) =>
     info.removed > 0 && ["Lost to retention", problemCount(info.removed)],
     ["Time lag", lagText(info.lag_seconds)],
     ["Oldest record", duration(info.oldest_ms)],
+    ["Acknowledged", sinceElection(info.acked_attempts)],
+    ["Failed attempts", sinceElection(info.failed_attempts)],
+    longestRunning(info) >= 0 && ["Longest running", runningTime({ running_ms: longestRunning(info) })],
     ["Ordering", ORDERS[info.order]],
     ["Maximum attempts", info.max_attempts ?? "no limit"],
     info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],

@@ -258,7 +258,7 @@ function row(message, kind = "") {
   return element;
 }
 
-function recordDetails(message, text) {
+export function recordDetails(message, text = valueText(message)) {
   const [content, decoded] = [storedBytes(message), decodedValue(message)];
   const saveValue = () => saveFile(`${message.partition}-${message.offset}.bin`, [content]);
   const headers = Object.entries(message.headers ?? {});

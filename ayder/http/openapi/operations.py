@@ -294,7 +294,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
             query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
             query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
-            query("worker", text("Name of this worker, for queues that are ordered by partition")),
+            query("worker", text("Name of this worker, shown with its jobs; required with partition ordering")),
             flag("prefetch", "1: deliver a record alone on its last attempt or after lease expiry"),
             query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
             query("encoding", text("b64 or base64: return values and keys in base64")),
@@ -316,6 +316,9 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
         response="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
     ),
+    ("DELETE", "/broker/queue/{topic}/{group}"): OperationSpec(
+        response="QueueDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED)
+    ),
     ("GET", "/broker/queues"): OperationSpec(
         response="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
         parameters=(
@@ -325,7 +328,10 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
         response="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
-        parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)), _STATES),
+        parameters=(
+            query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)), _STATES,
+            query("history", integer("1: also return the attempts of the last 30 minutes")),
+        ),
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
         response="Redriven", body=settings.RedriveBody, body_required=False,
@@ -350,7 +356,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("GET", "/broker/queue/{topic}/{group}/jobs/{partition}/{offset}"): OperationSpec(
-        response="Job",
+        response="Job", parameters=(query("details", integer("1: also return the record and the stored failure")),),
         errors=(
             _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.JOB_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM,
             _E.STORAGE_DAMAGED,

@@ -118,6 +118,10 @@ _JOB_DETAILS: Final = {
     "reason": nullable(text("Why the last attempt failed")), "timestamp_ms": integer(), "key": text(),
     "preview": text("The first 256 bytes of the value, as text"), "value_bytes": integer(minimum=0),
 }  # fmt: skip
+_HOLDER: Final = {
+    "worker": nullable(text("The worker that holds a leased job; null if its name is not known")),
+    "running_ms": integer("Time since that worker received it", minimum=0),
+}
 _DEAD_LETTER: Final = {"dead_letter": described("The position of a dead job in the dead-letter topic", fields(_JOB))}
 _REJECTED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
 _REFUSALS: Final = array(fields({"reason": text()}, {"receipt": text(), **_JOB}))
@@ -132,6 +136,8 @@ _DEAD_LETTER_REST: Final = {
 }  # fmt: skip
 _PROBLEM_KINDS: Final = ("full", "stuck", "misconfigured", "paused", "retaining")
 _QUEUE_EXTRAS: Final = {
+    "acked_attempts": integer("Attempts acknowledged since the leader started", minimum=0),
+    "failed_attempts": integer("Attempts that have failed since the leader started", minimum=0),
     "problems": array(fields({"kind": text(choices=_PROBLEM_KINDS), "message": text()})),
     "states": described("With `states=1`: the number of jobs in each state", fields({
         **dict.fromkeys(("waiting", "delayed", "leased", "retrying"), integer(minimum=0)),
@@ -365,10 +371,13 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
             "state": text(choices=("in_flight", "delayed")), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
         }, {"due": boolean("Present if a delayed record can be delivered now"),
-            "reason": text("Why the last attempt failed, if the record awaits a retry")})),
-         "recent_workers": array(fields({"worker": nullable(text()), "polled_ms_ago": integer(minimum=0)})),
+            "reason": text("Why the last attempt failed, if the record awaits a retry"), **_HOLDER})),
+         "recent_workers": array(fields({"worker": nullable(text()), "polled_ms_ago": integer(minimum=0)}, {
+            "leased": integer("Jobs that it holds", minimum=0), "running_ms": nullable(integer("Age of its oldest lease")),
+         })),
          "due": integer("Delayed records that can be delivered now, such as released ones", minimum=0)},
         {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_QUEUE_EXTRAS,
+         "history": array(fields(dict.fromkeys(("start_ms", "duration_ms", "acked", "failed"), integer()))),
          "webhook": reference("WebhookDelivery")},
     ),
     "Redriven": fields({**OK, "redriven": integer(minimum=0), **_DEAD_LETTER_SCAN}, _DEAD_LETTER_REST),
@@ -379,8 +388,16 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
     "DeadLettered": fields({**OK, "dead": integer(minimum=1), "refused": _REFUSALS}),
     "JobList": fields({**OK, "next_cursor": nullable(text("Null on the last page")), "jobs": array(fields({
         **_JOB, "state": text(choices=_JOB_STATES), **_JOB_DETAILS,
-    }, _DEAD_LETTER))}),
-    "Job": fields({**OK, **_JOB, "state": text(choices=(*_JOB_STATES, "finished"))}, {**_JOB_DETAILS, **_DEAD_LETTER}),
+    }, _DEAD_LETTER | _HOLDER))}),
+    "Job": fields({**OK, **_JOB, "state": text(choices=(*_JOB_STATES, "finished"))}, {
+        **_JOB_DETAILS, **_DEAD_LETTER, **_HOLDER, "record": reference("Message"),
+        "record_topic": text("The topic of `record`, which for a dead job is the dead-letter topic"),
+        "last_failure": fields({"attempt": integer(minimum=0), "reason": text()}),
+    }),
+    "QueueDeleted": fields(
+        {**OK, "topic": text(), "group": text(), "deleted": boolean("Whether the queue existed")},
+        {"warning": text("Present if a worker was using the queue")},
+    ),
     "Purged": fields({**OK, "purged": integer("Records", minimum=0)}),
     "QueryResponse": {"anyOf": [reference(name) for name in ("QueryResult", "JoinResult", "TranslatedQuery")]},
     "TranslatedQuery": fields({**OK, "request": ANY_OBJECT, "limit": nullable(integer()), "warnings": array(text())}),

@@ -227,7 +227,7 @@ def test_dead_letters_can_be_redriven(browser: Browser, node: Node) -> None:
     browser.click("td a", "mailer")
     browser.see("Leased\n2")
     browser.see("Total dead letters\n1")
-    browser.until("document.querySelectorAll('tbody tr').length === 4")
+    browser.until("document.querySelector('tbody')?.rows.length === 4")
     browser.click(".tabs a", "Dead letters")
     browser.see("smtp down")
     browser.fill("Reason prefix", "disk")

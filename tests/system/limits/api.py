@@ -18,7 +18,7 @@ from tests.system.limits.generator import MIB, compact
 TIMEOUT_S = 120.0
 TYPED = {"Content-Type": "application/vnd.ayder.records+ndjson"}
 _LISTINGS = ("/broker/topics?sizes=1&limit=1000", "/broker/groups?limit=1000", "/kv", "/schemas?limit=1000", "/streams")
-_VOLATILE = frozenset({"log_time_ms", "oldest_ms", "lag_seconds", "ends_in_ms", "revision", "recent_workers"})
+_VOLATILE = frozenset({"log_time_ms", "oldest_ms", "lag_seconds", "ends_in_ms", "running_ms", "revision", "recent_workers"})
 """Continuous queries raise the KV store's revision in the background, when they save their state."""
 
 

@@ -110,6 +110,13 @@ def purge(api, partitions, group):
     return Request(f"{queue}/purge", {})
 
 
+@case(f"DELETE {QUEUE}", partitions=OneOf(1, 1024), group=OneOf(8, NAME))
+def delete_queue(api, partitions, group):
+    queue = new_queue(api, api.shared_topic(partitions, records=1), group)
+    receive(api, queue, 1)
+    return Request(queue)
+
+
 @case(f"POST {QUEUE}/pause", f"POST {QUEUE}/resume", partitions=OneOf(1, 1024))
 def pause_or_resume(api, partitions):
     queue = new_queue(api, api.shared_topic(partitions, records=1))

@@ -141,6 +141,7 @@ def expected_metrics(cluster):
         "group_lag_records": sum(LAG.values()) + 1,  # the redrive group has one dead letter left
         "group_lag_seconds": SECONDS, "group_removed_records_total": 4,
         "queue_ready_records": 3 + 4 + 1, "queue_in_flight_records": 1, "queue_delayed_records": 1, "queue_paused": 1,
+        "queue_acked_attempts_total": 5 + 1, "queue_failed_attempts_total": 3,  # the redrive group acknowledged one
         "queue_dead_records_total": 2, "queue_removed_records_total": 5,
         "queue_lag_seconds": SECONDS, "queue_lease_seconds": SECONDS, "queue_oldest_seconds": SECONDS,
         "rocket_epochs_total": 1, "rocket_memory_bytes": SOME, "rocket_memory_limit_bytes": 64 << 20,
@@ -199,6 +200,8 @@ def expected_panels(cluster):
         "Oldest record": {mailer: SECONDS, idle: SECONDS},
         "Oldest lease": {mailer: SECONDS},
         "Dead letters": {mailer: 2},
+        "Acknowledged attempts": {idle: 1, "crm on events": 3, "sqs on tasks": 1},
+        "Failed attempts": {mailer: 3},
         "Paused queues": {mailer: 1},
         "Queues with problems": {},
         "Webhook deliveries": {"crm on events: delivered": 3},

@@ -61,7 +61,7 @@ _ARGUMENTS: Final = {
     "queue purge": ["topic", "group"], "queue update": ["topic", "group"], "queue ls": ["topic"],
     "queue pause": ["topic", "group"], "queue resume": ["topic", "group"], "queue jobs": ["topic", "group"],
     "queue cancel": ["topic", "group"], "queue run-now": ["topic", "group"], "queue dead-letter": ["topic", "group"],
-    "queue discard": ["topic", "group"],
+    "queue discard": ["topic", "group"], "queue rm": ["topic", "group"],
     "group show": ["group"], "group seek": ["group", "topic"], "group rm": ["group"],
     "kv get": ["key"], "kv put": ["key"], "kv rm": ["key"], "kv ls": ["key"], "kv watch": ["key"], "kv lock": ["key"],
     "schema show": ["schema"], "schema put": ["schema"], "schema check": ["schema"], "schema rm": ["schema"],

@@ -316,7 +316,7 @@ async def _add_queues(context: Context, sample: Sample) -> None:
     for names, (stats, lease_ms) in queues.items():
         sample.queues[names] = QueueSample(
             stats.ready, stats.in_flight, stats.delayed, stats.dead, stats.removed, (stats.oldest_ms or 0) / 1000, stats.paused,
-            stats.lag_ms / 1000, lease_ms / 1000,
+            stats.lag_ms / 1000, lease_ms / 1000, acked=stats.acked_attempts, failed=stats.failed_attempts,
         )  # fmt: skip
 
 

@@ -14,12 +14,15 @@ from typing import Annotated, Final
 import msgspec
 
 from ayder.broker.queues.dead_letter_index import Position
-from ayder.broker.queues.dead_letters import can_dead_letter
-from ayder.broker.queues.job_list import DEAD, FINISHED, STATES, ListedJob, UnfinishedJobs, dead_job, dead_jobs
+from ayder.broker.queues.dead_letters import can_dead_letter, leased_records
+from ayder.broker.queues.failure_reasons import decrypted
+from ayder.broker.queues.job_list import DEAD, FINISHED, LEASED, STATES, ListedJob, UnfinishedJobs, dead_job, dead_jobs
+from ayder.broker.queues.leased_batch import erased_offsets
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.access.audit import audit_request
 from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.encoding.large_pages import join_messages
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
@@ -186,13 +189,14 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
             listed = topic
             jobs, following = await unfinished_jobs(context, queue, topic, state).page(_parse_cursor(cursor, listed), limit)
         next_cursor = None if following is None else _cursor(listed, following)
-        return json_response({"ok": True, "jobs": list(map(_job_fields, jobs)), "next_cursor": next_cursor})
+        return json_response({"ok": True, "jobs": [_job_fields(context, queue, job) for job in jobs], "next_cursor": next_cursor})
 
     return linearizable(context, lambda: Work(read))
 
 
 def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     position = Position(_path_number("partition", parameters[2]), _path_number("offset", parameters[3]))
+    with_details = Query(request.query).flag("details")
 
     async def read() -> Response:
         topic, queue = queue_in_path(context, parameters)
@@ -201,12 +205,36 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
             raise AyderError(ErrorCode.JOB_NOT_FOUND, message, topic=topic.name, **position._asdict())
         # A job only moves from the queue to the dead letters, so searching in this order cannot miss it.
         job = await unfinished_jobs(context, queue, topic, "").one(position)
+        dead = context.queues.dead_letters.topic_of(queue)
+        may_read_dead = request.principal.allows("read", queue.settings.dead_letter)
         job = job or await dead_job(context.fetcher, context.queues.dead_letters, queue, topic, position)
-        if job is None or (job.state == DEAD and not request.principal.allows("read", queue.settings.dead_letter)):
-            return json_response({"ok": True, **position._asdict(), "state": FINISHED if job is None else DEAD})
-        return json_response({"ok": True, **_job_fields(job)})
+        if job is None or (job.state == DEAD and not may_read_dead):
+            fields = {"ok": True, **position._asdict(), "state": FINISHED if job is None else DEAD}
+            job = None
+        else:
+            fields = {"ok": True, **_job_fields(context, queue, job)}
+
+        if not with_details:
+            return json_response(fields)
+        if job is not None and job.dead_letter is not None and dead is not None:  # retention may have deleted the original
+            return await _with_record(context, queue, dead, job.dead_letter, fields)
+        return await _with_record(context, queue, topic, position, fields)
 
     return linearizable(context, lambda: Work(read))
+
+
+async def _with_record(context: Context, queue: Queue, source: Topic, position: Position, fields: dict[str, object]) -> Response:
+    """Respond with a job's ``fields``, its record in ``source`` and its stored failure, unless the record is gone."""
+    partition = source.partitions[position.partition]
+    page = await context.fetcher.fetch(partition, position.offset, 1, 1)
+    if not page.count or page.start_offset != position.offset or erased_offsets(page):
+        return json_response(fields)
+
+    records = queue.in_flight.get(partition.uid)
+    if records is not None and (failure := records.failures.get(position.offset)):
+        fields["last_failure"] = {"attempt": failure.attempt, "reason": decrypted(failure, next(leased_records(page, 0)))}
+    start = msgspec.json.encode(fields | {"record_topic": source.name}).removesuffix(b"}") + b',"record":'
+    return Response(200, await join_messages(page.slices, start, [b"}}"], b64=False))
 
 
 def _path_number(name: str, text: bytes) -> int:
@@ -237,7 +265,7 @@ def _parse_cursor(text: str, listed: Topic) -> Position:
     return Position(job.partition, job.offset)
 
 
-def _job_fields(job: ListedJob) -> dict[str, object]:
+def _job_fields(context: Context, queue: Queue, job: ListedJob) -> dict[str, object]:
     fields = {
         **job.position._asdict(),
         "state": job.state,
@@ -251,6 +279,8 @@ def _job_fields(job: ListedJob) -> dict[str, object]:
     }
     if job.dead_letter is not None:
         fields["dead_letter"] = job.dead_letter._asdict()
+    if job.state == LEASED and (holder := context.queues.holder(queue, job.lease)):
+        fields |= holder._asdict()
     return fields
 
 

@@ -75,7 +75,7 @@ def receive_one(
         return None
     message = next_message(cached, at, queue.queue_id, b64=b64)
     receipt = ranges[0] if ranges else None
-    pending = _SingleReceive(context, dispatcher, topic, message, number, offset, receipt, receipt is None)
+    pending = _SingleReceive(context, dispatcher, topic, message, options.worker, number, offset, receipt, receipt is None)
     if receipt is not None:
         partition, first, _, lease = receipt
         dispatcher.batcher.acknowledge_one(partition, first, lease, pending)
@@ -95,6 +95,7 @@ class _SingleReceive(Deferred):
     dispatcher: Dispatcher
     topic: Topic
     message: bytes
+    worker: str
     partition: int
     offset: int
     receipt: tuple[int, int, int, int] | None
@@ -121,6 +122,9 @@ class _SingleReceive(Deferred):
         """Respond with the record. ``lease`` is the number of its lease, or 0 if the lease was rejected."""
         self.dispatcher.lease_resolved(granted=lease > 0)
         self.is_lease_resolved = True
+        if lease:
+            uid = self.topic.partitions[self.partition].uid
+            self.dispatcher.workers.granted(lease, (self.worker, self.context.broker.state.log_time_ms, uid, self.offset, 1))
         if lease and self.abandoned:
             self.context.queues.release_nowait(self.dispatcher.queue, self.topic, [(self.partition, self.offset, 1, lease)])
         self._respond(lease)

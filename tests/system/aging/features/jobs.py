@@ -46,7 +46,7 @@ class Jobs(Feature):
             self.produce: 10, self.work: 12, self.crash_a_worker: 3, self.redrive: 4, self.read_with_cursor: 3,
             self.read_as_group: 2, self.add_partitions: 1.5, self.erase: 1, self.delete_before: 1, self.expire_records: 0.5,
             self.limit_size: 0.5, self.check_query: 0.5, self.recreate: 0.7, self.drain: 0.5, self.manage_a_queue: 0.5,
-            self.run_handlers: 3,
+            self.run_handlers: 3, self.follow_a_slow_worker: 0.5,
         }  # fmt: skip
 
     async def interrupt(self, *more):
@@ -349,6 +349,47 @@ class Jobs(Feature):
         await self.api("POST", f"{path}/purge")
         assert not (await self.api("POST", f"{path}/receive"))["messages"]
         assert (await self.api("DELETE", "/broker/groups/temporary"))["queues"] == 1
+
+    async def follow_a_slow_worker(self):
+        """Retries and new jobs take turns, last attempts are acknowledged late, and the queue is deleted."""
+        topic, queue = self.client.topic("slow"), self.client.queue("slow", "slow")
+
+        async def receive(limit):
+            page = await self.api("POST", f"{queue.path}/receive", limit=limit, lease_ms=3 * HALF_HOUR_MS, worker="snail")
+            return page["messages"]
+
+        async def settle(action, messages):
+            return await self.api("POST", f"{queue.path}/{action}", {"receipts": [one["receipt"] for one in messages]})
+
+        await topic.create(1)
+        await queue.configure(max_attempts=2, dead_letter="slow.dead", backoff=[])
+        await topic.send_batch(["job"] * 7)
+        await settle("nack", await receive(5))
+        held = []
+        while messages := await receive(10):
+            held += messages
+        assert [message["offset"] for message in held] == [0, 1, 2, 3, 5, 6, 4]
+
+        worker = "snail"
+        if self.random.random() < 0.5:
+            await self.app.restart()
+            await queue.info()  # waits for the next leader
+            worker = None
+        await self.app.pass_time(1)
+        job = await queue.get_job((0, 0))
+        assert (job.worker, round(job.running_for / 3600)) == (worker, 1)
+
+        await self.app.pass_time(1)
+        await self.wait_for(queue.path, lambda info: info["dead_letters"] == 5)
+        assert (await settle("ack", held))["acked"] == 7
+        assert await queue.redrive() == 0
+        info = await queue.info()
+        assert (info["acked_attempts"], info["failed_attempts"]) == (7, 10 if worker else 5)
+
+        assert await queue.delete()
+        assert [message["offset"] for message in await receive(1)] == [0]
+        for name in ("slow", "slow.dead"):
+            await self.client.topic(name).delete()
 
     async def control_jobs(self, queue):
         """Pause a queue that has one job awaiting a retry, run that job now, dead-letter and discard it, and cancel another."""
