@@ -20,7 +20,7 @@ from ayder.storage.known_damage import DamageMarkers, KnownDamage
 from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.lookup import View, Views
 from ayder.storage.segments.retained import Retained, RetainedCounts
-from ayder.storage.segments.sealed import SealedSegment, SegmentReader
+from ayder.storage.segments.sealed import MISSING, SealedSegment, SegmentReader
 from ayder.storage.segments.segment import segment_id_in, segment_name
 from ayder.storage.segments.verification import scrub_segment
 
@@ -173,6 +173,8 @@ class AofReads:
                     reads = FreshReads(self._files, path, fd)
                     held.callback(reads.forget)
                     yield from scrub_segment(reads, segment, path)
+                    if segment.name in self.known_damage.files and segment.name not in self._files.listdir(self._directory):
+                        raise CorruptLog(f"{path}: {MISSING}")  # the descriptor is intact, but the repair must go on
             except CorruptLog as error:
                 if segment in self._views.current.sealed:
                     self._report_corruption(str(error))

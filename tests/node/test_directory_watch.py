@@ -57,6 +57,20 @@ async def test_no_write_into_a_lost_file_is_acknowledged(tmp_path, change):
             await client.post("/broker/topics/t/produce?partition=0", b"after", ok=504)
 
 
+async def test_a_scrub_through_an_open_descriptor_does_not_clear_a_missing_file(tmp_path):
+    async with living(tmp_path) as client:
+        node = client.node
+        await client.produce("t", b"x")
+        await node.cleaner.sealer.seal_until(node.broker.applied_index)
+        await node.cleaner.scrubber.scrub()
+        path = segments(tmp_path)[0]
+        async with node.cleaner.paused():  # holds back the repair
+            path.unlink()
+            await until(lambda: node.warnings, seconds=10)
+            await node.cleaner.scrubber.scrub()
+            assert (list(node.broker.known_damage.files), node.broker.known_damage.found) == ([path.name], 1)
+
+
 async def test_an_idle_node_stops_and_puts_its_deleted_segment_back(tmp_path):
     with pytest.RaisesGroup(OpenFileLost, flatten_subgroups=True):
         async with living(tmp_path) as client:

@@ -18,14 +18,15 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import repeat
 from typing import Final, NamedTuple
 
 import attrs
-import trio
 
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.queues.delays import delivery_of
+from ayder.broker.read_threads import read_in_thread
 from ayder.broker.record_times import PAUSE_S, Place, append_times
 from ayder.broker.state.in_flight import InFlightRecords, RowGroup
 from ayder.broker.state.machine import StateMachine
@@ -139,7 +140,7 @@ class QueueLag:
             parts += await self._unfinished_partitions(queue, time_slice)
             await time_slice.next_if_over()
         if unscanned := [part for part in parts if part.needs_scan()]:
-            await trio.to_thread.run_sync(_Scanner(self._store, self._correction_ms).scan_all, unscanned)
+            await read_in_thread(partial(_Scanner(self._store, self._correction_ms).scan_all, unscanned))
         places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
         appended = await append_times(self._store.find_run, places)
         now_ms, ages = self._driver.clock_ms(), dict.fromkeys(queues, QueueAges(None, 0))

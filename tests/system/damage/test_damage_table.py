@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.system.damage import runbook
 from tests.system.damage.files import files_by_kind
 from tests.system.damage.runner import DEPLOYMENTS, open_runner
 from tests.system.damage.table import CELLS, ROW_OF
@@ -11,6 +12,11 @@ from tests.system.damage.table import CELLS, ROW_OF
 def runner():
     with open_runner() as runner:
         yield runner
+
+
+def test_the_manual_has_the_current_table():
+    text = runbook.PAGE.read_text(encoding="utf-8")
+    assert text == runbook.with_current_table(text), "run `make docs`"
 
 
 @pytest.mark.soak

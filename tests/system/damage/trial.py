@@ -166,7 +166,7 @@ class Trial:
         if not await holds_within(NOTICE_S, deployment.is_settled):
             return {}
         missing = {name: await self.contents.missing_from(client) for name, client in list(deployment.clients.items())}
-        if any(missing.values()):
+        if any(missing.values()) or deployment.all_messages():
             await trio.sleep(2)  # a member may be about to exit
             await holds_within(REPAIR_S, deployment.is_settled)
         return {name: lost for name, lost in missing.items() if lost}
