@@ -8,7 +8,6 @@ from typing import Final
 
 from ayder.cli.environment import is_terminal
 from ayder.formats.printable import printable
-from ayder.runtime.systemd import with_priority
 
 _SILENT_S: Final = 1.0
 """Seconds before progress is first shown."""
@@ -38,16 +37,13 @@ def records_text(number: int) -> str:
     return counted(number, "record")
 
 
-def say(text: str, *, level: str = "info") -> None:
-    """Print a message to standard error as one line, escaping control characters, because it may quote stored text.
-
-    ``level`` is the message's priority if standard error is systemd's journal.
-    """
-    print(with_priority(level, f"ayder: {printable(text)}"), file=sys.stderr, flush=True)
+def say(text: str) -> None:
+    """Print a message to standard error as one line, escaping control characters, because it may quote stored text."""
+    print(f"ayder: {printable(text)}", file=sys.stderr, flush=True)
 
 
 def warn(text: str) -> None:
-    say(f"warning: {text}", level="warning")
+    say(f"warning: {text}")
 
 
 class Progress:
