@@ -17,6 +17,7 @@ Layout, little-endian::
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 import struct
@@ -276,7 +277,12 @@ class ExportReader:
     def __init__(self, path: str, files: Files = REAL_FILES) -> None:
         self._path = path
         self._files = files
-        self._fd = files.open(path, write=False)
+        try:
+            self._fd = files.open(path, write=False)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            raise self._unreadable(str(error)) from error
         try:
             self.stats = self._read_head()
         except BaseException:

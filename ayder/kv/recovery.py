@@ -45,6 +45,7 @@ _REPLACED: Final = ".replaced"
 _ASIDE: Final = ".aside"
 _KEPT_ASIDE: Final = 3
 """Number of damaged stores kept for inspection: the first one moved aside, and the two most recent."""
+_MISMATCH: Final = "does not match the checkpoint"
 _REPLAY_BYTES: Final = 4 << 20
 _FLUSH_BYTES: Final = 8 << 20
 _ITEMS_PER_BATCH: Final = 20_000
@@ -207,6 +208,11 @@ def _open_or_rebuild(
             logger.info("building the KV store from an export")
         else:
             logger.error("rebuilding the KV store", extra={"reason": str(damage)})
+        # The result of a failed rebuild is not kept. In a crash loop, it would soon displace the store that has the data.
+        is_failed_rebuild = _MISMATCH in str(damage) and any(_numbers_aside(directory))
+        if is_failed_rebuild:
+            shutil.rmtree(directory + _REPLACED, ignore_errors=True)
+            os.rename(directory, directory + _REPLACED)
         _rebuild(config, directory, log, exports, _marked_index(checkpoints))
         backend = _open(config, directory)
     return backend
@@ -289,7 +295,7 @@ def kv_lost_error(log: LogStore, lost: str) -> CorruptLog:
         return LostBytes(lost + "Start this node again: it will begin with an empty log and be repaired from the other nodes")
     return CorruptLog(
         lost + "Put the files back, restore a backup, or save all other data with "
-        "`ayder restore DIRECTORY --new-cluster --skip-damaged --data NEW`"
+        "`ayder restore DIR --new-cluster --skip-damaged --data NEW_DIR`"
     )
 
 
@@ -300,10 +306,7 @@ def require_matching_kv(store: KvStateMachine, log: LogStore, checkpoints: Check
     """
     expected = checkpoints.keys_mark(index) if index else 0
     if expected and store.applied_index == index and store.mark_at(index) != expected:
-        lost = (
-            f"the KV store at entry {index} does not match the checkpoint: the LMDB files and exports that held its data "
-            "are gone. "
-        )
+        lost = f"the KV store at entry {index} {_MISMATCH}: kv/data.mdb and the newest export are both missing or damaged. "
         store.backend.condemn(lost)  # so that it is rebuilt once the missing files are back
         raise kv_lost_error(log, lost)
 

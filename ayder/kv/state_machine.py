@@ -76,7 +76,7 @@ from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.fence import Fence, check_fence
 
-_FENCE: Final = struct.Struct("<QQ?")
+FENCE: Final = struct.Struct("<QQ?")
 _INDEX: Final = struct.Struct("<Q")
 _REMEMBERED_EXPIRIES: Final = 10_000
 _SCAN_SLACK: Final = 1_000
@@ -243,13 +243,13 @@ class KvStateMachine:
         self._applying = True
         key = fence_key(command.name)
         old = self._current(key)
-        fence = None if old is None else Fence(*_FENCE.unpack(item_value(old)))
+        fence = None if old is None else Fence(*FENCE.unpack(item_value(old)))
         is_accepted, new = check_fence(fence, command)
         if new is None and old is not None:
             self._remove(key, old, ChangeKind.DELETE)
         elif new is not None and new != fence:
             self.revision = version = self.revision + 1
-            item = encode_item(key, version, 0, _FENCE.pack(*new))
+            item = encode_item(key, version, 0, FENCE.pack(*new))
             self._replace(key, old, item)
             self._changes.append((_PUT, key, item))
         return is_accepted

@@ -35,8 +35,10 @@ from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 from ayder.node.archiving import open_archive
 from ayder.node.restore import EXPIRY_NOTICE, MEMBER_NOTICE, identity_for
-from ayder.node.restore_damage import DamagedRecords, remove_damage
-from ayder.node.restore_directory import open_restored_log, without_members
+from ayder.node.restore_damage import remove_damage
+from ayder.node.restore_directory import open_restored_log
+from ayder.node.restore_keys import SkippableDamage
+from ayder.node.restore_remainder import without_members
 from ayder.node.verify import Findings, verify_files
 from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, Files, read_file
 from ayder.storage.interface import LogStore
@@ -109,7 +111,7 @@ def restore_from_archive(
             findings = _restore(archived, snapshot, request)
         except _DamagedSnapshot as damage:
             damages[snapshot] = str(damage)
-            with_damaged_records += [snapshot] if isinstance(damage.__cause__, DamagedRecords) else []
+            with_damaged_records += [snapshot] if isinstance(damage.__cause__, SkippableDamage) else []
             continue
         findings.report[:0] = [*point.notes, *(f"skipped a damaged snapshot: {damage}" for damage in damages.values())]
         return findings

@@ -10,17 +10,20 @@ cluster never skips records, because it would then differ from the other members
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 
+import attrs
+
 from ayder.broker.state.checkpoint import StateImage, decode_image, log_starts_of
-from ayder.kv.exports import KvExports, needs_log
 from ayder.model.commands import Command, DeleteTopic, Guard, StreamStep, TrimPartitions, decode_block
 from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
-from ayder.model.records import RecordRange, partition_of, topic_of
+from ayder.model.records import RecordRange, partition_of, partition_uid, topic_of
+from ayder.node.restore_keys import CheckpointedLog, KeyRestore, SkippableDamage, has_lost_keys
+from ayder.node.restore_unindexed import fill_gaps
 from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, read_file
 from ayder.storage.interface import Packing
 from ayder.storage.meta import MetaState
@@ -28,55 +31,105 @@ from ayder.storage.segments.compaction import write_segment
 from ayder.storage.segments.handles import FileHandles
 from ayder.storage.segments.lookup import View
 from ayder.storage.segments.salvage import survey
-from ayder.storage.segments.sealed import SegmentReader
+from ayder.storage.segments.scavenging import readable_bytes
+from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed
 from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark
-from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
+from ayder.storage.snapshots.snapshot_set import LOG, Manifest
 
 
-class DamagedRecords(CorruptLog):
-    """The source of a restore has damaged records, and the operator has not asked to skip them."""
+@attrs.frozen
+class Source:
+    """The data directory from which damaged segments and copies of the KV store are read."""
+
+    path: str
+    segments: Sequence[SealedSegment]
+    """Those up to the checkpoint."""
+    problems: Mapping[int, str]
+    """The result of ``find_problems``."""
+    last_index: LogIndex
+
+
+def find_problems(segments: Iterable[SealedSegment]) -> dict[int, str]:
+    """Verify sealed segments, and return the first problem of each damaged one by its id."""
+    return {segment.segment_id: problems[0] for segment in segments if (problems := verify_sealed(segment))}
 
 
 def remove_damage(
-    directory: str, manifest: Manifest, identity: MetaState, later: Iterable[list[LogEntry]] = (), *, skip_damaged: bool
+    directory: str,
+    manifest: Manifest,
+    identity: MetaState,
+    later: Iterable[list[LogEntry]] = (),
+    *,
+    skip_damaged: bool,
+    source: Source | None = None,
 ) -> list[str]:
-    """Rewrite the damaged segments of the snapshot ``manifest`` in ``directory``, and return the lines of a report.
+    """Complete the KV data and rewrite the damaged segments of the snapshot ``manifest``, and return the lines of a report.
 
-    ``later`` yields the entries that will be restored after the snapshot. It is read only if records are damaged.
-    Raises ``DamagedRecords``, ``CorruptLog`` if a segment cannot be rewritten, or ``OSError``.
+    Without a ``source``, the damaged files have been copied to ``directory``. ``later`` yields the entries that will be restored
+    after the snapshot, and is read only if records are damaged. Raises ``SkippableDamage``, ``CorruptLog`` or ``OSError``.
     """
-    checkpoint, log = read_file(REAL_FILES, f"{directory}/{manifest.checkpoint}"), f"{directory}/{LOG}"
+    checkpoint = read_file(REAL_FILES, f"{directory}/{manifest.checkpoint}")
     image = decode_image(read_checkpoint(checkpoint)[1])
-    log_starts = log_starts_of(image)
-    report, damaged = [], []
-    with closing(FileHandles(REAL_FILES, log)) as handles:
-        view = View(tuple(map(SegmentReader(REAL_FILES, log, handles).open_sealed, manifest.segments)), ())
-        rewritten = []
-        for segment in view.sealed:
-            if not (problems := verify_sealed(segment)):
-                continue
-            if not segment.trailer.compacted and _kv_needs(directory, segment.trailer.end_index, read_keys_mark(checkpoint)):
-                raise CorruptLog(f"{problems[0]}, and the KV store cannot be rebuilt without that segment's entries")
-            found = survey(segment, log_starts, view)
-            damaged += found.lost
-            report.append(f"rewrote a damaged segment: {problems[0]}")
-            is_packed, fixed = segment.trailer.packed, found.with_copies(found.placeholders())
-            write_body = partial(fixed.write_body, is_packed=is_packed, mask=Mask(image.erasures), packing=Packing())
-            rewritten.append(path := f"{log}/{segment.name}")
-            write_segment(
-                REAL_FILES, path + TEMPORARY_SUFFIX, [segment], found.ends, write_body, is_packed=is_packed, preallocate=0
-            )
+    with closing(FileHandles(REAL_FILES, f"{directory}/{LOG}")) as handles:
+        reader = SegmentReader(REAL_FILES, f"{directory}/{LOG}", handles)
+        if source is None:
+            segments = [reader.open_sealed(name) for name in manifest.segments]
+            source = Source(directory, segments, find_problems(segments), manifest.index)
+        keys = KeyRestore(
+            directory=directory,
+            source=source.path,
+            log=CheckpointedLog(manifest.index, read_keys_mark(checkpoint), source.segments, f"{source.path}/{LOG}"),
+            image=image,
+            damaged_ids=source.problems.keys(),
+            last_index=source.last_index,
+        )
+        report = keys.run(skip_damaged=skip_damaged or identity.damaged)
+        damaged = _rewrite_segments(reader, source, image, identity.cluster_id)
+
     lost = [_described(records, image) for records in _retained(damaged, image, later)] if damaged else []
-    if lost and identity.damaged:
-        raise CorruptLog(f"records are damaged ({lost[0]}); start this member on an empty disk, to copy them from its cluster")
+    if identity.damaged and (lost or has_lost_keys(report)):
+        what = f"records are damaged ({lost[0]})" if lost else "KV keys are lost"
+        raise CorruptLog(f"{what}; start this member on an empty disk, to copy them from its cluster")
     if lost and not skip_damaged:
         more = f" and {len(lost) - 3} more ranges" if len(lost) > 3 else ""
-        raise DamagedRecords(f"these records are damaged: {'; '.join(lost[:3])}{more}. --skip-damaged restores all the others")
-    for path in rewritten:  # only now, because a survey reads the neighbouring segments
-        os.rename(path + TEMPORARY_SUFFIX, path)
-    REAL_FILES.fsync_dir(log)
+        raise SkippableDamage(f"these records are damaged: {'; '.join(lost[:3])}{more}. --skip-damaged restores all the others")
+    report += [f"rewrote a damaged segment: {problem}" for problem in source.problems.values()]
     return [*report, *(f"lost: {records}" for records in lost)]
+
+
+def _rewrite_segments(target: SegmentReader, source: Source, image: StateImage, cluster_id: str) -> list[RecordRange]:
+    """Write the source's damaged segments to the directory of ``target``, and return the records that are lost.
+
+    The oldest comes first, because a survey takes its first offsets from the previous segment.
+    """
+    log_starts = log_starts_of(image)
+    end_offsets: dict[int, int] = {
+        partition_uid(topic.topic_id, number): partition.next_offset
+        for topic in image.topics
+        for number, partition in enumerate(topic.partitions)
+    }
+    view = View(tuple(source.segments), ())
+    lost = []
+    for number, segment in enumerate(source.segments):
+        if segment.segment_id not in source.problems:
+            continue
+        found = survey(segment, log_starts, view, end_offsets)
+        data = readable_bytes(f"{source.path}/{LOG}/{segment.name}") if found.lost else b""
+        filled, missing = fill_gaps(found, data, view.sealed[number - 1] if number else None)
+        lost += missing
+
+        path = f"{target.directory}/{segment.name}"
+        is_packed = segment.trailer.packed
+        renamed = SealedSegment(target, segment.name, attrs.evolve(segment.trailer, cluster_id=cluster_id), segment.size_bytes)
+        write_body = partial(filled.write_body, is_packed=is_packed, mask=Mask(image.erasures), packing=Packing())
+        write_segment(REAL_FILES, path + TEMPORARY_SUFFIX, [renamed], filled.ends, write_body, is_packed=is_packed, preallocate=0)
+        os.rename(path + TEMPORARY_SUFFIX, path)
+        rewritten = target.open_sealed(segment.name)
+        rewritten.is_derived = segment.is_derived
+        view = view.replacing(segment, rewritten)
+    REAL_FILES.fsync_dir(target.directory)
+    return lost
 
 
 def _retained(damaged: list[RecordRange], image: StateImage, later: Iterable[list[LogEntry]]) -> list[RecordRange]:
@@ -101,15 +154,6 @@ def _unconditional_commands(batches: Iterable[list[LogEntry]]) -> Iterator[Comma
             if command is not None and not guarded:
                 yield command
             guarded = max(guarded - 1, command.guarded if isinstance(command, Guard | StreamStep) else 0)
-
-
-def _kv_needs(directory: str, index: LogIndex, keys_mark: int) -> bool:
-    """Return whether the log up to ``index`` may have KV changes that are in no export. ``keys_mark`` is the checkpoint's."""
-    exports = KvExports(f"{directory}/{CHECKPOINTS}", REAL_FILES)
-    if not (indexes := exports.indexes()):
-        return needs_log(None, index, keys_mark)
-    with closing(exports.open(indexes[0])) as export:
-        return needs_log(export, index, keys_mark)
 
 
 def _described(records: RecordRange, image: StateImage) -> str:

@@ -5,7 +5,10 @@ and every later log entry. The stopped node cannot know which of its last entrie
 acknowledged them to clients without telling it. So all are kept, and the new cluster commits them. Membership entries become
 no-ops, because the configuration names the new members. The KV store's database is not copied; the first start rebuilds it.
 
-The source is verified before the new directory is touched, and is never written to. Everything here blocks.
+``restore_damage.py`` deals with damage up to the checkpoint. Later damage needs ``--skip-damaged``: the log is then truncated
+(``storage/snapshots/salvaged_directory.py``), and ``restore_remainder.py`` saves what is readable after that point.
+
+The source is never written to. Everything here blocks.
 """
 
 from __future__ import annotations
@@ -13,33 +16,52 @@ from __future__ import annotations
 import datetime
 import os
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 import attrs
 
 from ayder.broker.state.checkpoint import decode_image, without_membership
 from ayder.broker.state.timestamps import Timestamps
 from ayder.config.settings import Config
-from ayder.kv.exports import KvExports
+from ayder.kv.exports import KvExports, export_name
 from ayder.model.commands import CorrectClock, decode_block
-from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, Term
+from ayder.model.entries import EntryKind, HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.node.restore_damage import remove_damage
-from ayder.node.verify import Findings
+from ayder.node.restore_damage import Source, find_problems, remove_damage
+from ayder.node.restore_keys import has_lost_keys
+from ayder.node.restore_remainder import (
+    ERASURE_WARNING,
+    DamagedLog,
+    Remainder,
+    RestoredLog,
+    continue_log,
+    stop_queries,
+    without_members,
+)
+from ayder.node.verify import Findings, verify_files
 from ayder.storage.backends import log_store_backend
-from ayder.storage.files import Poison
+from ayder.storage.files import REAL_FILES, Poison
 from ayder.storage.interface import LogStore
-from ayder.storage.meta import DROPPED_FILE, MetaState
+from ayder.storage.meta import DroppedSegments, MetaFile, MetaState
 from ayder.storage.read_only import ReadOnlyFiles
+from ayder.storage.recovery import Recovered
+from ayder.storage.segments.footer import COMPACTED, NO_INDEX, Trailer
 from ayder.storage.segments.lookup import View
+from ayder.storage.segments.sealed import SealedSegment
+from ayder.storage.segments.segment import segment_name
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore, checkpoint_name
 from ayder.storage.snapshots.install import is_installing
 from ayder.storage.snapshots.restore import restore_archive
+from ayder.storage.snapshots.salvaged_directory import salvaged_directory
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part
 from ayder.storage.snapshots.stopped_directory import DirectorySet, StoppedLog, locked_for_reading, open_stopped_log
 from ayder.storage.start_record import StartFile
+
+_SKIP_ADVICE: Final = "--skip-damaged truncates the log at the damage, saves what is readable after it, and lists the rest"
 
 
 @attrs.frozen
@@ -50,6 +72,8 @@ class _Position:
     term: Term = 0
     log_time_ms: int = 0
     correction_ms: int = 0
+    state: bytes = b""
+    """The state in the checkpoint at this position, if there is one."""
 
 
 def restore_directory(
@@ -67,95 +91,195 @@ def restore_directory(
                 "configuration to complete the installation (the other nodes are not needed), stop it, and restore "
                 "again"
             )
-        try:
-            with open_stopped_log(source) as log:
-                return _restore(source, log, config, new_identity(log.meta.cluster_id), skip_damaged)
-        except LostBytes as lost:
-            raise CorruptLog(
-                f"{lost}. To recover the entries before the damage, start a cluster member once on a copy of the "
-                "directory, with its old configuration, which truncates the log at the damage. Then restore from that "
-                "copy"
-            ) from lost
-
-
-def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState, skip_damaged: bool) -> Findings:
-    if not log.recovered.last_index:
-        raise CorruptLog(f"{source} has an empty log: there is nothing to restore")
-    findings, damages = Findings(), log.damages()
-    start = _newest_checkpoint(source, log, findings)
-    replayed = attrs.evolve(
-        log, view=View(tuple(s for s in log.view.sealed if s.trailer.end_index > start.index), log.view.unsealed)
-    )
-    if damages and (fatal := replayed.damages()):
-        raise CorruptLog(f"{source} is damaged: " + "; ".join(fatal[:3]))
-    names = [*_files_until(source, log, start.index), *_exports(source, log, findings)]
-    parts = tuple(Part(name, os.path.getsize(f"{source}/{name}"), crc=0) for name in names)  # already verified, so no checksum
-    files = DirectorySet(source, Manifest(start.index, start.term, start.log_time_ms, log.meta.cluster_id, b"", parts))
-    findings.report += _report(source, log, start)
-
-    def finish() -> None:
-        if damages:
-            later = log.entries_after(start.index)
+        with ExitStack() as opened:
+            path, losses = source, list[str]()
+            if skip_damaged:
+                path, losses = opened.enter_context(salvaged_directory(source))
             try:
-                findings.report += remove_damage(config.storage.data_dir, files.set, identity, later, skip_damaged=skip_damaged)
+                log = opened.enter_context(open_stopped_log(path))
+            except (LostBytes, FileNotFoundError) as lost:
+                raise CorruptLog(f"{lost}. {_SKIP_ADVICE}") from lost
+            identity = new_identity(log.meta.cluster_id)
+            restore = _Restore(source, path, log, config, identity, skip_damaged=skip_damaged, losses=losses)
+            return Findings([line.replace(path, source) for line in restore.run()])
+
+
+@attrs.define
+class _Restore:
+    source: str
+    path: str
+    """Where the source's files are read. With ``skip_damaged``, the log there ends before any damage that prevents a replay."""
+    log: StoppedLog
+    config: Config
+    identity: MetaState
+    skip_damaged: bool
+    losses: list[str]
+    """Why the end of the log may be missing."""
+    report: list[str] = attrs.Factory(list)
+
+    def run(self) -> list[str]:
+        log = self.log
+        if not log.recovered.last_index and not self.losses:
+            raise CorruptLog(f"{self.source} has an empty log: there is nothing to restore")
+        start = self._newest_checkpoint()
+        if not self._can_replay_from(start):
+            start = _Position()
+            log = self.log = attrs.evolve(log, recovered=Recovered(), view=View())
+        later = tuple(segment for segment in log.view.sealed if segment.trailer.end_index > start.index)
+        if damages := attrs.evolve(log, view=View(later, log.view.unsealed)).damages():
+            raise CorruptLog(f"{self.source} is damaged: {'; '.join(damages[:3])}. {_SKIP_ADVICE}")
+
+        segments = _segments_until(log, start)
+        checkpointed = Source(self.path, segments, find_problems(segments), log.recovered.last_index)
+        files = self._files(checkpointed, start)
+        if log.recovered.last_index:
+            self.report += _report(self.source, log, start)
+        finish = partial(self._finish, files.set, checkpointed, start)
+        restore_archive(files, self.config.storage.data_dir, self.identity, without_membership, finish=finish)
+        return self.report
+
+    def _newest_checkpoint(self) -> _Position:
+        """Return the position of the newest valid checkpoint, or the start of the log if there is none."""
+        if not os.path.isdir(f"{self.path}/{CHECKPOINTS}"):
+            return _Position()
+        checkpoints = FileCheckpointStore(f"{self.path}/{CHECKPOINTS}", ReadOnlyFiles())
+        newest = checkpoints.newest()
+        self.report += checkpoints.damaged
+        if newest is None:
+            return _Position()
+        index, state = newest
+        image = decode_image(state)
+        return _Position(index, image.applied_term, image.log_time_ms, Timestamps(image.timestamps).correction_ms, state)
+
+    def _can_replay_from(self, start: _Position) -> bool:
+        """Return whether the log has every entry after ``start``. If not, raises ``CorruptLog`` unless damage is skipped."""
+        last = self.log.recovered.last_index
+        first = self.log.view.complete_from if last else 1
+        if first - 1 <= start.index <= last:
+            return True
+        problem = f"its log has entries {first} to {last}, but its newest usable checkpoint is at entry {start.index}"
+        if not self.skip_damaged:
+            raise CorruptLog(f"{self.source} is incomplete: {problem}. {_SKIP_ADVICE}")
+        self.losses.append(f"{self.source} is incomplete: {problem}")
+        return False
+
+    def _files(self, checkpointed: Source, start: _Position) -> _IntactFiles:
+        names = [f"{LOG}/{segment.name}" for segment in checkpointed.segments]
+        if start.index:
+            names.append(f"{CHECKPOINTS}/{checkpoint_name(start.index)}")
+        if os.path.isdir(f"{self.path}/{CHECKPOINTS}"):
+            exports = KvExports(f"{self.path}/{CHECKPOINTS}", ReadOnlyFiles())
+            for index in exports.indexes():
+                if not exports.verifies(index):
+                    self.report.append(f"{exports.path(index)} is damaged and was skipped")
+                elif index <= checkpointed.last_index:
+                    names.append(f"{CHECKPOINTS}/{export_name(index)}")
+
+        damaged = [segment for segment in checkpointed.segments if segment.segment_id in checkpointed.problems]
+        trailers = {f"{LOG}/{segment.name}": segment.trailer.encode() for segment in damaged}
+        manifest = Manifest(start.index, start.term, start.log_time_ms, self.log.meta.cluster_id, b"", parts=())
+        files = _IntactFiles(self.path, manifest, trailers)
+        parts = tuple(Part(name, files.size_of(name), crc=0) for name in names)  # already verified, so no checksum
+        files.set = attrs.evolve(manifest, parts=parts)
+        return files
+
+    def _finish(self, manifest: Manifest, checkpointed: Source, start: _Position) -> None:
+        directory = self.config.storage.data_dir
+        segment_ids = [segment.segment_id for segment in checkpointed.segments]
+        DroppedSegments(REAL_FILES, f"{directory}/{LOG}", []).add_gaps(segment_ids)
+        if start.index:
+            later = self.log.entries_after(start.index)
+            try:
+                self.report += remove_damage(
+                    directory, manifest, self.identity, later, skip_damaged=self.skip_damaged, source=checkpointed
+                )
             except CorruptLog as damage:
-                raise CorruptLog(f"{source} is damaged: {damage}") from None
+                raise CorruptLog(f"{self.source} is damaged: {damage}") from None
+
         # The later entries are encoded again instead of being copied, because their checksums depend on the cluster id.
-        with closing(open_restored_log("aof", config, identity)) as new_log:  # "aof" is the format of the copied files
-            for entries in log.entries_after(start.index):
+        with closing(open_restored_log("aof", self.config, self.identity)) as new_log:  # "aof" is the format of the copied files
+            for entries in self.log.entries_after(start.index):
                 new_log.append([without_members(entry) for entry in entries], HardState(entries[-1].term, None))
+            if self.losses or has_lost_keys(self.report):
+                self._save_the_rest(RestoredLog(new_log, start.state), DamagedLog(self.source, max(segment_ids, default=0)))
+        if (self.skip_damaged or checkpointed.problems) and (damages := verify_files(directory).damages):
+            raise CorruptLog(f"{self.source} is too damaged to be restored: {'; '.join(damages[:3])}")
 
-    restore_archive(files, config.storage.data_dir, identity, without_membership, finish=finish)
-    return findings
+    def _save_the_rest(self, restored: RestoredLog, damaged: DamagedLog) -> None:
+        self.report += [f"damaged: {loss.removeprefix('lost: ')}" for loss in self.losses]
+        self.report += continue_log(restored, damaged)
+        replayed_index = restored.state.applied_index
+        remainder = Remainder(restored, damaged, self.source, self.config)
+        last_index = max(remainder.last_index, _synced_index(self.source))
+        if last_index > replayed_index:
+            self.report.append(
+                f"lost: entries {replayed_index + 1} to at least {last_index}, with their topics, records, offset commits, "
+                "acknowledgements and settings, except for what is listed as saved"
+            )
+        elif self.losses:
+            self.report.append(f"continued after the damage up to entry {replayed_index}; any later entries are lost")
+        self.report += [*remainder.save(), ERASURE_WARNING]
+        if has_lost_keys(self.report):
+            stop_queries(restored)
+        restored.flush()
 
 
-def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Position:
-    """Return the position of the newest valid checkpoint, or the start of the log if there is none.
+@attrs.define
+class _IntactFiles(DirectorySet):
+    """The files to copy. A damaged segment is represented by its trailer alone, until ``remove_damage`` rewrites it."""
 
-    Raises ``CorruptLog`` if the log cannot be replayed from that position.
+    trailers: dict[str, bytes]
+
+    def size_of(self, name: str) -> int:
+        return len(self.trailers[name]) if name in self.trailers else super().size_of(name)
+
+    def pieces(self, name: str) -> Iterator[bytes]:
+        return iter([self.trailers[name]]) if name in self.trailers else super().pieces(name)
+
+    def read(self, name: str, length: int, position: int) -> bytes:
+        if name in self.trailers:
+            return self.trailers[name][position : position + length]
+        return super().read(name, length, position)
+
+
+def _segments_until(log: StoppedLog, start: _Position) -> list[SealedSegment]:
+    """Return the segments that the checkpoint covers. The last one must end there, because the new log continues from it.
+
+    A standalone node may have removed that segment. It is then listed as a damaged one, and rewritten without any records.
     """
-    start = _Position()
-    if os.path.isdir(f"{source}/{CHECKPOINTS}"):
-        checkpoints = FileCheckpointStore(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
-        if newest := checkpoints.newest():
-            image = decode_image(newest[1])
-            start = _Position(newest[0], image.applied_term, image.log_time_ms, Timestamps(image.timestamps).correction_ms)
-        findings.report += checkpoints.damaged
-    first, last = log.view.complete_from, log.recovered.last_index
-    if not first - 1 <= start.index <= last:
-        raise CorruptLog(
-            f"{source} is incomplete: its log has entries {first} to {last}, but its newest usable checkpoint is at "
-            f"entry {start.index}"
-        )
-    return start
-
-
-def _files_until(source: str, log: StoppedLog, index: LogIndex) -> list[str]:
-    """Return the names of the checkpoint at ``index`` and of the log files that it covers."""
-    if not index:
+    if not start.index:
         return []
-    segments = [segment for segment in log.view.sealed if segment.trailer.end_index <= index]
-    if not segments or segments[-1].trailer.end_index != index:
-        raise CorruptLog(  # a standalone node may have garbage-collected this segment; a member keeps it
-            f"{source} has no sealed segment that ends at its newest usable checkpoint (entry {index}): start its node on a copy "
-            "of it and take a backup"
-        )
-    dropped = [f"{LOG}/{DROPPED_FILE}"] if os.path.exists(f"{source}/{LOG}/{DROPPED_FILE}") else []
-    return [f"{CHECKPOINTS}/{checkpoint_name(index)}", *dropped, *(f"{LOG}/{segment.name}" for segment in segments)]
+    segments = [segment for segment in log.view.sealed if segment.trailer.end_index <= start.index]
+    last = segments[-1].trailer if segments else None
+    if last is not None and last.end_index == start.index:
+        return segments
+    following = log.view.sealed[len(segments) :] or log.view.unsealed
+    trailer = Trailer(
+        segment_id=following[0].segment_id - 1,
+        flags=COMPACTED,
+        first_index=start.index,
+        last_index=start.index,
+        first_term=start.term,
+        last_term=start.term,
+        first_time_ms=start.log_time_ms,
+        last_time_ms=start.log_time_ms,
+        frames_end=0,
+        parts=(NO_INDEX,) * 4,
+        chain_in=0 if last is None else last.chain_out,
+        chain_out=0,
+        own_chain=0,
+        cluster_id=log.meta.cluster_id,
+    )
+    removed = SealedSegment(log.reader, segment_name(trailer.segment_id), trailer, 0)
+    removed.is_derived = True
+    return [*segments, removed]
 
 
-def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
-    """Return the names of the valid KV export files. Raises ``CorruptLog`` if the KV store cannot be rebuilt."""
-    if not os.path.isdir(f"{source}/{CHECKPOINTS}"):
-        return []
-    exports = KvExports(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
-    indexes = [index for index in exports.indexes() if index <= log.recovered.last_index]
-    intact = [index for index in indexes if exports.verifies(index)]
-    # If the newest export (``indexes[0]``) is damaged, the log must be complete from the newest intact one onwards.
-    if indexes and indexes[0] not in intact and log.view.complete_from > max(intact, default=0) + 1:
-        raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
-    findings.report += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]
-    return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in intact]
+def _synced_index(source: str) -> LogIndex:
+    """Return the entry up to which the source's log is known to have been on disk."""
+    with suppress(OSError, CorruptLog), closing(MetaFile.open(ReadOnlyFiles(), f"{source}/{LOG}", Poison())) as meta:
+        return meta.state.watermark.index
+    return 0
 
 
 def open_restored_log(store_name: str, config: Config, identity: MetaState) -> LogStore:
@@ -169,11 +293,6 @@ def open_restored_log(store_name: str, config: Config, identity: MetaState) -> L
         cluster_id=identity.cluster_id,
         incarnation=0,
     )
-
-
-def without_members(entry: LogEntry) -> LogEntry:
-    """Turn a membership entry into a no-op, because a new cluster takes its members from the configuration."""
-    return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
 
 
 # -- the report ---------------------------------------------------------------------------------------------------------

@@ -1,22 +1,30 @@
 """Verifies a data directory or a backup by reading every byte and checking every checksum. All functions block.
 
 A directory is opened in the same way as at start-up, but read-only, so verification changes nothing and finds the problems that
-the next start would find. The KV store's LMDB database is not checked, because it can be rebuilt from the log and an export.
+the next start would find. The KV store's LMDB database is not read. Instead, the check makes sure that it can be rebuilt from
+an export and the log.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from functools import partial
+from typing import Final, NamedTuple
 
 import attrs
 
 from ayder.broker.state.checkpoint import decode_image
+from ayder.config.launch import TOKEN_FILE, read_token
+from ayder.config.loading import ConfigError
+from ayder.kv.copies import EMPTY, KvCopy, export_copy
 from ayder.kv.exports import ExportReader
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.storage.files import Files, read_file
+from ayder.node.restore_keys import CheckpointedLog
+from ayder.storage.files import Files, list_if_exists, read_if_readable
+from ayder.storage.json_files import load_clock, load_member
 from ayder.storage.meta import DroppedSegments
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments import verification
@@ -25,9 +33,11 @@ from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import segment_id_of
 from ayder.storage.snapshots.backup_tar import Archive, ArchiveFiles
-from ayder.storage.snapshots.checkpoints import read_checkpoint
+from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint, read_keys_mark
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
-from ayder.storage.snapshots.stopped_directory import locked_for_reading, open_stopped_log
+from ayder.storage.snapshots.stopped_directory import StoppedLog, locked_for_reading, open_stopped_log
+
+_LACKS_KEYS: Final = "a KV export is missing or damaged: the keys in the remaining files do not match the checkpoint"
 
 
 @attrs.define(slots=True)
@@ -36,8 +46,8 @@ class Findings:
 
     report: list[str] = attrs.field(factory=list)
     damages: list[str] = attrs.field(factory=list)
-    segment_damages: list[str] = attrs.field(factory=list)
-    """The ``damages`` of a backup that are within one sealed segment, which a restore may be able to remove."""
+    removable: list[str] = attrs.field(factory=list)
+    """The ``damages`` of a backup that are in the KV data or within one segment, which a restore may be able to remove."""
 
 
 def verify(path: str) -> Findings:
@@ -60,15 +70,16 @@ def verify_archive(archive: Archive) -> Findings:
         f"backup of node {archive.manifest.node_id!r} at entry {manifest.index}, term {manifest.term}: "
         f"{len(manifest.parts)} parts, {archive.size_bytes} bytes"
     )
-    checkpoint_index = _check_checkpoint(files, manifest.checkpoint, findings)
-    if checkpoint_index not in (None, manifest.index):
-        findings.damages.append(
-            f"{manifest.checkpoint} is at entry {checkpoint_index}, but the backup is at entry {manifest.index}"
-        )
-    for part in manifest.parts:
-        if part.name.startswith(f"{CHECKPOINTS}/kv-"):
-            _check_export(files, part.name, manifest.index, findings)
-    _check_sealed_log(files, manifest, findings)
+    checkpoint = _check_checkpoint(files, manifest.checkpoint, findings)
+    if checkpoint is not None and checkpoint.at != manifest.index:
+        findings.damages.append(f"{manifest.checkpoint} is at entry {checkpoint.at}, but the backup is at entry {manifest.index}")
+    keys = Findings(findings.report)
+    export = _check_exports(files, [part.name for part in manifest.parts], manifest.index, keys)
+    segments = _check_sealed_log(files, manifest, findings)
+    if checkpoint is not None and _lacks_keys(CheckpointedLog(*checkpoint, segments, LOG, files), export):
+        keys.damages.append(_LACKS_KEYS)
+    findings.damages += keys.damages
+    findings.removable += keys.damages
     return findings
 
 
@@ -78,30 +89,61 @@ def verify_directory(path: str) -> Findings:
     Raises ``CorruptLog`` for a log that cannot be opened, ``DirectoryInUse``, ``OSError``.
     """
     with locked_for_reading(path):
-        return verify_files(path)
+        findings = verify_files(path)
+        _check_other_files(path, findings)
+        return findings
 
 
 def verify_files(path: str) -> Findings:
     """Verify the files of a data directory that the caller has locked. Raises ``CorruptLog`` or ``OSError``."""
     files, findings = ReadOnlyFiles(), Findings()
-    last = _check_log(path, findings)
-    if not os.path.isdir(f"{path}/{CHECKPOINTS}"):
-        return findings
-    for name in sorted(files.listdir(f"{path}/{CHECKPOINTS}")):
-        if name.endswith(".ckp"):
-            checkpoint_index = _check_checkpoint(files, f"{path}/{CHECKPOINTS}/{name}", findings)
-            if checkpoint_index is not None and checkpoint_index > last:
-                findings.damages.append(f"{name} is at entry {checkpoint_index}, but the log ends at entry {last}")
-        elif name.endswith(".kvx"):
-            _check_export(files, f"{path}/{CHECKPOINTS}/{name}", last, findings)
+    paths = [f"{path}/{CHECKPOINTS}/{name}" for name in sorted(list_if_exists(files, f"{path}/{CHECKPOINTS}"))]
+    with open_stopped_log(path) as log:
+        last = _check_log(path, log, findings)
+        checkpoints = [_check_checkpoint(files, name, findings) for name in paths if name.endswith(".ckp")]
+        newest = max(filter(None, checkpoints), default=_Checkpoint(0, 0))
+        export = _check_exports(files, paths, last, findings)
+        segments = [segment for segment in log.view.sealed if segment.trailer.end_index <= newest.at]
+        if newest.at > last:
+            findings.damages.append(f"{checkpoint_name(newest.at)} is at entry {newest.at}, but the log ends at entry {last}")
+        elif last and log.view.complete_from > newest.at + 1:
+            findings.damages.append(
+                f"{path}/{CHECKPOINTS} has no intact checkpoint for the entries before {log.view.complete_from}, which are no "
+                f"longer in the log. `ayder restore {path} --new-cluster --skip-damaged --data NEW` saves the records and keys"
+            )
+        elif _lacks_keys(CheckpointedLog(*newest, segments, f"{path}/{LOG}"), export):
+            findings.damages.append(
+                f"{path}/{CHECKPOINTS}: {_LACKS_KEYS}. Keep {path}/kv: if it is intact, a start or a restore writes a new export"
+            )
     return findings
 
 
 # -- individual checks ------------------------------------------------------------------------------------------------
-def _check_checkpoint(files: Files, path: str, findings: Findings) -> LogIndex | None:
-    """Verify a checkpoint and return its index, or ``None`` if it cannot be decoded."""
+class _Checkpoint(NamedTuple):
+    at: LogIndex
+    keys_mark: int
+
+
+def _lacks_keys(log: CheckpointedLog, export: KvCopy) -> bool:
+    return log.mark != 0 and not log.continues(export)
+
+
+def _check_other_files(path: str, findings: Findings) -> None:
+    """Read the small files whose damage stops a node. Those that only the node's user may read are skipped."""
+    for read in (partial(read_token, f"{path}/{TOKEN_FILE}"), partial(load_member, path), partial(load_clock, path)):
+        try:
+            read()
+        except PermissionError:
+            continue
+        except (ConfigError, CorruptLog) as error:
+            findings.damages.append(str(error))
+
+
+def _check_checkpoint(files: Files, path: str, findings: Findings) -> _Checkpoint | None:
+    """Verify a checkpoint, and return ``None`` if it cannot be decoded."""
+    data = read_if_readable(files, path)
     try:
-        index, state = read_checkpoint(read_file(files, path))
+        index, state = read_checkpoint(data)
         image = decode_image(state)
     except CorruptLog as error:
         findings.damages.append(f"{path}: {error}")
@@ -109,26 +151,31 @@ def _check_checkpoint(files: Files, path: str, findings: Findings) -> LogIndex |
     if image.applied_index != index:
         findings.damages.append(f"{path} is labelled as entry {index}, but contains the state at entry {image.applied_index}")
     findings.report.append(f"{path}: state at entry {index}, {len(image.topics)} topics, {len(image.groups)} groups")
-    return index
+    return _Checkpoint(index, read_keys_mark(data))
 
 
-def _check_export(files: Files, path: str, last: LogIndex, findings: Findings) -> None:
-    try:
-        with closing(ExportReader(path, files)) as export:
-            export.verify()
-            stats = export.stats
-    except CorruptLog as error:
-        findings.damages.append(str(error))
-        return
-    if stats.applied_index > last:
-        findings.damages.append(f"{path} is at entry {stats.applied_index}, but the log ends at entry {last}")
-    findings.report.append(f"{path}: {stats.keys} keys (including internal keys) at entry {stats.applied_index}")
+def _check_exports(files: Files, paths: Iterable[str], last: LogIndex, findings: Findings) -> KvCopy:
+    """Verify the exports among ``paths``, and return the newest usable one, or else an empty store."""
+    newest = EMPTY
+    for path in sorted(path for path in paths if path.endswith(".kvx")):
+        try:
+            with closing(ExportReader(path, files)) as export:
+                export.verify()
+                stats = export.stats
+        except CorruptLog as error:
+            findings.damages.append(str(error))
+            continue
+        if stats.applied_index > last:
+            findings.damages.append(f"{path} is at entry {stats.applied_index}, but the log ends at entry {last}")
+        else:
+            newest = export_copy(path, files) or newest
+        findings.report.append(f"{path}: {stats.keys} keys (including internal keys) at entry {stats.applied_index}")
+    return newest
 
 
-def _check_log(path: str, findings: Findings) -> LogIndex:
+def _check_log(path: str, stopped: StoppedLog, findings: Findings) -> LogIndex:
     """Verify all segments of a data directory and return the last log index."""
-    with open_stopped_log(path) as stopped:
-        findings.damages += stopped.damages()
+    findings.damages += stopped.damages()
     log, directory = stopped.recovered, f"{path}/{LOG}"
     findings.report.append(
         f"{directory}: node {stopped.meta.node_id!r}, {len(log.sealed)} sealed segments and {len(log.unsealed)} "
@@ -141,15 +188,16 @@ def _check_log(path: str, findings: Findings) -> LogIndex:
     return log.last_index
 
 
-def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> None:
+def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> list[SealedSegment]:
     """Verify that a snapshot's segments are intact and contiguous, and that the last one ends at the checkpoint."""
     dropped = DroppedSegments.load(files, LOG, files.listdir(LOG))
     reader = SegmentReader(files, LOG, FileHandles(files, LOG), PageCache())
     before: Trailer | None = None
-    for segment in _sealed_segments(reader, manifest, findings):
+    segments = list(_sealed_segments(reader, manifest, findings))
+    for segment in segments:
         problems = verification.verify_sealed(segment)
         findings.damages += problems
-        findings.segment_damages += problems
+        findings.removable += problems
         trailer = segment.trailer
         first = 1 if before is None else before.segment_id + 1
         if not dropped.covers(first, trailer.segment_id - 1):  # a gap is allowed only for segments that were removed on purpose
@@ -162,6 +210,7 @@ def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> N
     if last != manifest.index:
         findings.damages.append(f"the segments end at entry {last}, but the checkpoint is at entry {manifest.index}")
     findings.report.append(f"{LOG}: {len(manifest.segments)} sealed segments, last entry {last}")
+    return segments
 
 
 def _sealed_segments(reader: SegmentReader, manifest: Manifest, findings: Findings) -> Iterator[SealedSegment]:

@@ -157,16 +157,6 @@ async def test_damage_in_deleted_records_does_not_stop_a_restore(virtual_time, t
     assert await lost_offsets(tmp_path / "b") == []
 
 
-async def test_a_restore_does_not_skip_the_entries_that_the_kv_store_needs(virtual_time, tmp_path, capsys):
-    async with living(tmp_path / "a", **SETTINGS) as client:
-        await put(client, b"key", b"value")
-        await client.post("/broker/topics/t/produce", VALUES[0])
-        await client.node.cleaner.sealer.seal_until(client.node.broker.applied_index)
-    damage(tmp_path / "a", 0)
-    assert restore(tmp_path / "a", tmp_path / "b", "--new-cluster", "--skip-damaged") == 1
-    assert "KV store cannot be rebuilt" in capsys.readouterr().err
-
-
 @pytest.mark.soak
 @BOTH_FORMATS
 async def test_whichever_bit_is_flipped_a_restore_lists_exactly_the_lost_records(virtual_time, tmp_path, capsys, is_packed):

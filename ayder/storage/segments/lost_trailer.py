@@ -38,7 +38,7 @@ def locate_indexes(reader: SegmentReader, trailer: Trailer, later_ids: Sequence[
     The trailer's ``own_chain`` must be the checksum of the header. ``later_ids`` are the newer segments on disk.
     """
     with open_file(reader.files, f"{reader.directory}/{segment_name(trailer.segment_id)}", write=False) as fd:
-        read = partial(_read_past_errors, reader.files, fd)
+        read = partial(read_past_errors, reader.files, fd)
         size = reader.files.size(fd)
         body = _scan_body(read, size, trailer.own_chain)
         parts = _parts_after(body, size)
@@ -129,13 +129,13 @@ def _first_indexed_offsets(reader: SegmentReader, name: str) -> dict[int, int]:
 def _first_chunk_offsets(reader: SegmentReader, name: str) -> dict[int, int]:
     offsets: dict[int, int] = {}
     with open_file(reader.files, f"{reader.directory}/{name}", write=False) as fd:
-        read = partial(_read_past_errors, reader.files, fd)
+        read = partial(read_past_errors, reader.files, fd)
         for chunk in _leading_chunks(read, reader.files.size(fd)):
             offsets.setdefault(chunk.uid, chunk.base_offset)
     return offsets
 
 
-def _read_past_errors(files: Files, fd: int, length: int, position: int) -> bytes:
+def read_past_errors(files: Files, fd: int, length: int, position: int) -> bytes:
     """Read from a file, with zeros in place of unreadable sectors."""
     if whole := pread_readable(files, fd, length, position):
         return whole

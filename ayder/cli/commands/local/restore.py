@@ -33,7 +33,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--allow-unencrypted", action="store_true", help="accept archive objects from before archive.encryption_key was set"
     )
     parser.add_argument(
-        "--skip-damaged", action="store_true", help="continue past damaged records, restoring them as empty ones, and list them"
+        "--skip-damaged", action="store_true", help="save whatever is readable in damaged data, and list what is lost"
     )
     parser.add_argument(
         "--new-cluster", action="store_true", help="use the restored data to start a new cluster of the configured nodes"
