@@ -306,7 +306,10 @@ def require_matching_kv(store: KvStateMachine, log: LogStore, checkpoints: Check
     """
     expected = checkpoints.keys_mark(index) if index else 0
     if expected and store.applied_index == index and store.mark_at(index) != expected:
-        lost = f"the KV store at entry {index} {_MISMATCH}: kv/data.mdb and the newest export are both missing or damaged. "
+        lost = (
+            f"the KV store is lost: kv/data.mdb and the newest export are both missing or damaged, and what remains {_MISMATCH} "
+            f"at entry {index}. "
+        )
         store.backend.condemn(lost)  # so that it is rebuilt once the missing files are back
         raise kv_lost_error(log, lost)
 

@@ -261,7 +261,9 @@ def load_checkpoint(state: StateMachine, log: LogStore, checkpoints: CheckpointS
     if newest is None:
         if log.first_index > 1:
             raise CorruptLog(
-                "the oldest log entries have been removed and there is no valid checkpoint that covers them: restore a backup"
+                "the oldest log entries have been removed and there is no valid checkpoint that covers them. Put back the files "
+                "in checkpoints/, restore a backup, or save the records and keys with "
+                "`ayder restore DIR --new-cluster --skip-damaged --data NEW_DIR`"
             )
         return 0
     index, image = newest
@@ -269,7 +271,8 @@ def load_checkpoint(state: StateMachine, log: LogStore, checkpoints: CheckpointS
     if not log.first_index - 1 <= index <= log.last_index:
         raise CorruptLog(
             f"log entries are missing: the newest checkpoint is at entry {index}, but the log holds entries "
-            f"{log.first_index} to {log.last_index}. Leave this directory unchanged and restore a backup into a new one"
+            f"{log.first_index} to {log.last_index}. Leave this directory unchanged and restore a backup into a new one, or "
+            "save the records and keys with `ayder restore DIR --new-cluster --skip-damaged --data NEW_DIR`"
         )
     return index
 

@@ -6,21 +6,24 @@ import os
 import random
 import re
 import shutil
+from contextlib import suppress
 
 import pytest
 import trio
 
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
+from ayder.node.node import open_node
 from ayder.node.restore import restore
 from ayder.node.verify import verify
 from tests.support.archiving import archived, archiving, command
 from tests.support.backups import download
-from tests.support.lives import delete, living, put, remove_lmdb, seen
+from tests.support.lives import SETTINGS, delete, living, put, remove_lmdb, seen
 from tests.support.lost_files import BLOCK, HARMS, age, zero_block
 from tests.support.packed_logs import cover
 from tests.support.soak import in_soak
 from tests.support.stored_bytes import revealed
+from tests.support.three_nodes import name_of, three_nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 ONE_SEGMENT = {"storage__segment_blocks": 1000, "storage__segment_bytes": 4 << 20}
@@ -178,6 +181,28 @@ async def test_the_older_checkpoint_is_enough_even_if_its_segment_was_removed(tm
     assert "rewrote" in recover(tmp_path / "a", tmp_path / "b", skip_damaged=False)
     async with living(tmp_path / "b") as client:
         assert await values(client) == ["kept"]
+
+
+@pytest.mark.parametrize("patterns", [["checkpoints/*.ckp"], ["checkpoints/*.kvx", "kv/data.mdb"]], ids=["checkpoints", "keys"])
+async def test_a_member_that_has_set_its_log_aside_can_be_restored(tmp_path, patterns):
+    async with three_nodes(tmp_path, **SETTINGS) as cluster:
+        await age(cluster.leader)
+        name = name_of(cluster.leader)
+        records = await values(cluster.leader)
+        config = cluster.config(name)
+    for pattern in patterns:
+        for path in (tmp_path / name).glob(pattern):
+            path.unlink()
+    for _ in range(5):
+        with suppress(CorruptLog):
+            async with open_node(config):
+                await trio.sleep(3)
+    report = recover(tmp_path / name, tmp_path / "restored")
+    async with living(tmp_path / "restored") as client:
+        has_lost_keys = "kv/data.mdb" in patterns
+        assert await values(client, "t" if has_lost_keys else "topic-1.recovered") == records
+        assert len(keys(client)) == (1 if has_lost_keys else 22)
+        assert ("lost: KV changes" in report) == has_lost_keys
 
 
 # -- segments --
