@@ -165,11 +165,16 @@ def give_up_the_failing_jobs(shop):
 
 
 def kill_the_billing_worker(shop):
-    """No child outlives the worker, not even one whose handler hangs."""
+    """An operator finds the worker of a job that hangs, and kills it. No child outlives it."""
+
+    def hanging_jobs():
+        return [job for job in shop.billing_queue.list_jobs("leased") if job.worker and job.running_for > 1]
+
     shop.billing_queue.update(max_attempts=10_000)
     place_orders(shop, 1, "test-hang")
-    poll(lambda: list(shop.billing_queue.list_jobs("leased")), "the job was not received")
     worker = shop.services["billing"].process
+    (job,) = poll(hanging_jobs, "the job is not listed as running")
+    assert str(worker.pid) in job.worker
     children = poll(lambda: with_children(worker.pid, live_processes()).keys() - {worker.pid}, "the worker has no children")
     worker.kill()
     poll(lambda: children.isdisjoint(live_processes()), "a child has outlived the worker")
