@@ -95,6 +95,15 @@ def check_refuses(server: Server, damaged: Path) -> None:
     assert {path: path.read_bytes() for path in before} == before
 
 
+def check_serves_the_rest(server: Server, left: Left, damaged: Path) -> None:
+    server.start()
+    client = Blocking(server.port)
+    assert damaged.name in client.get("/ready")["warnings"][0]
+    for offset in (0, len(left.values) - 1):
+        page = client.get(f"/broker/topics/t/0/records?offset={offset}&limit=1")
+        assert page["messages"][0]["value"] == left.values[offset]
+
+
 def end_of_data(segment: bytes) -> int:
     return len(segment.rstrip(b"\0"))
 
@@ -164,11 +173,11 @@ def test_a_flipped_bit_in_synced_data_is_refused(launch: Launch, left: Left, tmp
 
 
 @pytest.mark.parametrize("from_end", [1, 100, 200])
-def test_a_seal_with_several_damaged_bytes_is_refused(from_end: int, image: Server) -> None:
+def test_a_seal_with_several_damaged_bytes_costs_only_that_segment(from_end: int, left: Left, image: Server) -> None:
     segment = image.segments[1]
     flip(segment, segment.stat().st_size - from_end)
     flip(segment, segment.stat().st_size - from_end - 1)
-    check_refuses(image, segment)
+    check_serves_the_rest(image, left, segment)
 
 
 def test_one_damaged_byte_of_a_seal_is_corrected(left: Left, image: Server) -> None:
@@ -177,10 +186,10 @@ def test_one_damaged_byte_of_a_seal_is_corrected(left: Left, image: Server) -> N
     check_serves(image, left)
 
 
-def test_a_missing_segment_is_refused(image: Server) -> None:
+def test_a_missing_segment_costs_only_its_records(left: Left, image: Server) -> None:
     segment = image.segments[1]
     segment.unlink()
-    check_refuses(image, segment)
+    check_serves_the_rest(image, left, segment)
 
 
 def test_a_truncated_open_segment_is_refused(image: Server) -> None:
@@ -235,13 +244,14 @@ def test_a_standalone_node_finds_and_reports_corruption_by_scrubbing(left: Left,
         server.start()
         client = Blocking(server.port)
         deadline = time.monotonic() + 60
-        while len((said := client.get("/ready"))["warnings"]) < 2:
-            assert time.monotonic() < deadline, said
+        # Both files are found, and the checkpoint is then replaced.
+        metrics = (b"ayder_scrub_damages_total 2.0", b"ayder_scrub_damaged_files 1.0")
+        while not all(line in client.request("GET", "/metrics").body for line in metrics):
+            assert time.monotonic() < deadline, client.get("/ready")
             time.sleep(0.1)
-        assert said["ready"] is True
-        assert [name in "".join(said["warnings"]) for name in (segment.name, checkpoint.name)] == [True, True], said
-        text = client.request("GET", "/metrics").body.decode()
-        assert "ayder_scrub_damages_total 2.0" in text and "ayder_scrub_damaged_files 2.0" in text, text
+        status = client.get("/ready")
+        assert status["ready"] is True
+        assert segment.name in status["warnings"][0]
         rest = client.get(f"/broker/topics/t/0/records?offset=100&limit={RECORDS}")
         assert [one["value"] for one in rest["messages"]] == left.values[100:]
 
