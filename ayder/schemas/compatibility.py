@@ -11,7 +11,7 @@ another type. See the Avro specification 1.12, "Schema Resolution", and Protocol
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, Literal
 
@@ -26,7 +26,6 @@ Compatibility = Literal["none", "backward", "forward", "full"]
 """``backward``: the new version can read the previous version's data. ``forward``: the reverse. ``full``: both."""
 
 _MAX_REASONS: Final = 100
-_EXACT_PROMOTIONS: Final = {("int", "long"), ("int", "double"), ("float", "double")}
 
 
 def avro_reasons(reader: Any, writer: Any) -> list[str]:
@@ -34,19 +33,10 @@ def avro_reasons(reader: Any, writer: Any) -> list[str]:
     return _AvroComparison(definitions(reader), definitions(writer)).reasons(reader, writer, "$")
 
 
-def avro_changes(reader: Any, writer: Any) -> list[str]:
-    """Return the ways in which ``reader`` changes the values of ``writer``, or of its predecessors, that it can read."""
-    comparison = _AvroComparison(definitions(reader), definitions(writer))
-    comparison.reasons(reader, writer, "$")
-    return comparison.changes
-
-
 class _AvroComparison:
     """Walks a reader's and a writer's schema together, visiting each pair of records once. Types are never recursive."""
 
     def __init__(self, readers: Definitions, writers: Definitions) -> None:
-        self.changes: list[str] = []
-        """The differences found so far that are compatible, but can change a value."""
         self._readers = readers
         self._writers = writers
         self._unions = ReaderUnions(readers)
@@ -69,8 +59,6 @@ class _AvroComparison:
         if logical != written_logical or not is_readable:
             return [f"{path}: {logical or kind} cannot read {written_logical or written}"]
         if kind != written:
-            if (written, kind) not in _EXACT_PROMOTIONS:
-                self._note_change(path, f"{written} is read as {kind}")
             return []
         reasons = []
         match kind:
@@ -82,9 +70,7 @@ class _AvroComparison:
             case "enum":
                 reasons = self._name_reasons(reader, writer, path)
                 symbol = self._unknown_symbol(reader, writer)
-                if symbol is not None and "default" in reader:
-                    self._note_change(path, f"{symbol!r} is read as {reader['default']!r}")
-                elif symbol is not None:
+                if symbol is not None and "default" not in reader:
                     reasons.append(f"{path}: the enum has no symbol {symbol!r} and no default")
             case "fixed":
                 reasons = self._name_reasons(reader, writer, path)
@@ -95,10 +81,6 @@ class _AvroComparison:
             case "map":
                 reasons = self.reasons(reader["values"], writer["values"], f"{path}.values")
         return reasons
-
-    def _note_change(self, path: str, change: str) -> None:
-        if len(self.changes) < _MAX_REASONS:
-            self.changes.append(f"{path}: {change}")
 
     def _unknown_symbol(self, reader: Any, writer: Any) -> str | None:
         pair = id(reader), id(writer)
@@ -117,10 +99,6 @@ class _AvroComparison:
         for field in reader["fields"]:
             source = source_field(field, written)
             if source is not None:
-                if lost := set(source.get("aliases", ())) - {field["name"], *field.get("aliases", ())}:
-                    self._note_change(
-                        f"{path}.{field['name']}", f"values written as {min(lost)!r} are not read without that alias"
-                    )
                 yield from self.reasons(field["type"], source["type"], f"{path}.{field['name']}")
             elif "default" not in field:
                 yield f"{path}.{field['name']}: the field is new and has no default"
@@ -140,11 +118,6 @@ _WIRE_TYPES: Final = {
     _Field.TYPE_FLOAT: "float",
     _Field.TYPE_DOUBLE: "double",
 }
-_WIDER_TYPES: Final = {
-    _Field.TYPE_INT32: (_Field.TYPE_INT64,),
-    _Field.TYPE_UINT32: (_Field.TYPE_INT64, _Field.TYPE_UINT64),
-    _Field.TYPE_SINT32: (_Field.TYPE_SINT64,),
-}
 
 
 def protobuf_reasons(reader: bytes, writer: bytes, *, is_older: bool = False) -> list[str]:
@@ -157,27 +130,6 @@ def protobuf_reasons(reader: bytes, writer: bytes, *, is_older: bool = False) ->
     for name in writers.keys() & readers.keys():
         reasons += _message_reasons(name, readers[name], writers[name])
     return sorted(reasons)
-
-
-def protobuf_changes(reader: bytes, writers: Sequence[bytes]) -> list[str]:
-    """Return the ways in which ``reader`` changes the binary values of earlier versions, which are given newest first."""
-    history, changes = list(map(_messages, writers)), []
-    for name, message in _messages(reader).items():
-        versions = [{field.number: field for field in messages[name].field} for messages in history if name in messages]
-        if not versions:
-            continue
-        numbers = {field.name: number for number, field in versions[0].items()}
-        for field in message.field:
-            path = f"{name}.{field.name}"
-            old = next((fields[field.number] for fields in versions if field.number in fields), field)
-            if numbers.get(field.name, field.number) != field.number:
-                changes.append(f"{path}: the field's number was {numbers[field.name]}")
-            elif old.name != field.name and field.number not in versions[0]:
-                changes.append(f"{path}: number {field.number} belonged to the removed field {old.name!r}")
-            elif field.type not in (old.type, *_WIDER_TYPES.get(old.type, ())):
-                written, read = (_Field.Type.Name(one.type).removeprefix("TYPE_").lower() for one in (old, field))
-                changes.append(f"{path}: {written} is read as {read}")
-    return changes[:_MAX_REASONS]
 
 
 def _messages(descriptor_set: bytes) -> dict[str, Any]:

@@ -102,6 +102,7 @@ class Decode(Struct, frozen=True, forbid_unknown_fields=True):
     version: Annotated[int, Meta(ge=1, le=INT64_MAX)] | None = None
     fallback: bool = False
     proto_names: bool = False
+    follow: Literal["topic", "versions"] | None = None
 
     @property
     def is_plain_json(self) -> bool:

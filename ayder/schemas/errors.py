@@ -21,7 +21,12 @@ MAX_DEPTH: Final = 16
 """Maximum nesting depth of types."""
 MAX_NODES: Final = 2_000
 """Maximum number of types, fields and symbols in one schema."""
+LARGE_PAYLOAD_BYTES: Final = 40_000
+"""Size above which an Avro or Protobuf payload may have more values (``scaled_limit``), and must be decoded in a thread."""
 _MAX_JSON_PARTS: Final = 50_000
+_MAX_SPARSE_JSON_PARTS: Final = 80_000
+_SPARSE_PART_BYTES: Final = 6
+"""JSON with at least this many bytes per part has the higher limit. Denser JSON is mostly containers, which cost the most."""
 ALWAYS_READ_BYTES: Final = 64 << 10
 """Size in bytes up to which a JSON value is decoded without first counting the values nested in it."""
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))
@@ -50,6 +55,17 @@ class Unresolvable(Undecodable):
     """A payload matches the writer's schema, but cannot be converted to the reader's."""
 
 
+class TooManyDefaults(Undecodable):
+    """A payload is valid, but too large once the fields that it omits are filled in."""
+
+
+def scaled_limit(limit: int, payload_bytes: int, max_scale: int = 4) -> int:
+    """Return a limit on the number of values for a payload of this size. It grows in proportion for large payloads."""
+    if payload_bytes <= LARGE_PAYLOAD_BYTES:
+        return limit
+    return min(limit * payload_bytes // LARGE_PAYLOAD_BYTES, limit * max_scale)
+
+
 def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool = False) -> str:
     """Explain why a library failed to decode a binary payload, since its own message may be just a number.
 
@@ -74,16 +90,17 @@ def check_json_complexity(value: bytes) -> None:
     The number of values is estimated by counting commas, opening brackets and decimal points. Those inside strings are ignored,
     unless there are too many strings to separate them quickly.
     """
-    if len(value) <= ALWAYS_READ_BYTES or len(value.translate(None, _OTHER_BYTES)) <= _MAX_JSON_PARTS:
+    if len(value) <= ALWAYS_READ_BYTES:
         return
-    if value.count(b'"') <= 2 * _MAX_JSON_PARTS:
+    limit = max(_MAX_JSON_PARTS, min(len(value) // _SPARSE_PART_BYTES, _MAX_SPARSE_JSON_PARTS))
+    if len(value.translate(None, _OTHER_BYTES)) <= limit:
+        return
+    if value.count(b'"') <= 2 * limit:
         # With the escapes removed, every second piece between quotes lies outside the strings.
         outside = value.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2]
-        if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside]) <= _MAX_JSON_PARTS:
+        if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside]) <= limit:
             return
-    raise Undecodable(
-        f"too many values: the JSON has more than {_MAX_JSON_PARTS} strings, or commas, brackets and decimal points"
-    )
+    raise Undecodable(f"too many values: the JSON has more than {limit} strings, or commas, brackets and decimal points")
 
 
 def json_of(text: str | bytes) -> Any:

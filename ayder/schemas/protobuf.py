@@ -19,7 +19,7 @@ from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.schemas.confluent import split_message_indexes
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
 from ayder.schemas.descriptors import files_of, message_called, message_classes, message_name_at, own_file_of, pool_of, widest
-from ayder.schemas.errors import SchemaRefused, Undecodable, describe_binary_error, json_of
+from ayder.schemas.errors import LARGE_PAYLOAD_BYTES, SchemaRefused, Undecodable, describe_binary_error, json_of
 from ayder.schemas.protobuf_values import Converter, PlainMessages
 
 _MAX_JSON_MESSAGES: Final = 101
@@ -35,9 +35,12 @@ _MAX_INLINE_FIELDS: Final = 50_000
 The library visits every field of each object. Payloads above the limit are decoded in a thread.
 """
 _MAX_JSON_VALUES: Final = 5_000
+_JSON_VALUE_BYTES: Final = LARGE_PAYLOAD_BYTES // _MAX_JSON_VALUES
+"""A large JSON payload may have one value for this many bytes, as long as that stays within ``_MAX_JSON_FIELDS``."""
+_MAX_JSON_FIELDS: Final = 2_000_000
 _SMALL_JSON_BYTES: Final = 10_000
 """JSON payloads up to this size are accepted without counting their values."""
-_LIBRARY_ERRORS: Final = (
+LIBRARY_ERRORS: Final = (
     message.DecodeError, json_format.Error, RecursionError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError,
 )  # fmt: skip
 """Exceptions that the library raises for invalid payloads. They have no common base class."""
@@ -75,6 +78,7 @@ class ProtobufCodec:
         self._writer_file = files[-1] if writer_descriptor_set is None else own_file_of(writer_descriptor_set)
         max_fields = widest(files[-1].message_type)
         self._max_inline_objects = _MAX_INLINE_FIELDS // max_fields
+        self._max_large_json_values = _MAX_JSON_FIELDS // max_fields
         # Two bytes of payload can be an empty message, for which the library allocates all fields.
         self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // (_FIELD_BYTES * max_fields)
         self._framed = framing == "confluent"
@@ -106,7 +110,7 @@ class ProtobufCodec:
         if self._framed:
             payload, kind = self._unframed(payload)
         value = kind()
-        self._plain.begin_payload()
+        self._plain.begin_payload(len(payload))
         try:
             if self._json:
                 self._parse_json(payload, value)
@@ -118,7 +122,7 @@ class ProtobufCodec:
             else:
                 value.ParseFromString(payload)
             return self._top_level_converters[value.DESCRIPTOR.full_name](value)
-        except _LIBRARY_ERRORS as error:
+        except LIBRARY_ERRORS as error:
             reason = str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
             raise Undecodable(reason) from error
 
@@ -128,7 +132,7 @@ class ProtobufCodec:
         try:
             self._parse_json(payload, value)
             return value.SerializePartialToString(deterministic=True)
-        except _LIBRARY_ERRORS as error:
+        except LIBRARY_ERRORS as error:
             raise Undecodable(str(error)) from error
 
     def message_indexes(self) -> list[int]:
@@ -144,6 +148,8 @@ class ProtobufCodec:
 
     def is_slow(self, payload: bytes) -> bool:
         """Return whether decoding this payload may block the event loop for too long."""
+        if len(payload) > LARGE_PAYLOAD_BYTES:
+            return True
         if self._json:
             return payload.count(b"{") > self._max_inline_objects
         return self._max_payload_bytes // _INLINE_SHARE < len(payload) <= self._max_payload_bytes
@@ -153,8 +159,9 @@ class ProtobufCodec:
             raise Undecodable("a Protobuf message must be a JSON object")
         if nests_too_deeply(payload):
             raise Undecodable(TOO_DEEP)
-        if len(payload) > _SMALL_JSON_BYTES and _count_values(json_of(payload)) > _MAX_JSON_VALUES:
-            raise Undecodable(f"the payload has more than {_MAX_JSON_VALUES} values")
+        max_values = max(_MAX_JSON_VALUES, min(len(payload) // _JSON_VALUE_BYTES, self._max_large_json_values))
+        if len(payload) > _SMALL_JSON_BYTES and _count_values(json_of(payload)) > max_values:
+            raise Undecodable(f"the payload has more than {max_values} values")
         if self._spellings:
             payload = json.dumps(self._respelled(json.loads(payload), value.DESCRIPTOR)).encode()
         json_format.Parse(

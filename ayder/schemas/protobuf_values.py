@@ -20,13 +20,17 @@ from google.protobuf import descriptor, descriptor_pool, json_format, message
 
 from ayder.schemas.decoding import ReadOptions
 from ayder.schemas.descriptors import WELL_KNOWN
-from ayder.schemas.errors import Undecodable
+from ayder.schemas.errors import TooManyDefaults, Undecodable, scaled_limit
 from ayder.schemas.single_precision import shortest_decimal
 
 Converter = Callable[[Any], Any]
 """Converts a value from the Protobuf library to a plain value."""
 _MAX_VALUES: Final = 20_000
-"""Maximum number of messages, items and defaults per payload, so that decoding does not block the event loop."""
+"""Maximum number of messages and items in a small payload, so that decoding does not block the event loop."""
+_MAX_DEFAULTS: Final = 30_000
+"""Maximum number of omitted fields to fill in. They count separately, because a producer has no control over them."""
+_LONG_NAME_CHARACTERS: Final = 60
+"""A schema with longer field names gets only ``_MAX_VALUES`` defaults at any size, because JSON repeats each one's name."""
 _SCALARS_PER_VALUE: Final = 8
 """Number of scalars in a list that count as one value towards ``_MAX_VALUES``. They take as long to convert as one message."""
 _JSON_BYTES_PER_VALUE: Final = 8
@@ -49,6 +53,9 @@ class PlainMessages:
         self._options = options
         self._values = 0
         """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
+        self._defaults = 0
+        self._size_bytes = 0
+        self._has_long_names = False
         self._convert: dict[str, Converter] = {}
         """Converters by full message name."""
         self._unfinished: list[Callable[[], None]] = []
@@ -56,8 +63,9 @@ class PlainMessages:
         self._enums: dict[str, Converter] = {}
         self._json_names: dict[str, set[str]] = {}
 
-    def begin_payload(self) -> None:
-        self._values = 0
+    def begin_payload(self, size_bytes: int) -> None:
+        self._values = self._defaults = 0
+        self._size_bytes = size_bytes
 
     def names_of(self, field: descriptor.FieldDescriptor) -> list[str]:
         """Return a field's output names. There are two only if the query uses both its ``.proto`` and its JSON name."""
@@ -91,13 +99,13 @@ class PlainMessages:
         if name in _AS_JSON:
             return self._canonical
         fields: dict[int, tuple[str, Converter | None]] = {}  # each field's name and converter, by field number
-        missing: list[tuple[str, Any]] = []  # the name and default of each field to restore
+        missing: dict[str, Any] = {}  # the default of each field to restore
+        containers: list[str] = []  # those of them whose default is a function that returns an empty list or map
         second_names: list[tuple[str, str]] = []  # both names of each field that appears under two
 
         def convert(value: message.Message) -> dict[str, Any]:
-            # Without ``apply_defaults``, all the restored fields are scalars, which cost less.
-            self._count(1 + (len(missing) if self._apply_defaults else len(missing) // _SCALARS_PER_VALUE))
-            plain: dict[str, Any] = {name: default() if callable(default) else default for name, default in missing}
+            self._count(1)
+            plain = self._with_defaults(missing, containers) if missing else {}
             for field, item in value.ListFields():
                 if field.number not in fields:  # an extension, written as in canonical JSON
                     fields[field.number] = (f"[{field.full_name}]", self._field(field))
@@ -115,7 +123,9 @@ class PlainMessages:
                 second_names.extend((field_name, second) for second in more)
                 fields[field.number] = (field_name, self._field(field))
                 if not field.has_presence and (self._apply_defaults or self._has_value(field)):
-                    missing.append((field_name, _default(field, fields[field.number][1])))
+                    missing[field_name] = _default(field, fields[field.number][1])
+                    self._has_long_names |= len(field_name) > _LONG_NAME_CHARACTERS
+            containers.extend(field_name for field_name, default in missing.items() if callable(default))
 
         self._convert[name] = convert
         self._unfinished.append(add_fields)
@@ -134,13 +144,25 @@ class PlainMessages:
         return json_format.MessageToDict(value, descriptor_pool=self._pool)
 
     def _count(self, more: int) -> None:
-        """Add to the payload's value count, and raise ``Undecodable`` if it exceeds ``_MAX_VALUES``.
-
-        The limit is needed because two bytes can expand to a message with all its defaults.
-        """
+        """Add to the payload's value count, and raise ``Undecodable`` if it exceeds the limit."""
         self._values += more
-        if self._values > _MAX_VALUES:
-            raise Undecodable(f"the payload has more than {_MAX_VALUES} messages, items and defaults")
+        if self._values > _MAX_VALUES and self._values > (limit := scaled_limit(_MAX_VALUES, self._size_bytes)):
+            raise Undecodable(f"the payload has more than {limit} messages, items and defaults")
+
+    def _with_defaults(self, defaults: dict[str, Any], containers: list[str]) -> dict[str, Any]:
+        """Return a message with only its defaults. They are limited, because two bytes can expand to such a message."""
+        # Without ``apply_defaults``, all the restored fields are scalars, which cost less.
+        self._defaults += len(defaults) if self._apply_defaults else len(defaults) // _SCALARS_PER_VALUE
+        if self._defaults > _MAX_VALUES:
+            is_raised = self._apply_defaults and not self._has_long_names
+            limit = scaled_limit(_MAX_DEFAULTS, self._size_bytes) if is_raised else _MAX_VALUES
+            if self._defaults > limit:
+                raise TooManyDefaults(f"the payload has more than {limit} messages, items and defaults")
+
+        plain = defaults.copy()
+        for name in containers:
+            plain[name] = defaults[name]()
+        return plain
 
     def _field(self, field: descriptor.FieldDescriptor) -> Converter | None:
         """Return a function that makes a field's values JSON-like, or ``None`` if they already are."""

@@ -1,7 +1,7 @@
 """Converts a topic's stored values to single-line JSON, using the topic's schema if it has one, and back.
 
-Setting or changing a topic's schema does not rewrite its records. A value is therefore tried with the versions that it may have
-been written with (``history.py``), then with the schema that its Confluent header names, and finally as plain JSON.
+A value is tried as it was written (``record_codecs.py``), then with the schema that its Confluent header names, and finally as
+plain JSON.
 """
 
 from __future__ import annotations
@@ -14,27 +14,31 @@ from typing import Final
 
 import msgspec
 
+from ayder.broker.state.topics import Topic
 from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.origin import Origin
 from ayder.schemas.avro.encoder import AvroEncoder
 from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
-from ayder.schemas.errors import SpecRefused, Undecodable
-from ayder.schemas.history import SchemaHistory
+from ayder.schemas.errors import SpecRefused, Undecodable, scaled_limit
 from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.protobuf_values import json_number
+from ayder.schemas.record_codecs import Period, RecordCodecs, topic_decode
+from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import Schemas, codec_of
 from ayder.schemas.subjects import Registered
-from ayder.schemas.version_codecs import VersionCodecs
+from ayder.schemas.version_codecs import NO_CANDIDATE, FirstFit, VersionCodecs
 from ayder.schemas.worker import in_worker
 
 _MAX_SCHEMA_IDS: Final = 64
+_CACHED_PERIODS: Final = 8
 _MAX_CHARACTERS: Final = 16 << 20
 _MAX_INLINE_CHARACTERS: Final = 1 << 20
 _LONG_NAME_CHARACTERS: Final = 250
-"""With shorter names, the codecs' limits on the number of values keep a decoded value below ``_MAX_CHARACTERS``."""
+"""With shorter names, the codecs' limits on the number of values keep a small payload below ``_MAX_CHARACTERS``."""
 _NAME_DELIMITERS: Final = re.compile('[";]')
 _OPTIONS: Final = ReadOptions(unknown_fields=False, proto_names=True)
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
@@ -48,19 +52,6 @@ def registered_for(registry: Schemas, schema: TopicSchema) -> Registered:
     if registered is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}", schema=schema.name)
     return registered
-
-
-def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
-    """Return the ``Decode`` that reads a topic's values, in its encoding and framing, with the schema version ``reader``."""
-    return Decode(
-        type=reader.content.type,
-        schema=reader.name,
-        version=reader.version,
-        encoding="binary" if schema.encoding == "binary" else "json",
-        framing="confluent" if schema.framing == "confluent" else "none",
-        apply_defaults=True,
-        fallback=True,
-    )
 
 
 async def from_json(schema: TopicSchema, writer: Registered, payload: bytes, *, is_decoded: bool = False) -> bytes:
@@ -123,41 +114,48 @@ def is_single_line_json(values: list[bytes]) -> bool:
 class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
-    def __init__(self, registry: Schemas, schema: TopicSchema | None, history: SchemaHistory) -> None:
-        """Look up the topic's schema, if it has one. Raises ``AyderError`` (schema_not_found)."""
-        self._registry = registry
-        self._history = history
-        self._versions = None
-        if schema is not None:
-            reader = registered_for(registry, schema)
-            self._versions = VersionCodecs(registry, reader, topic_decode(schema, reader), _OPTIONS)
-        self._period = -1
-        self._codec: Codec | None = None
-        """The codec for the records of ``_period``."""
+    def __init__(self, registry: SchemaRegistry, topic: Topic, usable: Schemas | None = None) -> None:
+        """``usable`` has the schemas that the client may use, by default all. Raises ``AyderError`` (schema_not_found)."""
+        self._registry = usable or registry
+        reader = None
+        decode = Decode()
+        if topic.schema is not None:
+            reader = registered_for(self._registry, topic.schema)
+            decode = topic_decode(topic.schema, reader)
+        self._records = RecordCodecs(registry, VersionCodecs(self._registry), topic.topic_id, reader, decode, _OPTIONS)
+        self._by_period: dict[Period | None, FirstFit | None] = {}
         self._by_id: dict[int, Codec | None] = {}
         self._encode: Callable[[object], bytes] = _to_json
-        self._has_long_names = False
+        self._longest_name = 0
 
-    @property
-    def has_schema(self) -> bool:
-        """Whether the topic has a schema, so that even JSON values must be decoded to fill in their defaults."""
-        return self._versions is not None
+    async def has_schema_since(self, log_time_ms: int) -> bool:
+        """Return whether a schema applies to any original record from this time on, so that even JSON must be decoded."""
+        history = await self._records.history(self._records.topic_id)
+        return self._records.reader is not None or any(log_time_ms < setting.until_ms for setting in history.ended)
 
-    @property
-    def needs_log_times(self) -> bool:
-        """Whether the meaning of a value can depend on when it was written."""
-        return self._versions is not None and self._versions.needs_writer and bool(self._history.changes)
+    async def to_json(self, value: bytes, log_time_ms: int, origin: Origin | None = None) -> bytes:
+        """Return a record's value as one line of JSON, or raise ``Undecodable`` with the first decoder's reason.
 
-    async def to_json(self, value: bytes, log_time_ms: int) -> bytes:
-        """Return a record's value as one line of JSON, or raise ``Undecodable`` with the first decoder's reason."""
-        if self._versions is not None and (period := self._history.period(log_time_ms)) != self._period:
-            self._period, self._codec = period, await self._codec_at(self._versions, log_time_ms)
+        ``origin`` is the one in the record's headers, if it has one. Callers must skip erased records.
+        """
+        written = origin or (self._records.topic_id, log_time_ms)
+        period = self._records.period(*written)
+        codec = self._by_period[period] if period in self._by_period else await self._codec_for(Origin(*written))
+
         reason = ""
-        if self._codec is not None:
-            try:
-                return await self._convert(self._codec, value)
-            except Undecodable as error:
-                reason = str(error)
+        if codec is not None:
+            for candidate in codec.candidates:  # one at a time, because each decides whether it needs a thread
+                try:
+                    return await self._convert(candidate.codec, value)
+                except Undecodable as error:
+                    if candidate.rules_out_others(error):
+                        reason = str(error)
+                        break
+                    reason = reason or str(error)
+            reason = reason or NO_CANDIDATE
+        return await self._with_fallbacks(value, reason)
+
+    async def _with_fallbacks(self, value: bytes, reason: str) -> bytes:
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
             try:
                 return await self._convert(framed, value)
@@ -168,20 +166,25 @@ class TopicValues:
         return _plain_json(value, reason)
 
     async def _convert(self, codec: Codec, value: bytes) -> bytes:
-        if not self._has_long_names:
+        if scaled_limit(self._longest_name, len(value)) <= _LONG_NAME_CHARACTERS:
             return await decode_any_size(codec, value, self._encode)
         text = await decode_any_size(codec, value, _encode_if_small)
         # A large value is decoded again, so that it takes no memory while it waits for the thread.
         return text if text is not None else await in_worker(lambda: _encode(codec.decode(value)))
 
-    async def _codec_at(self, versions: VersionCodecs, log_time_ms: int) -> Codec | None:
+    async def _codec_for(self, origin: Origin) -> FirstFit | None:
         try:
-            codec = await versions.at(self._history, log_time_ms)
+            codec = await self._records.codec_for(origin)
         except SpecRefused:
-            return None
-        for text in {candidate.result.text for candidate in codec.candidates}:
-            self._choose_encoder(text)
-        return codec.candidates[0].codec if len(codec.candidates) == 1 else codec
+            codec = None
+        if codec is not None:
+            for text in {candidate.result.text for candidate in codec.candidates}:
+                self._choose_encoder(text)
+
+        if len(self._by_period) >= _CACHED_PERIODS:
+            self._by_period.clear()
+        self._by_period[self._records.period(*origin)] = codec
+        return codec
 
     async def _framed_codec(self, value: bytes) -> Codec | None:
         """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
@@ -200,9 +203,8 @@ class TopicValues:
 
     def _choose_encoder(self, schema_text: str) -> None:
         """Switch to a slower JSON encoder if the values of this schema need it."""
-        if max(map(len, _NAME_DELIMITERS.split(schema_text))) > _LONG_NAME_CHARACTERS:
-            self._has_long_names = True
-        elif '"float"' in schema_text or '"double"' in schema_text:
+        self._longest_name = max(self._longest_name, *map(len, _NAME_DELIMITERS.split(schema_text)))
+        if '"float"' in schema_text or '"double"' in schema_text:
             self._encode = _encode
 
 

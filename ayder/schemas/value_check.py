@@ -9,6 +9,7 @@ Invariants: if one value in a request is invalid, none is accepted; validation y
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -17,17 +18,20 @@ from typing import Final, Protocol
 
 import attrs
 import trio
+from msgspec import structs
 
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
-from ayder.schemas.errors import SchemaRefused, Undecodable
+from ayder.schemas.errors import SchemaRefused, TooManyDefaults, Undecodable
 from ayder.schemas.protobuf import with_path
 from ayder.schemas.registry_codecs import codec_of, is_slow
-from ayder.schemas.subjects import Registered
+from ayder.schemas.subjects import Registered, SchemaContent
 from ayder.schemas.worker import call_and_release_memory
+
+logger = logging.getLogger("ayder.schemas")
 
 SMALL_BYTES: Final = 16 << 10
 """Size in bytes up to which a value is checked on the event loop. Larger values are checked in a worker thread."""
@@ -38,28 +42,63 @@ _MAX_CHECKERS: Final = 256
 
 
 @attrs.define(eq=False)
+class _Validator:
+    """Decodes values as readers do, with their defaults. It is not thread-safe, because codecs update counters."""
+
+    _content: SchemaContent
+    _decode: Decode
+    codec: Codec = attrs.field(init=False)
+    _without_defaults: Codec | None = None
+
+    def __attrs_post_init__(self) -> None:
+        self.codec = codec_of(self._content, self._decode)
+        if self._content.type == "proto" and self._decode.encoding == "binary":
+            self._without_defaults = codec_of(self._content, structs.replace(self._decode, apply_defaults=False))
+
+    def check(self, value: bytes) -> str | None:
+        """Raise ``Undecodable`` if a value is invalid. If it is valid but readers cannot decode it, return the reason."""
+        try:
+            self.codec.decode(value)
+        except TooManyDefaults as error:
+            if self._without_defaults is None:
+                raise
+            reason = error.reason
+        else:
+            return None
+        self._without_defaults.decode(value)  # outside the handler, whose traceback holds the first attempt's memory
+        return reason
+
+
+@attrs.define(eq=False)
 class _Checker:
-    """Checks values against one registered version. The codecs are built on first use, which may take tens of milliseconds."""
+    """Checks values against one registered version. Validators are built on first use, which may take tens of milliseconds."""
 
     registered: Registered
-    build: Callable[[], Codec]
-    codec: Codec | None = None
-    workers_codec: Codec | None = None
-    """A separate codec for the worker thread, because codecs update counters while decoding."""
+    build: Callable[[], _Validator]
+    validator: _Validator | None = None
+    workers_validator: _Validator | None = None
+    has_logged: bool = False
 
     def is_cheap(self, value: bytes) -> bool:
-        """Return whether the codec has been built, and can check this value without blocking the event loop."""
-        return self.codec is not None and len(value) <= SMALL_BYTES and not is_slow(self.codec, value)
+        """Return whether the validator has been built, and can check this value without blocking the event loop."""
+        return self.validator is not None and len(value) <= SMALL_BYTES and not is_slow(self.validator.codec, value)
 
-    def check(self, value: bytes) -> None:
-        if self.codec is None:
-            self.codec = self.build()
-        self.codec.decode(value)
+    def check(self, value: bytes) -> str | None:
+        if self.validator is None:
+            self.validator = self.build()
+        return self.validator.check(value)
 
-    def check_in_worker(self, value: bytes) -> None:
-        if self.workers_codec is None:
-            self.workers_codec = self.build()
-        self.workers_codec.decode(value)
+    def check_in_worker(self, value: bytes) -> str | None:
+        if self.workers_validator is None:
+            self.workers_validator = self.build()
+        return self.workers_validator.check(value)
+
+    def warning(self, number: int, reason: str) -> str:
+        """Return the warning about a request's value that readers cannot decode. The first one is also logged."""
+        if not self.has_logged:
+            self.has_logged = True
+            logger.warning("a valid value is too large to decode", extra={"schema": self.registered.name, "reason": reason})
+        return f"record {number} is valid, but exports and queries cannot decode it: {reason}; send fewer messages per record"
 
 
 class SchemaSource(Protocol):
@@ -87,6 +126,14 @@ class SchemaCheck:
         self.mismatches = 0
         """Number of requests rejected for an invalid value since the process started."""
 
+    def has_schemas(self) -> bool:
+        """Return whether a schema may ever have been registered. If not, no value depends on when it was written."""
+        try:
+            self._registry.directory()
+        except AyderError:  # the KV store is being restored
+            return True
+        return self._registry.version != 0
+
     def require_registered(self, schema: TopicSchema) -> None:
         """Raise ``AyderError`` (schema_not_found) unless the topic's schema is registered."""
         self._checker(schema, None)
@@ -99,15 +146,19 @@ class SchemaCheck:
             return False
         return checker.is_cheap(value)
 
-    def check(self, schema: TopicSchema, value: bytes) -> None:
-        """Check one value. Raises ``AyderError``: schema_mismatch, schema_not_found."""
+    def check(self, schema: TopicSchema, value: bytes) -> bool:
+        """Check one value, and return whether it needs no warning. Raises ``AyderError``: schema_mismatch, schema_not_found."""
         try:
-            self._checker_for(schema, value).check(value)
+            return self._checker_for(schema, value).check(value) is None
         except (Undecodable, SchemaRefused) as error:
             raise self._mismatch(schema, 0, error) from None
 
-    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> None:
-        """Check a request's values in time slices. Raise the same errors as ``check``, for the first invalid value."""
+    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> str | None:
+        """Check a request's values in time slices. Raise the same errors as ``check``, for the first invalid value.
+
+        Return a warning about the first value that is valid but that readers cannot decode, if there is one.
+        """
+        warning = None
         unframed = self._checker(schema, None)
         number = 0
         try:
@@ -120,27 +171,29 @@ class SchemaCheck:
                         is_quick = checker.is_cheap(value)
                         if not is_quick:
                             break
-                        checker.check(value)
+                        if reason := checker.check(value):
+                            warning = warning or checker.warning(number, reason)
                         number += 1
                         if number == len(values) or time.perf_counter() >= until:
                             break
                 if not is_quick:
-                    await self._check_slowly(checker, value)
+                    if reason := await self._check_slowly(checker, value):
+                        warning = warning or checker.warning(number, reason)
                     number += 1
         except (Undecodable, SchemaRefused) as error:
             raise self._mismatch(schema, number, error, unframed) from None
+        return warning
 
-    async def _check_slowly(self, checker: _Checker, value: bytes) -> None:
+    async def _check_slowly(self, checker: _Checker, value: bytes) -> str | None:
         """Check a value that needs its codec to be built first, or that must be decoded in a thread."""
         if len(value) > MAX_VALUE_BYTES:
             raise Undecodable(f"the value has {len(value)} bytes, but topics with a schema accept at most {MAX_VALUE_BYTES}")
         async with self._worker_lock:
-            if checker.codec is None and len(value) <= SMALL_BYTES:
-                checker.codec = await run_schema_work(checker.build, checker.registered.content.text)
+            if checker.validator is None and len(value) <= SMALL_BYTES:
+                checker.validator = await run_schema_work(checker.build, checker.registered.content.text)
             if not checker.is_cheap(value):
-                await trio.to_thread.run_sync(call_and_release_memory, partial(checker.check_in_worker, value))
-                return
-        checker.check(value)
+                return await trio.to_thread.run_sync(call_and_release_memory, partial(checker.check_in_worker, value))
+        return checker.check(value)
 
     def _checker_for(self, schema: TopicSchema, value: bytes) -> _Checker:
         """Return the checker for a value. Raise ``Undecodable`` if its header has a schema id that the topic rejects."""
@@ -200,5 +253,5 @@ class SchemaCheck:
 def _new_checker(registered: Registered, schema: TopicSchema) -> _Checker:
     encoding: Encoding = "binary" if schema.encoding == "binary" else "json"
     framing: Framing = "confluent" if schema.framing == "confluent" else "none"
-    decode = Decode(type=registered.content.type, encoding=encoding, apply_defaults=encoding == "json", framing=framing)
-    return _Checker(registered, partial(codec_of, registered.content, decode))
+    decode = Decode(type=registered.content.type, encoding=encoding, apply_defaults=True, framing=framing)
+    return _Checker(registered, partial(_Validator, registered.content, decode))

@@ -1,4 +1,19 @@
-"""Builds the codecs that read records of any version of a topic's schema for one reader. Exports and queries share them."""
+"""Builds the codecs with which one schema version, the *reader*, reads values that were written with others, the *writers*.
+
+Results have the reader's fields wherever that is possible. If the reader is version 2 of ``order``:
+
+=====================================  ============================================================
+Writer                                 Schema of the result
+=====================================  ============================================================
+``order`` 1 or 2                       the reader
+``order`` 3, if the reader can read it the reader, except in a continuous query
+``order`` 3, otherwise                 version 3 under the reader's names (``newer_versions.py``)
+another Avro schema that it can read   the reader
+any other schema                       the writer, or none if the request chose its schema itself
+=====================================  ============================================================
+
+``record_codecs.py`` chooses the writers for a record.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +29,13 @@ from msgspec import structs
 from ayder.schemas.codecs import build_codec, run_schema_work
 from ayder.schemas.decoding import Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable, Unresolvable
-from ayder.schemas.history import MAX_WRITERS, SchemaHistory
+from ayder.schemas.history import UNDATED
 from ayder.schemas.newer_versions import with_names_of
 from ayder.schemas.registry_codecs import Schemas, incompatibilities
 from ayder.schemas.subjects import Registered, SchemaContent
 
 _CACHED_CODECS: Final = 64
+NO_CANDIDATE: Final = "the schema cannot read any version that the record may have been written with"
 
 
 class Candidate(NamedTuple):
@@ -29,95 +45,118 @@ class Candidate(NamedTuple):
     codec: Codec
     result: SchemaContent
 
+    def rules_out_others(self, error: Undecodable) -> bool:
+        """Return whether the value has this version in spite of the codec's error, so that another one would misread it."""
+        return isinstance(error, Unresolvable) and self.writer.registered_ms != UNDATED
+
 
 @attrs.frozen
 class FirstFit:
-    """A codec that decodes with the first version that a value fits."""
+    """A codec that decodes with the first candidate that a value fits."""
 
     candidates: Sequence[Candidate]
 
     def decode(self, value: bytes, /) -> object:
-        first = None
-        for writer, codec, _ in self.candidates:
+        failures = []  # not the exceptions, whose tracebacks would form a reference cycle with this frame
+        for candidate in self.candidates:
             try:
-                return codec.decode(value)
+                return candidate.codec.decode(value)
             except Undecodable as error:
-                if isinstance(error, Unresolvable) and writer.registered_ms:
-                    raise  # the value fits this version, so another one would misread it
-                first = first or (error.reason, error.path)
-        raise Undecodable(*(first or ["the schema cannot read any version that existed when the record was written"]))
+                if candidate.rules_out_others(error):
+                    raise
+                failures.append((error.reason, error.path))
+        if failures:
+            raise Undecodable(*failures[0])
+        raise Undecodable(NO_CANDIDATE)
 
 
 @attrs.define(eq=False)
 class VersionCodecs:
-    """The codecs for ``decode``, which names ``reader``. ``SpecRefused`` errors name ``path``, its place in the request."""
+    """Builds and caches the codecs for one source of a request."""
 
     schemas: Schemas
-    reader: Registered
-    decode: Decode
-    options: ReadOptions
     path: str = "schema"
-    follows: bool = False
-    """Whether records of a newer version always get its types. Otherwise they do only if the reader cannot read that version."""
-    _built: OrderedDict[int, Candidate | None] = attrs.field(factory=OrderedDict)
+    """The source's place in the request, for ``SpecRefused`` errors."""
+    is_continuous: bool = False
+    _built: OrderedDict[object, Candidate | None] = attrs.field(factory=OrderedDict)
 
-    @property
-    def needs_writer(self) -> bool:
-        """Whether decoding needs the writer's schema, and the values do not name it."""
-        return self.decode.type == "avro" and self.decode.framing == "none"
-
-    async def at(self, history: SchemaHistory, log_time_ms: int) -> FirstFit:
-        """Return the codec for the records of a log time."""
-        reader = self.reader
-        names = history.writers(reader, log_time_ms) if self.needs_writer or self.follows else []
-        if not names or names[0][0] != reader.name:
-            count = MAX_WRITERS if self.needs_writer and self.decode.fallback else 1
-            names += [(reader.name, version) for version in range(reader.version, 0, -1)[:count]]
-        writers = filter(None, (self.schemas.find(*name) for name in names))
-        if not self.needs_writer:
-            return await self.of([*(writer for writer in writers if self.is_newer(writer)), reader])
-        return await self.of(list(writers))
-
-    async def of(self, writers: Sequence[Registered]) -> FirstFit:
-        """Return a codec that tries these versions in order."""
+    async def candidates(
+        self, reader: Registered, writers: Sequence[Registered], decode: Decode, options: ReadOptions
+    ) -> list[Candidate]:
+        """Return a candidate for each writer that can be read, in the encoding and framing of ``decode``."""
+        candidates = []
         for writer in writers:
-            if writer.id not in self._built:
-                self._built[writer.id] = await self._candidate(writer)
-            self._built.move_to_end(writer.id)
+            key = (reader.id, writer.id, decode.encoding, decode.framing, options)
+            if key not in self._built:
+                self._built[key] = await self._candidate(reader, writer, decode, options)
+            self._built.move_to_end(key)
             if len(self._built) > _CACHED_CODECS:
                 self._built.popitem(last=False)
-        return FirstFit([candidate for writer in writers if (candidate := self._built[writer.id]) is not None])
 
-    def is_newer(self, writer: Registered) -> bool:
-        return writer.name == self.reader.name and writer.version > self.reader.version
+            if (candidate := self._built[key]) is not None:
+                candidates.append(candidate)
+        return candidates
 
-    async def _candidate(self, writer: Registered) -> Candidate | None:
-        own, written = self.reader.content, writer.content
-        if writer.id == self.reader.id:
-            return await self._build(writer, own)
-        if self.is_newer(writer) and (self.follows or not await self._can_read(written)):
-            has_names_in_values = written.type == "proto" and self.decode.encoding == "json"
-            if written.type == own.type and not has_names_in_values:
-                with suppress(SpecRefused):  # the restored names collide, or the schema has become too large
-                    renamed = await run_schema_work(partial(with_names_of, own, written), own.text, written.text)
-                    return await self._build(writer, renamed)
-            return await self._build(writer, written)
-        if writer.name == self.reader.name or await self._can_read(written):
-            with suppress(SpecRefused):  # the versions are incompatible
-                return await self._build(writer, own)
+    async def _candidate(self, reader: Registered, writer: Registered, decode: Decode, options: ReadOptions) -> Candidate | None:
+        """Apply the table in the module's docstring."""
+        build = partial(self._build, writer, decode, options)
+        if writer.id == reader.id:
+            # Unlike ``build``, this leaves ``decode`` as it is, so that its mistakes are reported.
+            codec = await build_codec(decode, self.path, _WithReader(self.schemas, reader), options)
+            return Candidate(reader, codec, reader.content)
+
+        if is_newer(writer, reader) and (self.is_continuous or not await _can_read(reader, writer)):
+            with suppress(SpecRefused):  # the restored names collide, or the schema has become too large
+                return await build(await _under_readers_names(reader, writer, decode))
+            return await build(writer.content)
+
+        with suppress(SpecRefused):  # the two schemas cannot be resolved
+            if await _resolves(reader, writer, decode):
+                return await build(reader.content)
+            if decode.follow == "topic":
+                return await build(writer.content)
         return None
 
-    async def _can_read(self, written: SchemaContent) -> bool:
-        own = self.reader.content
-        return not await run_schema_work(partial(incompatibilities, own, written, "backward"), own.text, written.text)
+    async def _build(self, writer: Registered, decode: Decode, options: ReadOptions, result: SchemaContent) -> Candidate:
+        decode = structs.replace(decode, type=result.type, writer_schema_text=None)
+        if needs_writer(decode) and result != writer.content:
+            decode = structs.replace(decode, writer_schema_text=writer.content.text)
+        schemas = _WithReader(self.schemas, attrs.evolve(writer, content=result))
+        return Candidate(writer, await build_codec(decode, self.path, schemas, options), result)
 
-    async def _build(self, writer: Registered, result: SchemaContent) -> Candidate:
-        decode = self.decode
-        if writer.id != self.reader.id:
-            resolves = self.needs_writer and result != writer.content
-            decode = structs.replace(decode, type=result.type, writer_schema_text=writer.content.text if resolves else None)
-        schemas = _WithReader(self.schemas, attrs.evolve(self.reader, content=result))
-        return Candidate(writer, await build_codec(decode, self.path, schemas, self.options), result)
+
+def needs_writer(decode: Decode) -> bool:
+    """Return whether decoding needs the writer's schema, and the values do not name it."""
+    return decode.type == "avro" and decode.framing == "none"
+
+
+def is_newer(writer: Registered, reader: Registered) -> bool:
+    return writer.name == reader.name and writer.version > reader.version
+
+
+def is_same_schema(writer: Registered, reader: Registered) -> bool:
+    """Return whether both are versions of one schema, and of one type."""
+    return writer.name == reader.name and writer.content.type == reader.content.type
+
+
+async def _resolves(reader: Registered, writer: Registered, decode: Decode) -> bool:
+    """Return whether the writer's values are converted to the reader's schema."""
+    if is_same_schema(writer, reader):
+        return True
+    # The field numbers of two Protobuf schemas may match by chance, whereas Avro matches fields by name.
+    return decode.type == "avro" and await _can_read(reader, writer)
+
+
+async def _can_read(reader: Registered, writer: Registered) -> bool:
+    find_reasons = partial(incompatibilities, reader.content, writer.content, "backward")
+    return not await run_schema_work(find_reasons, reader.content.text, writer.content.text)
+
+
+async def _under_readers_names(reader: Registered, newer: Registered, decode: Decode) -> SchemaContent:
+    has_names_in_values = newer.content.type == "proto" and decode.encoding == "json"
+    if has_names_in_values or not is_same_schema(newer, reader):
+        return newer.content
+    return await run_schema_work(partial(with_names_of, reader.content, newer.content), reader.content.text, newer.content.text)
 
 
 @attrs.frozen

@@ -23,12 +23,14 @@ def batch_decoder(source: SourceDecoder, paths: Iterable[str]) -> Callable[[list
 
     It returns the objects of some or all of the leading values, or ``None`` if the caller must decode them one at a time.
     """
-    if source.is_json:
-        return BatchDecoder(source.codec, paths).decode
-    if (decode_leading := getattr(source.preferred, "decode_leading", None)) is None:
-        return None
+    decode_json = BatchDecoder(source.codec, paths).decode if source.is_json else None
+    decode_leading = getattr(source.preferred, "decode_leading", None)
+    if decode_leading is None:
+        return decode_json
 
     def decode(values: list[bytes]) -> list[Any] | None:
+        if decode_json is not None and source.is_json:
+            return decode_json(values)
         records = decode_leading(values) if all(values) else None  # an erased value is empty
         return records if records and set(map(type, records)) == {dict} else None
 

@@ -161,7 +161,7 @@ def comparisons_in(conditions: Iterable[Condition]) -> Iterator[Condition]:
             yield from comparisons_in([condition.not_])
 
 
-def predicate(conditions: Iterable[Condition], rules: Rules = NEWEST, time_zone: str | None = None) -> Predicate | None:
+def predicate(conditions: Iterable[Condition], rules: Rules, time_zone: str | None = None) -> Predicate | None:
     """Return a function that tests an object against all conditions, or ``None`` if there are no conditions.
 
     ``time_zone`` applies to times that do not specify one. The function raises ``Undecodable`` if several ``contains``

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.model.commands import LEVEL_3, LEVEL_4
+from ayder.model.commands import LEVEL_3, LEVEL_4, LEVEL_5
 from ayder.streams.rules import FIRST, Rules
 
 STREAMS_LEVEL: Final = 2
@@ -23,7 +23,12 @@ _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 
 def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
     """Return the feature levels that a valid specification needs, each with the keywords that need it."""
-    finders = {STREAMS_LEVEL: features_of_level_2, LEVEL_3: features_of_level_3, LEVEL_4: features_of_level_4}
+    finders = {
+        STREAMS_LEVEL: features_of_level_2,
+        LEVEL_3: features_of_level_3,
+        LEVEL_4: features_of_level_4,
+        LEVEL_5: features_of_level_5,
+    }
     return {level: features for level, find in finders.items() if (features := set(find(definition)))}
 
 
@@ -50,6 +55,14 @@ def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.4.0 rejects."""
     yield from _rules_needing(LEVEL_4, definition)
     yield from definition.get("join", {}).keys() & {"include_without_key"}
+
+
+def features_of_level_5(definition: dict[str, Any]) -> Iterator[str]:
+    """Yield the keywords in a valid specification that release 0.5.0 rejects, possibly repeated."""
+    yield from _rules_needing(LEVEL_5, definition)
+    for name in ("source", "left", "right"):
+        if "follow" in definition.get(name, {}).get("decode", ()):
+            yield "follow"
 
 
 def _rules_needing(level: int, definition: dict[str, Any]) -> Iterator[str]:

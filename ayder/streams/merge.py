@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 import attrs
 
+from ayder.model.origin import Origin
 from ayder.streams.machine import Batch, never
 
 _BATCH_RECORDS: Final = 128
@@ -46,6 +47,8 @@ class ColumnPage:
     """Offset of the next read. It follows the last record, or is higher if retention deleted records."""
     keys: list[bytes] | None = None
     """Record keys, or ``None`` if they were not requested."""
+    origins: Sequence[Origin | None] = ()
+    """The origin of each record that is a dead letter. Empty if none is."""
 
 
 class RecordSource(Protocol):
@@ -180,8 +183,17 @@ class Merge:
         self._taken_from = number
         values, times = page.values[first:last], page.times[first:last]
         keys = None if page.keys is None else page.keys[first:last]
-        arrivals = page.arrivals[first:last]
-        return Batch(cursor.source, cursor.partition, page.first_offset + first, values, times, slice_ended, keys, arrivals)
+        return Batch(
+            cursor.source,
+            cursor.partition,
+            page.first_offset + first,
+            values,
+            times,
+            slice_ended,
+            keys=keys,
+            arrivals=page.arrivals[first:last],
+            origins=page.origins[first:last],
+        )
 
     def consumed(self, count: int) -> None:
         """Advance past the first ``count`` records of the last batch. The rest will be returned again."""

@@ -8,6 +8,7 @@ from typing import Final, cast
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.partition import Partition
 from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.origin import Origin, origins_of_copies
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
 from ayder.streams.machine import ERASED
@@ -61,6 +62,7 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> ColumnP
     values: list[bytes] = []
     times: list[int] = []
     arrivals: list[int] = []
+    origins: list[Origin | None] = []
     keys: list[bytes] | None = [] if with_keys else None
     for piece in page.slices:
         cached, first, last = piece.cached, piece.first, min(piece.last, end_offset - piece.cached.base_offset)
@@ -73,9 +75,12 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> ColumnP
             for index in redriven_indexes(cached.run, first, last):
                 run_values[index - first] = ERASED
         values += run_values
+        origins += origins_of_copies(cached.run, first, last)
         if keys is not None:
             keys += cached.run.keys(first, last)
         times += cached.timestamps_of(first, last)
         # Partitions are merged by log time, because producers can choose timestamps and clocks can be set back.
         arrivals += cached.log_times_of(first, last)
-    return ColumnPage(page.start_offset, values, times, arrivals, page.next_offset, keys)
+    return ColumnPage(
+        page.start_offset, values, times, arrivals, page.next_offset, keys=keys, origins=origins if any(origins) else ()
+    )

@@ -102,6 +102,8 @@ def _reason_with_hint(omitted: Omissions, valid_example: str) -> str:
 
 def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
     """Report the undecodable records of a source, with advice if their real format can be guessed."""
+    if decoder.warning:
+        yield f"{name}: {decoder.warning}"
     if not decoder.undecodable:
         return
     yield f"{name}: could not read {_records(decoder.omitted)}: {_reason(decoder.omitted)}"

@@ -14,10 +14,10 @@ from typing import Any, Final, Literal
 
 import attrs
 
-RulesVersion = Literal[1, 2, 3, 4, 5]
+RulesVersion = Literal[1, 2, 3, 4, 5, 6]
 """The ``rules`` field of a continuous query. A stored definition without that field has version 1."""
 
-_FEATURE_LEVELS: Final = {1: 0, 2: 0, 3: 2, 4: 3, 5: 4}
+_FEATURE_LEVELS: Final = {1: 0, 2: 0, 3: 2, 4: 3, 5: 4, 6: 5}
 
 
 def _since(version: RulesVersion) -> Any:
@@ -59,6 +59,9 @@ class Rules:
     merges_inputs_by_timestamp: bool = _since(5)
     joins_independently_of_read_order: bool = _since(5)
 
+    decodes_records_as_written: bool = _since(6)  # also after a change of the topic's setting, and in a dead-letter topic
+    shortens_key_fields_separately: bool = _since(6)
+
     @property
     def feature_level(self) -> int:
         """The feature level from which every member of a cluster knows this version, or 0 if it needs none."""
@@ -66,4 +69,4 @@ class Rules:
 
 
 FIRST: Final = Rules(1)
-NEWEST: Final = Rules(5)
+NEWEST: Final = Rules(6)

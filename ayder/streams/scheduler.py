@@ -13,13 +13,14 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import attrs
 import trio
 
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import SlowCodec
+from ayder.schemas.codecs import SlowCodec, has_large
 from ayder.schemas.decoding import Codec
 from ayder.streams.machine import FallbackCodec, Machine
 from ayder.streams.merge import Merge
@@ -100,12 +101,11 @@ async def execute(
 
     ``codecs`` has the decoder of each input topic. Values that are slow to decode are decoded in a thread between time slices.
     """
-    preferred = [codec.preferred if isinstance(codec, FallbackCodec) else codec for codec in codecs]
     while True:
         if merge.needs_data:
             await merge.fill()
         async with scheduler.time_slice() as until:
-            ended = _feed_until(machine, merge, until, preferred)
+            ended = _feed_until(machine, merge, until, codecs)
         if callable(ended):  # ignore the deadline until the value is fed, so that every request makes progress
             await ended()
         elif ended:
@@ -131,20 +131,19 @@ def _feed_until(machine: Machine, merge: Merge, until: float, codecs: Sequence[C
         if batch is None:
             return True
         codec = codecs[batch.source] if codecs else None
-        if isinstance(codec, VersionedCodec):
-            if not (count := codec.select(batch)):
-                merge.consumed(0)
-                return False if has_fed else partial(codec.prepare, batch)
-            if count < len(batch.values):
-                batch = attrs.evolve(batch, values=batch.values[:count], times=batch.times[:count])
-            codec = codec.first
-        if isinstance(codec, SlowCodec):
-            first_slow = codec.first_slow(batch.values)
-            if first_slow == 0:
-                merge.consumed(0)
-                return False if has_fed else partial(codec.prepare, batch.values[0])
-            if first_slow is not None:
-                batch = attrs.evolve(batch, values=batch.values[:first_slow])
+        preferred = codec.preferred if isinstance(codec, FallbackCodec) else codec
+        count = len(batch.values)
+        if isinstance(preferred, VersionedCodec) and not (count := preferred.select(batch)):
+            merge.consumed(0)
+            return False if has_fed else partial(preferred.prepare, batch)
+
+        ready = _count_ready(codec, batch.values[:count])
+        if isinstance(ready, SlowCodec):
+            merge.consumed(0)
+            return False if has_fed else partial(ready.prepare, batch.values[0])
+        if ready < len(batch.values):
+            batch = attrs.evolve(batch, values=batch.values[:ready], times=batch.times[:ready])
+
         merge.consumed(machine.feed(batch))
         has_fed = True
         if machine.stopped_by is not None:
@@ -152,6 +151,34 @@ def _feed_until(machine: Machine, merge: Merge, until: float, codecs: Sequence[C
         if slice_ended():
             return False
     return False
+
+
+def _parts(codec: Codec | None) -> Iterator[Codec]:
+    """Yield the codecs that a source's codec tries on the current batch, in order."""
+    if isinstance(codec, FallbackCodec):
+        yield from _parts(codec.preferred)
+        yield from codec.fallbacks
+    elif isinstance(codec, VersionedCodec):
+        yield from codec.parts
+    elif codec is not None:
+        yield codec
+
+
+def _count_ready(codec: Codec | None, values: list[bytes]) -> int | SlowCodec:
+    """Return how many leading values can be decoded on the event loop. If none can, return the codec to prepare the first."""
+    # A small value may fall back to another codec on the event loop, because the limits on small payloads bound that work.
+    parts = _parts(codec) if has_large(values) else islice(_parts(codec), 1)
+    count = len(values)
+    for part in parts:
+        if not isinstance(part, SlowCodec):
+            continue
+        if part.has_decoded(values[0]):
+            return 1
+        first_slow = part.first_slow(values[:count])
+        if first_slow == 0:
+            return part
+        count = first_slow or count
+    return count
 
 
 async def drain(steps: Iterator[None], scheduler: QueryScheduler) -> None:

@@ -1,7 +1,7 @@
 """Builds the codec for a source of a query.
 
 A source's ``decode`` field says how to decode the values. Without that field, these are tried in order:
-the versions of the topic's schema, the schema that a Confluent header identifies, and plain JSON.
+the topic's setting when the record was written, the schema that a Confluent header identifies, and plain JSON.
 
 By default, Protobuf fields get their JSON names, such as ``userId``. They keep their ``.proto`` names, such as ``user_id``, if
 the topic holds JSON without Confluent headers.
@@ -9,17 +9,18 @@ the topic holds JSON without Confluent headers.
 
 from __future__ import annotations
 
-import attrs
+from msgspec import structs
 
 from ayder.model.commands import TopicSchema
 from ayder.schemas.codecs import build_codec
 from ayder.schemas.decoding import Codec, Decode, JsonCodec, ReadOptions
-from ayder.schemas.history import NO_HISTORY
+from ayder.schemas.record_codecs import RecordCodecs, options_for, topic_decode
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import Schemas
-from ayder.schemas.topic_values import registered_for, topic_decode
+from ayder.schemas.topic_values import registered_for
 from ayder.schemas.version_codecs import VersionCodecs
 from ayder.streams.machine import FallbackCodec
+from ayder.streams.rules import Rules
 from ayder.streams.spec import DEFAULT_DECODE, Source
 from ayder.streams.versioned_codec import StopConditions, VersionedCodec
 
@@ -32,35 +33,48 @@ def implied_decode(source: Source, schema: TopicSchema | None, registry: SchemaR
 
 
 async def source_codec(
-    decode: Decode, path: str, schemas: SchemaRegistry, options: ReadOptions, topic: str, stops: StopConditions | None = None
+    decode: Decode,
+    path: str,
+    schemas: SchemaRegistry,
+    options: ReadOptions,
+    *,
+    topic: str,
+    rules: Rules,
+    stops: StopConditions | None = None,
 ) -> Codec:
     """Build the codec for ``decode``, with its fallbacks. ``SpecRefused`` errors name ``path``, its place in the request.
 
     A continuous query passes ``stops``, and then also reads the versions that are registered later.
     """
     reader = None if decode.schema is None else schemas.find(decode.schema, decode.version)
-    if reader is None:
+    is_schemaless = decode is DEFAULT_DECODE and rules.has_decoding_fallbacks
+    if reader is None and not is_schemaless:
         return await build_codec(decode, path, schemas, options)
+
+    if follows_versions(decode, rules):
+        decode = structs.replace(decode, follow="versions")
+    versions = VersionCodecs(schemas, path, is_continuous=stops is not None)
+    has_old_rules = not rules.decodes_records_as_written and decode.follow is None
+    records = RecordCodecs(schemas, versions, schemas.topic_id(topic), reader, decode, options, has_old_rules=has_old_rules)
+
+    if is_schemaless:
+        plain = await build_codec(decode, path, schemas, options)
+        preferred = plain if has_old_rules else VersionedCodec(schemas, topic, records, plain, stops)
+        return FallbackCodec(preferred, await _by_schema_id(path, schemas, options))
+
     fallbacks: tuple[Codec, ...] = ()
     if decode.fallback:
-        options = attrs.evolve(options, proto_names=decode.proto_names)
-        if decode.encoding == "json" and decode.framing == "none":
-            # A value with fields that the schema lacks is read as plain JSON, so that it keeps them. Plain JSON has no
-            # camelCase names of its own, so the values that match the schema do not get them either.
-            options = attrs.evolve(options, unknown_fields=False, proto_names=True)
-        fallbacks = (*await _by_schema_id(path, schemas, options), JsonCodec(Decode()))
-    versions = VersionCodecs(schemas, reader, decode, options, path, follows=stops is not None)
-    own, *earlier = [candidate.codec for candidate in (await versions.at(NO_HISTORY, 0)).candidates]
-    timeless = FallbackCodec(own, (*earlier, *fallbacks))
-    if decode.writer_schema_text is not None or not (versions.needs_writer or versions.follows):
-        return timeless
-    return FallbackCodec(VersionedCodec(schemas, topic, versions, stops, timeless), fallbacks)
+        fallbacks = (*await _by_schema_id(path, schemas, options_for(decode, options)), JsonCodec(Decode()))
+    own, *earlier = [candidate.codec for candidate in await records.candidates_without_history()]
+    without_history = FallbackCodec(own, (*earlier, *fallbacks))
+    if decode.writer_schema_text is not None:
+        return without_history
+    return FallbackCodec(VersionedCodec(schemas, topic, records, without_history, stops), fallbacks)
 
 
-async def schemaless_codec(path: str, schemas: Schemas, options: ReadOptions) -> Codec:
-    """Build the codec for a source that has no ``decode`` and whose topic has no schema."""
-    plain = await build_codec(DEFAULT_DECODE, path, schemas, options)
-    return FallbackCodec(plain, await _by_schema_id(path, schemas, options))
+def follows_versions(decode: Decode, rules: Rules) -> bool:
+    """Return whether ``decode.follow`` defaults to "versions", because the request names a schema but no version."""
+    return rules.decodes_records_as_written and decode.schema is not None and decode.version is None and decode.follow is None
 
 
 async def _by_schema_id(path: str, schemas: Schemas, options: ReadOptions) -> tuple[Codec, ...]:

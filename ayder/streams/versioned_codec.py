@@ -1,4 +1,4 @@
-"""The codec of a query's source that names a registered schema, which changes with the version that the records have.
+"""The codec of a query's source, which changes with the way that the records were written (``schemas/record_codecs.py``).
 
 ``scheduler.execute`` calls ``select`` before it feeds a batch, and feeds only the records that the selected codec is for.
 
@@ -10,23 +10,24 @@ if a newer version lacks a field that it needs, or if its rules are older than v
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.origin import Origin
 from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.confluent import HEADER_BYTES, header_for
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
-from ayder.schemas.history import NO_HISTORY, SchemaHistory
 from ayder.schemas.newer_versions import removed_paths
+from ayder.schemas.record_codecs import Period, RecordCodecs
 from ayder.schemas.registry import SchemaRegistry
-from ayder.schemas.version_codecs import FirstFit, VersionCodecs
-from ayder.streams.machine import Batch
+from ayder.schemas.subjects import Registered
+from ayder.schemas.version_codecs import FirstFit
+from ayder.streams.machine import Batch, FallbackCodec, SwitchingCodec
 
 _CACHED_CODECS: Final = 8
 _ACCEPTANCE: Final = re.compile(r"schema versions up to id (\d+) are accepted$")
@@ -52,85 +53,101 @@ class StopConditions:
     has_old_rules: bool
 
 
-@attrs.define(eq=False)
-class VersionedCodec:
+class _Choice(NamedTuple):
+    codec: Codec
+    parts: Sequence[Codec]
+    """The codecs that ``codec`` tries, in order."""
+
+
+_Key = tuple[Period | None, int | None]
+"""What selects a codec: the record's period, and the id in its Confluent header if that version is newer than the reader."""
+
+
+class VersionedCodec(SwitchingCodec):
     """Decodes the values of the batch that was last selected."""
 
-    _registry: SchemaRegistry
-    _topic: str
-    _versions: VersionCodecs
-    _stops: StopConditions | None
-    _old_codec: Codec
-    """How rules before version 5 decode every record."""
-    first: Codec | None = None
-    """The codec that is tried first on the selected records."""
-    _selected: Codec = FirstFit(())
-    _revision: object = None
-    _history: SchemaHistory = NO_HISTORY
-    _newer_ids: dict[bytes, int] = attrs.field(factory=dict)
-    """The id of each version after the reader, by its Confluent header."""
-    _codecs: dict[int, tuple[Codec, Codec | None]] = attrs.field(factory=dict)
-    """Values for ``_selected`` and ``first``, by the key that ``_leading`` returns."""
-
-    def decode(self, value: bytes, /) -> object:
-        return self._selected.decode(value)
+    def __init__(
+        self, registry: SchemaRegistry, topic: str, records: RecordCodecs, default: Codec, stops: StopConditions | None
+    ) -> None:
+        """``default`` is how rules before version 5 decode every record. Only a continuous query has ``stops``."""
+        super().__init__(default)
+        self._registry = registry
+        self._topic = topic
+        self._records = records
+        self._default = default
+        self._stops = stops
+        self._choices: dict[_Key, _Choice] = {}
+        self._newer_ids: dict[bytes, int] = {}
+        """For a continuous query, the id of each version after the reader, by its Confluent header."""
 
     def decode_leading(self, values: Sequence[bytes]) -> list[Any] | None:
-        must_compare = isinstance(self._selected, _Compared) and not self._selected.trusts_old
-        decode = None if must_compare else getattr(self.first, "decode_leading", None)
+        must_compare = isinstance(self.selected, _Compared) and not self.selected.trusts_old
+        if must_compare or not self.parts:
+            return None
+        decode = getattr(self.parts[0], "decode_leading", None)
         return None if decode is None else decode(values)
 
     def select(self, batch: Batch) -> int:
         """Switch to the codec of the first record, and return how many records it is for. If 0, await ``prepare`` and repeat."""
+        if self._stops is not None and self._records.forget_if_outdated():
+            self._choices.clear()
         key, count = self._leading(batch)
-        if key not in self._codecs or self._is_outdated():
+        if key not in self._choices:
             return 0
-        self._selected, self.first = self._codecs[key]
+        self.switch_to(*self._choices[key])
         return count
 
     async def prepare(self, batch: Batch) -> None:
         """Build the codec of the first record. Raises ``AyderError`` (schema_mismatch) if the query must stop."""
-        registry, reader = self._registry, self._versions.reader
-        if self._is_outdated():
-            self._revision = registry.history_revision(self._topic)
-            self._history = await registry.history(self._topic)
-            subject = registry.directory().subjects.get(reader.name)
+        origin = Origin(*self._origin(batch, 0))
+        await self._records.history(origin.topic_id)
+        reader = self._records.reader
+        if self._stops is not None and reader is not None:
+            subject = self._registry.directory().subjects.get(reader.name)
             newer = () if subject is None else subject.versions[reader.version :]
             self._newer_ids = {header_for(entry.id): entry.id for entry in newer}
-            self._codecs.clear()
-        key, _ = self._leading(batch)
-        if self._versions.decode.framing == "none":
-            codec = await self._versions.at(self._history, batch.arrivals[0])
+
+        period, schema_id = self._key(batch, 0)
+        codec = await self._records.codec_for(origin, schema_id)
+        self.warning = self._records.warning
+        if codec is None:
+            choice = _Choice(self._default, [self._default])
+        elif reader is None:  # then plain JSON is not among the source's fallbacks
+            choice = _Choice(FallbackCodec(codec, (self._default,)), [candidate.codec for candidate in codec.candidates])
         else:
-            codec = await self._versions.of([registry.with_id(key) or reader])
-        if len(self._codecs) >= _CACHED_CODECS:
-            self._codecs.clear()
-        self._codecs[key] = await self._guarded(codec), codec.candidates[0].codec if codec.candidates else None
+            choice = _Choice(await self._guarded(codec, reader), [candidate.codec for candidate in codec.candidates])
 
-    def _is_outdated(self) -> bool:
-        """Return whether the history must be loaded. Only a continuous query reads records that are newer than its start."""
-        if self._versions.follows:
-            return self._revision != self._registry.history_revision(self._topic)
-        return self._revision is None
+        if len(self._choices) >= _CACHED_CODECS:
+            self._choices.clear()
+        self._choices[period, schema_id] = choice
 
-    def _leading(self, batch: Batch) -> tuple[int, int]:
-        """Return the first record's key, and how many leading records have it. A key is a period, a newer schema's id, or 0."""
-        count, changes = len(batch.values), self._history.changes
-        if self._versions.decode.framing == "none":
-            period = self._history.period(batch.arrivals[0])
-            return period, count if period == len(changes) else bisect_left(batch.arrivals, changes[period], hi=count)
-        if not self._newer_ids:
-            return 0, count
-        ids = (self._newer_ids.get(value[:HEADER_BYTES], 0) for value in batch.values)
-        first = next(ids)
-        return first, next((index for index, other in enumerate(ids, 1) if other != first), count)
+    def _origin(self, batch: Batch, index: int) -> tuple[int, int]:
+        if batch.origins and not self._records.has_old_rules and (origin := batch.origins[index]):
+            return origin
+        return self._records.topic_id, batch.arrivals[index]
 
-    async def _guarded(self, codec: FirstFit) -> Codec:
+    def _key(self, batch: Batch, index: int) -> _Key:
+        return self._records.period(*self._origin(batch, index)), self._newer_ids.get(batch.values[index][:HEADER_BYTES])
+
+    def _leading(self, batch: Batch) -> tuple[_Key, int]:
+        """Return the first record's key, and how many leading records have it."""
+        key = self._key(batch, 0)
+        count = len(batch.values)
+        if self._newer_ids:
+            ids = (self._newer_ids.get(value[:HEADER_BYTES]) for value in batch.values)
+            count = next((index for index, schema_id in enumerate(ids) if schema_id != key[1]), count)
+        # Log times never decrease, so originals between two records of one period are in that period too.
+        if count == 1 or (not batch.origins and self._key(batch, count - 1) == key):
+            return key, count
+        return key, next((index for index in range(1, count) if self._key(batch, index) != key), count)
+
+    async def _guarded(self, codec: FirstFit, reader: Registered) -> Codec:
         """Apply the stop conditions to a codec."""
-        stops, reader = self._stops, self._versions.reader
+        stops = self._stops
         others = [candidate.writer.id for candidate in codec.candidates if candidate.writer.id != reader.id]
         if stops is None or not others or max(others) <= stops.accepted_id:
             return codec.candidates[0].codec if len(codec.candidates) == 1 else codec
+
         writer, _, result = codec.candidates[0]
         find_removed = partial(removed_paths, reader.content, result, stops.needed_paths)
         if removed := await run_schema_work(find_removed, reader.content.text, result.text):
@@ -138,13 +155,13 @@ class VersionedCodec:
         if not stops.has_old_rules:
             return codec
         stop = partial(self._stop, "the query's rules would drop or misread them", "they are read with their own version")
-        return _Compared(self._old_codec, codec, stop, trusts_old=writer.id == reader.id)
+        return _Compared(self._default, codec, stop, trusts_old=writer.id == reader.id)
 
     def _stop(self, problem: str, consequence: str) -> AyderError:
         return AyderError(
             ErrorCode.SCHEMA_MISMATCH,
-            f"topic {self._topic!r} has records of another version of schema {self._versions.reader.name!r}, and {problem}; none "
-            f"was skipped. If you resume the query, {consequence}, and "
+            f"topic {self._topic!r} has records of another version of schema {self._records.decode.schema!r}, and {problem}; "
+            f"none was skipped. If you resume the query, {consequence}, and "
             f"schema versions up to id {self._registry.directory().next_id - 1} are accepted",
         )
 

@@ -12,49 +12,12 @@ from ayder.model.commands import TopicSchema
 from ayder.schemas.avro.ambiguity import can_misread
 from ayder.schemas.history import SchemaHistory
 from ayder.schemas.subjects import Registered, SchemaContent
+from tests.schemas.evolving_topic import COPY, ORDER, PRICED, SOLD, SWAPPED, check_every_path, create, exported, send
 from tests.schemas.orders import put as register
 from tests.schemas.orders import record
 from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running
 from tests.support.waiting import until
-
-PRICED, SWAPPED = record(("qty", "long"), ("cents", "long")), record(("cents", "long"), ("qty", "long"))
-ORDER = {"qty": 3, "cents": 1999}
-COPY = {"source": {"topic": "t"}, "into": {"topic": "out"}}
-SOLD = {**COPY, "filter": [{"field": "qty", "op": "gt", "value": 0}]}
-
-
-async def create(client, schema, kind="avro", storage="sealed", **setting):
-    await register(client, "s", schema, kind=kind)
-    body = {"name": "t", "partitions": 1, "storage": storage, "schema": {"name": "s", "encoding": "binary", **setting}}
-    await client.post("/broker/topics", body)
-
-
-async def send(client, value):
-    if not isinstance(value, bytes):
-        value = base64.b64decode((await client.post("/broker/topics/t/encode?plain=1", value))["value_b64"])
-    await client.call("POST", "/broker/topics/t/produce?partition=0", value, ok=200)
-    return value
-
-
-async def exported(client, topic="t"):
-    pieces = []
-
-    async def receive(data):
-        pieces.append(data)
-
-    await (await client.ask("GET", f"/broker/topics/{topic}/export")).stream(receive)
-    return list(map(json.loads, b"".join(pieces).splitlines()))
-
-
-async def check_every_path(client, stored, expected):
-    assert await exported(client) == expected
-    assert (await client.post("/broker/query", {"query": "t limit 1000"}))["rows"] == expected
-    positions = [[0, offset] for offset in range(len(stored))]
-    body = {"values_b64": [base64.b64encode(value).decode() for value in stored], "positions": positions}
-    assert [json.loads(one["json"]) for one in (await client.post("/broker/topics/t/decode", body))["values"]] == expected
-    (total,) = (await client.post("/broker/query", {"query": "t select sum(qty)"}))["aggregates"]
-    assert total["sum_qty"] == sum(row["qty"] for row in expected)
 
 
 def evolve(generator, fields, number):
@@ -161,7 +124,7 @@ async def resume_once_failed(client):
     return reason
 
 
-@pytest.mark.parametrize("rules", [pytest.param(3, marks=pytest.mark.slow), 4, 5])
+@pytest.mark.parametrize("rules", [pytest.param(3, marks=pytest.mark.slow), 4, 5, 6])
 @pytest.mark.parametrize("framing", ["none", "confluent"])
 @pytest.mark.parametrize("kind", ["avro", "proto"])
 async def test_a_continuous_query_reads_a_newer_version_or_stops_without_loss(kind, framing, rules):
@@ -227,17 +190,31 @@ def enum(*symbols):
 @pytest.mark.parametrize(
     ("versions", "expected"),
     [
-        (["int64 a = 1;", "int32 a = 1;"], "M.a: int64 is read as int32"),
-        (["int32 a = 1;", "uint64 a = 1;"], "M.a: int32 is read as uint64"),
-        (["int32 a = 1;", "int32 b = 1; int32 a = 2;"], "M.a: the field's number was 1"),
-        (["int32 a = 1;", "", "int32 b = 1;"], "M.b: number 1 belonged to the removed field 'a'"),
+        (["int64 a = 1;", "int32 a = 1;"], "M.a: in a value of version 1, 9223372036854775807 is read as -1"),
+        (["int32 a = 1;", "uint64 a = 1;"], "-1 is read as 18446744073709551615"),
+        (["int32 a = 1;", "int32 b = 1; int32 a = 2;"], "2147483647 is read as 0"),
+        (["int32 a = 1;", "optional int32 a = 1;"], "0 is read as null"),
+        (["bool a = 1;", "int32 a = 1;"], "False is read as 0"),
+        (["bool a = 1; bool b = 2;", "oneof o { bool a = 1; } bool b = 2;"], "False is read as null"),
+        (["M a = 1; M b = 2;", "oneof o { M a = 1; M b = 2; }"], "{} is read as null"),
+        (["enum E { X = 0; Y = 1; Z = 2; } E a = 1;", "enum E { X = 0; Z = 2; } E a = 1;"], "'Y' is read as 1"),
+        (["enum E { X = 0; } E a = 1;", "enum E { X = 0; Y = 1; } E a = 1;"], None),
+        (["map<string, int64> a = 1;", "map<string, int32> a = 1;"], "is read as -1"),
+        (["map<bool, M> a = 1; repeated M c = 3;", "map<bool, M> b = 1; repeated M c = 3; bytes d = 4;"], None),
+        (["repeated int64 a = 1;", "", "repeated int32 a = 1;"], "is read as [-1]"),
+        ([{"name": "old"}, {"default": 1}, {"default": 2}], "in a value of version 1, 1 is read as 2"),
+        ([{"type": "string"}, {"type": "bytes"}], "is read as 'w6k='"),
+        ([{"type": "float"}, {"type": "double"}], None),
+        ([{"type": ["null", {"type": "map", "values": enum(*symbols)}]} for symbols in ("XYZ", "ZX")], "'Y' is read as 'X'"),
+        (["int32 a = 1;", "", "int32 b = 1;"], "number 1 belonged to the removed field 'a'"),
         (["int32 a = 1;", "int64 b = 1;", "", "int64 b = 1; bool c = 2;"], None),
-        ([{}, {"type": "float"}], "$.a: int is read as float"),
-        ([{"type": enum("X", "Y")}, {"type": enum("X")}], "$.a: 'Y' is read as 'X'"),
-        ([{}, {"name": "b", "aliases": ["a"]}, {"name": "c", "aliases": ["b"]}], "'a' are not read without that alias"),
+        ([{}, {"type": "float"}], "2147483647 is read as"),
+        ([{"type": enum("X", "Y")}, {"type": enum("X")}], "'Y' is read as 'X'"),
+        ([{}, {"name": "b", "aliases": ["a"]}, {"name": "c", "aliases": ["b"]}], "version 1, decoding fails"),
         ([{}, {"name": "b", "aliases": ["a"]}, {"name": "c", "aliases": ["a", "b"], "type": ["null", "long"]}], None),
     ],
 )
+@pytest.mark.slow
 async def test_a_compatible_version_that_changes_stored_values_gets_a_warning(versions, expected):
     warnings = []
     async with running() as client:
@@ -248,4 +225,4 @@ async def test_a_compatible_version_that_changes_stored_values_gets_a_warning(ve
                 schema = {"type": "record", "name": "R", "fields": [{"name": "a", "type": "int", **version}]}
                 response = await register(client, "s", json.dumps(schema))
             warnings += response.get("warnings", [])
-    assert [warning.endswith(expected) for warning in warnings] == ([True] if expected else [])
+    assert [expected in warning for warning in warnings] == ([True] if expected else []), warnings

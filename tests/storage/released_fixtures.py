@@ -17,6 +17,7 @@ from tests.storage.write_fixture import (
     feature_contents,
     level_3_contents,
     level_4_contents,
+    level_5_contents,
 )
 from tests.support.in_process import Client
 
@@ -62,3 +63,5 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert await level_3_contents(client) == expected["level 3"]
     if "level 4" in expected:
         assert await level_4_contents(client) == expected["level 4"]
+    if "level 5" in expected:
+        assert await level_5_contents(client) == expected["level 5"]

@@ -162,7 +162,7 @@ def test_a_continuous_join_accepts_and_restores_any_value(codec: Any, text: str)
         (["a,b.c[{"] * 20_000, True),
         ("a,b.c[{" * 100_000, True),
         (json.dumps({'"\\,': ["x", 1.5] * 20_000}), True),
-        (["x" * 5] * 50_001, False),
+        (["x" * 5] * 80_001, False),
     ],
     ids=range(10),
 )
@@ -198,7 +198,7 @@ def test_the_avro_payload_limit_counts_values_not_bytes() -> None:
     longs = AvroCodec(of_items % '"long"')
     assert len(longs.decode(avro_count(49_990) + b"\xfe\xff\xff\xff\xff\xff\xff\xff\x7f" * 49_990 + b"\x00")) == 49_990
     with pytest.raises(Undecodable, match="too many values"):
-        longs.decode(avro_count(50_001) + b"\x02" * 50_001 + b"\x00")
+        longs.decode(avro_count(400_001) + b"\x02" * 400_001 + b"\x00")
     records = AvroCodec(of_items % record)
     assert len(records.decode(avro_count(6_000) + b"\x02\xc8\x01%b" % (b"x" * 100) * 6_000 + b"\x00")) == 6_000
     with pytest.raises(Undecodable, match="too many values"):

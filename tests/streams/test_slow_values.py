@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import struct
-import threading
 
 import pytest
 
@@ -15,23 +14,12 @@ from ayder.streams.continuous import query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.machine import Batch
 from tests.schemas.large_schemas import compact
+from tests.schemas.thread_spy import calls_of
 from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running
 
 WIDE = 'syntax="proto3";message M{repeated M a=1;int32 n=2;' + "".join(f"int32 f{at}={at};" for at in range(3, 500)) + "}"
 MANY = [{}] * 120
-
-
-def calls_of(monkeypatch, kind, method):
-    """A list that receives the first argument of each call, and whether it was made on the event loop."""
-    calls, original = [], getattr(kind, method)
-
-    def spy(self, first, *rest, **options):
-        calls.append((first, threading.current_thread() is threading.main_thread()))
-        return original(self, first, *rest, **options)
-
-    monkeypatch.setattr(kind, method, spy)
-    return calls
 
 
 @pytest.mark.parametrize("framing", ["none", "confluent"])

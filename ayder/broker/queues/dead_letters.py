@@ -26,6 +26,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.config.settings import TopicsConfig
 from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of, partition_uid
 from ayder.model.redriven import FROM_PRODUCER, ONLY_FOR
@@ -56,7 +57,7 @@ redriven message gets an id of its own. Release 0.3.0 does not know the header a
 _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
-_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER}
+_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER, FIRST_WRITTEN}
 _MAX_DIGITS: Final = 18
 _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
@@ -69,7 +70,8 @@ _Addressed = Sequence[tuple[int, Record]]
 class ValueCheck(Protocol):
     """Validates values against a topic's schema. ``schemas.value_check.SchemaCheck`` implements it."""
 
-    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> None: ...
+    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> str | None: ...
+    def has_schemas(self) -> bool: ...
 
 
 class FirstPosition(NamedTuple):
@@ -95,6 +97,7 @@ class LeasedRecord:
     """The timestamp that the producer gave the record, if any."""
     appended_ms: int = 0
     """The time at which the record was appended, in Unix milliseconds."""
+    log_time_ms: int = 0
 
     @property
     def first_position(self) -> FirstPosition | None:
@@ -128,9 +131,20 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
         run, first, last = piece.cached.run, piece.first, piece.last
         times = piece.cached.producer_timestamps(first, last)
         columns = zip(run.values(first, last), run.keys(first, last), run.headers(first, last), times, strict=True)
-        for (value, key, headers, time_ms), appended_ms in zip(columns, append_times(piece), strict=True):
+        log_times = piece.cached.log_times_of(first, last)
+        for (value, key, headers, time_ms), appended_ms, log_time_ms in zip(columns, append_times(piece), log_times, strict=True):
             own_ms = None if time_ms < 0 else time_ms
-            yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)), own_ms, appended_ms)
+            yield LeasedRecord(
+                partition,
+                offset,
+                lease,
+                key,
+                value,
+                headers=tuple(decode_headers(headers)),
+                timestamp_ms=own_ms,
+                appended_ms=appended_ms,
+                log_time_ms=log_time_ms,
+            )
             offset += 1
 
 
@@ -244,11 +258,22 @@ class DeadLetterWriter:
                 origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
             headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
             headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
+            headers += self._first_written(letter, origin)
             count = len(target.partitions)
             number = partition_for_key(letter.key, count) if letter.key else letter.partition % count
             records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
             await time_slice.next_if_over()  # hashing a long key takes half a millisecond
         return records
+
+    def _first_written(self, record: LeasedRecord, topic: Topic) -> list[tuple[str, bytes]]:
+        """Return the header by which a copy of a record is decoded like its original in ``topic``, if it may need one.
+
+        A dead letter from an earlier release lacks the header. Its own log time is then the best estimate.
+        """
+        if not self._schema_check.has_schemas():
+            return []
+        origin = origin_in(record.headers) or Origin(topic.topic_id, record.log_time_ms)
+        return [origin.header()]
 
     async def move_to_origin(self, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
         """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many moved.
@@ -266,7 +291,7 @@ class DeadLetterWriter:
         for letter in chosen:
             headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
             if letter.origin.get(TOPIC) == target.name:
-                headers += ((ONLY_FOR, group.encode()),)
+                headers += ((ONLY_FOR, group.encode()), *self._first_written(letter, target))
                 if may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
                     # It came from a deleted topic with the same name, so its original partition means nothing.
                     number = partition_for_key(letter.key, len(target.partitions))

@@ -12,6 +12,7 @@ from typing import Final
 
 from ayder.formats.rfc3339 import parse_time
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.origin import FIRST_WRITTEN
 from ayder.model.redriven import DEAD_PREFIX, FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers
 
@@ -33,6 +34,7 @@ def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, by
     Delays are rewritten in the form that ``delivery_of`` reads. The header ``ONLY_FOR``, which restricts a record to one
     group, is removed: a worker may forward a record with all its headers, and every group must receive the new record. A
     forwarded dead letter keeps its headers, but is marked with ``FROM_PRODUCER``, so that no redrive trusts them.
+    ``FIRST_WRITTEN`` is removed too, because the new record is validated, and so decoded, as an original.
     """
     accepted = []
     for name, value in headers:
@@ -41,7 +43,7 @@ def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, by
             accepted.append((lower, _checked_delay(value.strip())))
         elif lower == DELIVER_AT:
             accepted.append((lower, _checked_time(value.strip())))
-        elif name not in (ONLY_FOR, FROM_PRODUCER):
+        elif name not in (ONLY_FOR, FROM_PRODUCER, FIRST_WRITTEN):
             accepted.append((name, value))
     if any(name.startswith(DEAD_PREFIX) for name, _ in accepted):
         accepted.append((FROM_PRODUCER, b""))

@@ -140,6 +140,10 @@ class PageColumns:
         own = pa.Array.from_buffers(pa.int64(), self.count, [None, pa.py_buffer(b"".join(self._times))])
         return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame.time_ms for frame in self._frames]), own)
 
+    def has_copies(self) -> bool:
+        """Return whether the page may have dead letters, which are decoded with the schema of their original topic."""
+        return any(b"ayder-first-written" in headers for headers in self._headers.data)
+
     def hidden(self) -> set[int]:
         """Return the indexes of the records that queries skip: erased records, and dead letters that were appended again."""
         if not any(_ERASED_HEADERS in headers or _ONLY_FOR in headers for headers in self._headers.data):

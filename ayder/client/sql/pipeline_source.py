@@ -220,11 +220,12 @@ class Source:
         batch = Batch(records, [b""] * len(records), [""] * len(records))
         undecoded: dict[int, dict[int, int]] = {}
         """For each partition, the index of each record by its offset."""
-        has_schema = self.has_schema
+        has_schema = self.has_schema or self._info.get("had_schema")
         for index, record in enumerate(records):
             if record.headers and _is_redriven_or_erased(record):
                 continue
-            if not has_schema and _is_object(record.value):
+            is_plain = not has_schema and "ayder-first-written" not in record.headers  # a dead letter has its original's schema
+            if is_plain and _is_object(record.value):
                 batch.values[index] = record.value
             else:
                 undecoded.setdefault(record.partition, {})[record.offset] = index

@@ -302,9 +302,11 @@ class TopicCopy:
 
     def _copy_plain(self, page: _Page) -> bool:
         """Copy a page if all its values are JSON objects that need no schema, and return whether it was copied."""
-        if self._has_schema:
+        if self._has_schema or self.info.get("had_schema"):
             return False
         columns = PageColumns(page.body)
+        if columns.has_copies():
+            return False
         if not (columns.is_ascii or is_text(pa.array(columns.values, pa.binary()))):
             return False
         hidden = columns.hidden()  # the indexes of erased and redriven records

@@ -37,12 +37,15 @@ export async function decodeMessages(info, messages, signal) {
   }
 }
 
-/** Return the topic by whose schema a message is decoded, or null. A dead letter has the schema of its original topic. */
+/** Return the topic that decodes a message, or null. A dead letter from release 0.5.0 or earlier needs its original topic. */
 function schemaTopic(info, message) {
-  if (info.schema) return isEncoded(info.schema) ? info.topic : null;
-  if (/^\s*\{"/.test(message.value ?? "")) return null;
+  const headers = message.headers ?? {};
+  if ("ayder-erased" in headers && !message.value && !message.value_b64) return null;
+  if (isEncoded(info.schema)) return info.topic;
+  if (/^\s*\{\s*"/.test(message.value ?? "")) return null;
+  if (info.schema || info.had_schema || "ayder-first-written" in headers) return info.topic;
   const mayHaveSchemaId = message.value?.startsWith("\0") || /^A[A-P]/.test(message.value_b64 ?? "");
-  return message.headers?.["ayder-dead-topic"] ?? (mayHaveSchemaId ? info.topic : null);
+  return headers["ayder-dead-topic"] ?? (mayHaveSchemaId ? info.topic : null);
 }
 
 function* batches(messages) {

@@ -10,6 +10,7 @@ from ayder.broker.record_reader import Slice
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.encoding.large_pages import is_slow, render_in_thread
 from ayder.http.encoding.pages import NDJSON, open_messages, record_headers
+from ayder.model.origin import origins_of_copies
 from ayder.model.records import partition_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES
 from ayder.schemas.errors import Undecodable
@@ -53,12 +54,14 @@ async def decoded_lines(slices: list[Slice], decoder: TopicValues, *, metadata: 
     """Encode the decoded values of records, alone or with their metadata."""
     values = [value for piece in slices for value in piece.cached.run.values(piece.first, piece.last)]
     failures: dict[int, _Failure] = {}
-    if decoder.has_schema or not is_single_line_json(values):
+    origins = [origin for piece in slices for origin in origins_of_copies(piece.cached.run, piece.first, piece.last)]
+    earliest_ms = min((piece.cached.log_times_of(piece.first, piece.first + 1)[0] for piece in slices), default=0)
+    if await decoder.has_schema_since(earliest_ms) or any(origins) or not is_single_line_json(values):
         time_slice = TimeSlice()
         log_times = [ms for piece in slices for ms in piece.cached.log_times_of(piece.first, piece.last)]
         for index, value in enumerate(values):
             try:
-                values[index] = await decoder.to_json(value, log_times[index])
+                values[index] = await decoder.to_json(value, log_times[index], origins[index])
             except Undecodable as error:
                 failures[index] = _failure(value, error)
             if time_slice.is_over:

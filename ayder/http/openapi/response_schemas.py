@@ -261,10 +261,11 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
             "partition": integer(minimum=0), "log_start_offset": _LOG_START, "high_watermark": _HIGH_WATERMARK,
             "bytes": integer("Size of the retained values and keys", minimum=0), "retention": fields(_LIMITS, _KEEP),
         })),
-    }, {**_EPOCH, **_TOPIC_SCHEMA, "last_erasure": integer("The newest erasure in any topic, for a transaction's `check`")}),
+    }, {**_EPOCH, **_TOPIC_SCHEMA, "last_erasure": integer("The newest erasure in any topic, for a transaction's `check`"),
+        "had_schema": boolean("The topic's schema was removed, and still decodes its earlier records")}),
     "TopicSchemaSet": fields({
         **OK, "topic": text(), "schema": nullable(_TOPIC_SCHEMA["schema"]), "changed": _CHANGED,
-    }),
+    }, {"warnings": array(text())}),
     "SchemaRegistered": fields({
         **OK, "name": text(), "version": _VERSION, "id": _SCHEMA_ID, "created": _CREATED,
     }, {"warnings": array(text())}),
@@ -299,7 +300,9 @@ _DATA_RESPONSES: Final[dict[str, Schema]] = {
         "compatibility": _COMPATIBILITY, "latest_version": nullable(integer()),
         "version": nullable(integer("The existing version, if the schema is already registered")),
     }, {"warnings": array(text())}),
-    "SchemaDeleted": fields({**OK, "name": text(), "deleted": boolean(), "versions": array(_VERSION)}),
+    "SchemaDeleted": fields({
+        **OK, "name": text(), "deleted": boolean(), "versions": array(_VERSION),
+    }, {"warnings": array(text())}),
     "RetentionSet": fields({
         **OK, "ttl_applied": boolean(), "size_applied": boolean(), "sealed_bytes_after": integer(minimum=0),
     }),

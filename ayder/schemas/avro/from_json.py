@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from ayder.schemas.avro.names import branch_name, unqualified
-from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable
+from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, scaled_limit
 
 Path = str | tuple["Path", str | int]
 """The location of a JSON value: a root name, or a parent path with a field name or index.
@@ -75,6 +75,7 @@ class JsonReader:
         self._tag = tag
         self._apply_defaults = apply_defaults
         self._strict = strict
+        self._max_work = _MAX_WORK
         self._defaults_used = self._work = self._fields_left = 0
         """Work counters for the value being read."""
         self._defaults: dict[int, tuple[Read, Any]] = {}
@@ -103,6 +104,7 @@ class JsonReader:
     def _read_whole(self, read: Read, value: Any, root: str, size: int) -> Any:
         self._defaults_used = self._work = 0
         self._fields_left = _SPARE_FIELDS + size
+        self._max_work = scaled_limit(_MAX_WORK, size)
         return read(value, root)
 
     def _of(self, schema: Any) -> Read:
@@ -189,8 +191,8 @@ class JsonReader:
 
     def _count(self, more: int) -> None:
         self._work += more
-        if self._work > _MAX_WORK:
-            raise _WorkLimitExceeded(f"the value has more than {_MAX_WORK} items or union branches to try")
+        if self._work > self._max_work:
+            raise _WorkLimitExceeded(f"the value has more than {self._max_work} items or union branches to try")
 
     def _validate_defaults(self, fields: list[tuple[str, Read, dict[str, Any]]], record: str) -> None:
         for name, read, field in fields:

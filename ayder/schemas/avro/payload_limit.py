@@ -12,6 +12,8 @@ from typing import Any, Final
 from ayder.schemas.errors import Undecodable
 
 _MAX_VALUES: Final = 50_000
+MAX_SCALE: Final = 8
+"""How far the limit grows for large payloads. The count assumes the costliest branch of every union, which is rare."""
 _CONTAINER_VALUES: Final = 3
 """Number of scalar values that take as long to decode as one array, map or record."""
 Cost = tuple[int, int]

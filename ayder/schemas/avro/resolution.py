@@ -21,8 +21,9 @@ import msgspec
 
 from ayder.schemas.avro.logical_types import Converter, converter_for
 from ayder.schemas.avro.names import PROMOTIONS, definitions, is_named, kind_of, resolved, source_field
+from ayder.schemas.avro.payload_limit import MAX_SCALE
 from ayder.schemas.avro.unions import ReaderUnions
-from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
+from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable, scaled_limit
 from ayder.schemas.single_precision import nearest_single
 
 _MAX_PAIRS: Final = 3 * MAX_NODES
@@ -58,6 +59,7 @@ class Resolution:
         self._pairs = 0
         self._default_bytes = 0
         self._items = 0
+        self._payload_bytes = 0
         self._unions = ReaderUnions(self._readers)
         self.tagged: dict[int, int] = {}
         """A serial number for each of the writer's tagged unions, keyed by ``id(union)``."""
@@ -71,9 +73,10 @@ class Resolution:
             self._named.clear()
             self._convert = self._of(reader, writer)
 
-    def convert(self, value: Any) -> Any:
+    def convert(self, value: Any, payload_bytes: int = 0) -> Any:
         """Convert a value returned by fastavro to a JSON-like value, possibly in place. May raise ``Undecodable``."""
         self._default_bytes = self._items = 0
+        self._payload_bytes = payload_bytes
         return value if self._convert is None else self._convert(value)
 
     def tag(self, union: list[Any], branch: int) -> str | None:
@@ -117,8 +120,8 @@ class Resolution:
 
         def convert(values: Any) -> Any:
             self._items += len(values)
-            if self._items > _MAX_ITEMS:
-                raise Undecodable(f"the payload has more than {_MAX_ITEMS} items that need conversion")
+            if self._items > _MAX_ITEMS and self._items > (limit := scaled_limit(_MAX_ITEMS, self._payload_bytes, MAX_SCALE)):
+                raise Undecodable(f"the payload has more than {limit} items that need conversion")
             if kind == "array":
                 return [each(value) for value in values]
             return {key: each(entry) for key, entry in values.items()}

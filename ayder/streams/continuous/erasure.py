@@ -10,6 +10,7 @@ does. Other groups lose only the values that equal the key, because the origin o
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,15 +32,19 @@ from ayder.kv.state_machine import KvEntry, KvStateMachine
 from ayder.model.commands import KV_DELETE, KV_PUT, ErasingStep
 from ayder.model.erasure import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.group_state import FIRST_SPILL, owners_of
 from ayder.streams.continuous.join import ContinuousJoin, keys_of_event
 from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
-from ayder.streams.continuous.steps import MAX_STEP_CHANGES
+from ayder.streams.continuous.steps import MAX_STEP_CHANGES, may_be_truncated
+from ayder.streams.expressions import MISSING, getter
 from ayder.streams.json_rows import stored_text_of, text_of
-from ayder.streams.rules import NEWEST
+from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.scheduler import SLICE_S
 from ayder.streams.state_codec import pack, unpack
+
+logger = logging.getLogger("ayder.streams")
 
 _STEP_TIMEOUT_MS: Final = 10_000
 _ITEMS_AT_ONCE: Final = 200
@@ -139,13 +144,29 @@ class StateEraser:
             await self._search_groups([measure.op for measure in spec.aggregate.measures], erased)
         table = table_of(spec)
         if table is not None:
-            fields = 0 if isinstance(spec, StreamJoin) or is_grouped(spec) else len(key_paths(spec))
-            space = namespace_prefix(table.namespace)
-            for entries in state_pages(self.store, space):
-                for entry in entries:
-                    if _is_row_of(erased, entry.key[len(space) :], entry.value, fields):
-                        await self._add((KV_DELETE, encode_delete(entry.key, entry.version)))
-                await trio.lowlevel.checkpoint()
+            await self._search_table(spec, namespace_prefix(table.namespace), erased)
+
+    async def _search_table(self, spec: StreamQuery | StreamJoin, prefix: bytes, erased: _ErasedKeys) -> None:
+        paths = key_paths(spec)
+        has_truncated_fields = len(paths) > 1 and not spec.rules.shortens_key_fields_separately
+        unidentified = 0
+        for entries in state_pages(self.store, prefix):
+            for entry in entries:
+                key = entry.key.removeprefix(prefix)
+                is_erased = _is_row_of(erased, key, entry.value, len(paths))
+                if not is_erased and has_truncated_fields and may_be_truncated(key):
+                    fields = _key_fields_in(entry.value, paths, spec.rules)
+                    is_erased = erased.matches_any(fields)
+                    unidentified += not is_erased and len(fields) < len(paths)
+                if is_erased:
+                    await self._add((KV_DELETE, encode_delete(entry.key, entry.version)))
+            await trio.lowlevel.checkpoint()
+
+        if unidentified:
+            logger.warning(
+                "an erasure could not check table rows whose keys are shortened; delete the table and recreate the query",
+                extra={"stream": self.stream.name, "rows": unidentified},
+            )
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
         """Delete or rewrite the stored groups that hold an erased key. ``ops`` names the query's aggregate functions."""
@@ -232,6 +253,18 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
         return False  # not written by a query
     return erased.matches_any((*row.group.values(), *row.key_parts))
+
+
+def _key_fields_in(row: bytes, paths: Sequence[str], rules: Rules) -> list[Any]:
+    """Return the values of the key fields that a row has. A query that selects fields may have left them out."""
+    try:
+        record = JsonCodec(Decode()).decode(row)
+    except Undecodable:
+        return []
+    if not isinstance(record, dict):  # not written by a query
+        return []
+    values = [record.get(path, getter(path, rules)(record)) for path in paths]  # a selected field is named by its path
+    return [value for value in values if value is not MISSING]
 
 
 def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:

@@ -25,8 +25,8 @@ from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
 from ayder.streams.expressions import segments
 from ayder.streams.read_options import paths_of, read_options
 from ayder.streams.rules import FIRST
-from ayder.streams.spec import DEFAULT_DECODE, Source
-from ayder.streams.topic_schemas import schemaless_codec, source_codec
+from ayder.streams.spec import Source
+from ayder.streams.topic_schemas import source_codec
 from ayder.streams.versioned_codec import StopConditions
 
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
@@ -52,12 +52,10 @@ async def build_machine(
     options = read_options(spec, spec.rules)
 
     async def codec(source: Source, name: str) -> Codec:
-        if source.decode is DEFAULT_DECODE and spec.rules.has_decoding_fallbacks:
-            return await schemaless_codec(f"{name}.decode", schemas, options)
-        stops = StopConditions(
-            accepted_id, _needed_paths(spec, name), has_old_rules=not spec.rules.reads_records_with_their_version
-        )
-        return await source_codec(source.decode, f"{name}.decode", schemas, options, source.topic, stops)
+        has_old_rules = not spec.rules.reads_records_with_their_version
+        stops = StopConditions(accepted_id, _needed_paths(spec, name), has_old_rules)
+        path = f"{name}.decode"
+        return await source_codec(source.decode, path, schemas, options, topic=source.topic, rules=spec.rules, stops=stops)
 
     if isinstance(spec, StreamQuery):
         return ContinuousQuery(spec, await codec(spec.source, "source"), limits)

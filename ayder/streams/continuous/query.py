@@ -38,6 +38,7 @@ from ayder.streams.continuous.steps import (
     key_of,
     row_timestamp,
     table_key_of,
+    table_key_of_fields,
     truncate_key,
 )
 from ayder.streams.continuous.watermark import PartitionRead, input_watermark
@@ -69,7 +70,6 @@ class ContinuousQuery(QueryTally):
         self.max_changes = MAX_STEP_CHANGES
         window = spec.window
         self.codecs: Sequence[Codec] = (codec,)
-        self._is_json = spec.source.decode.is_plain_json
         self._accepts = predicate(spec.conditions, spec.rules, None if window is None else window.time_zone)
         fields = spec.transform.left_fields
         self._project = projection(fields, spec.rules) if fields else None
@@ -170,18 +170,21 @@ class ContinuousQuery(QueryTally):
         stored = batch.values[index]
         if self._project is not None:
             value = encode_or_null(self._project(record))
-        elif self._is_json and not is_framed(stored):
+        elif self.decoder.is_json and not is_framed(stored):
             value = readable(stored) if self._rules.repairs_copied_json else stored
         else:
             value = encode_or_null(record)
         parts = [get(record) for get in self._key_getters]
-        key = key_of(["" if part is MISSING else stored_text_of(part, self._rules) for part in parts]).encode()
+        texts = ["" if part is MISSING else stored_text_of(part, self._rules) for part in parts]
+        key = key_of(texts).encode()
         if self.takes_keys and batch.keys is not None:
             key = batch.keys[index]
         table_key = None
         if self._to_table:
             if self._rules.distinguishes_empty_table_keys and any(part is MISSING or part is None for part in parts):
                 self.counters.without_key += 1
+            elif len(texts) > 1 and self._rules.shortens_key_fields_separately:
+                table_key = table_key_of_fields(texts)
             else:
                 table_key = table_key_of(key, self._rules)
         timestamp_ms = row_timestamp(batch.times[index], self._rules)

@@ -9,6 +9,7 @@ Invariant: between steps, an operator holds exactly the state that it has saved.
 from __future__ import annotations
 
 import hashlib
+from base64 import urlsafe_b64encode
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -228,6 +229,27 @@ def table_key_of(key: bytes, rules: Rules) -> bytes:
     if not key and rules.distinguishes_empty_table_keys:
         key = _EMPTY_TEXT
     return truncate_key(key)
+
+
+def table_key_of_fields(fields: Sequence[str]) -> bytes:
+    """Return the KV key of a row with several key fields. The longest fields are replaced by digests until it fits.
+
+    Unlike in a key that is cut off, an erasure can then recognise every field.
+    """
+    parts = list(fields)
+    while len(key := key_of(parts).encode()) > _MAX_KEY_BYTES:
+        longest = max(parts, key=lambda part: len(key_of([part, ""]).encode()))  # with its escapes
+        parts[parts.index(longest)] = field_digest(longest.encode()).decode()
+    return key
+
+
+def field_digest(field: bytes) -> bytes:
+    """Return what replaces a long field in a table's key. It is so short that 16 fit, the most that a key has."""
+    return b"~" + urlsafe_b64encode(hashlib.blake2b(field, digest_size=15).digest())
+
+
+def may_be_truncated(table_key: bytes) -> bool:
+    return len(table_key) == _MAX_KEY_BYTES
 
 
 def truncate_key(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from ayder.client import Client
 
 
@@ -24,3 +26,47 @@ def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
     (tmp_path / "v2.avsc").write_text(json.dumps({**schema, "fields": [{"name": "tip", "type": "long", "default": 0}]}))
     assert "another meaning" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
     assert cli("consume", "fares", "--decode", "--from", "-1").documents == [{"tip": 0}], "the fare did not become a tip"
+
+
+def register(client, name, *fields):
+    schema = {"type": "record", "name": "Order", "fields": [{"name": field, "type": ["null", "long"]} for field in fields]}
+    client.api("PUT", f"/schemas/{name}", {"type": "avro", "schema": json.dumps(schema)})
+
+
+def test_erased_records_are_left_out(cli, node):
+    with Client(node, token="dev") as client:
+        register(client, "balance", "cents")
+        client.api("POST", "/broker/topics", {"name": "balances", "schema": {"name": "balance", "encoding": "binary"}})
+        for key in ("ann", "bob"):
+            client.topic("balances").send(b"\2\2", key=key)
+        client.api("POST", "/broker/erase", {"keys": ["ann"], "topics": ["balances"]})
+    result = cli("consume", "balances", "--decode")
+    assert (result.code, result.documents) == (0, [{"cents": 1}])
+
+
+@pytest.mark.parametrize(("encoding", "value"), [("binary", b"\2\2\2\4"), ("json", b'{"a":1,"b":2}')], ids=["binary", "json"])
+def test_a_copy_that_may_change_meaning_warns_even_if_quiet(cli, node, encoding, value):
+    name = f"copied-{encoding}"
+    with Client(node, token="dev") as client:
+        register(client, name, "a", "b")
+        client.api("POST", "/broker/topics", {"name": name, "schema": {"name": name, "encoding": encoding}})
+        client.topic(name).send(value)
+        register(client, name, "b", "a")
+    result = cli("produce", name, "--json", "-q", stdin=cli("consume", name, "-o", "json").out)
+    assert result.code == 0
+    assert ("may change their meaning" in result.err) == (encoding == "binary")
+
+
+@pytest.mark.slow
+def test_sql_decodes_dead_letters_and_records_whose_schema_was_removed(cli, node):
+    queue = "/broker/queue/unions/workers"
+    with Client(node, token="dev") as client:
+        register(client, "union", "a")
+        client.api("POST", "/broker/topics", {"name": "unions", "schema": {"name": "union"}})
+        client.topic("unions").send(b'{"a":{"long":1}}')
+        client.api("DELETE", "/broker/topics/unions/schema")
+        client.api("PUT", queue, {"max_attempts": 1, "dead_letter": "dead_unions"})
+        (job,) = client.api("POST", f"{queue}/receive").json()["messages"]
+        client.api("POST", f"{queue}/nack", {"receipts": [job["receipt"]]})
+    for topic in ("unions", "dead_unions"):
+        assert cli("sql", f"select a from {topic}", "-o", "json").documents == [{"a": 1}]

@@ -61,7 +61,7 @@ def test_queries_keep_their_rules_and_state(tmp_path):
         cluster.make_leader("n1", 30)
         count_up_to(cluster, 31_000, "before", "during", "after")
         cluster.call_until_done("POST", "/admin/feature-level/raise")
-        assert create(cluster, "newest") == 5 and create(cluster, "after") == 3
+        assert create(cluster, "newest") == 6 and create(cluster, "after") == 3
         cluster.make_leader("n2", 30)
         count_up_to(cluster, 32_000, "before", "after", "newest")
 

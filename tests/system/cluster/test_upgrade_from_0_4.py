@@ -1,4 +1,4 @@
-"""A cluster is upgraded from release 0.4.0 under continuous writes, rolled back, and upgraded again to feature level 4."""
+"""A cluster is upgraded from release 0.4.0 under continuous writes, rolled back, and upgraded again to feature level 5."""
 
 import base64
 import json
@@ -13,12 +13,11 @@ import pytest
 
 from ayder import __version__
 from ayder.client import Client
-from tests.schemas.orders import record
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
-from tests.system.cluster.upgrades import Load, levels, replace
+from tests.system.cluster.upgrades import Load, levels, register, restart
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -34,14 +33,6 @@ def source(tmp_path):
 
 def releases(cluster):
     return [cluster.client(name).get("/admin/checkup")["release"] for name in cluster.names]
-
-
-def restart(cluster, load, name, code):
-    """Restart a node as the upgrade procedure does, and then let it lead, so that each release gets to follow the other."""
-    replace(cluster, name, code)
-    cluster.wait_founded(60)
-    cluster.make_leader(name, 30)
-    load.wait_for_progress()
 
 
 def start_with_packed_values(cluster, old):
@@ -76,12 +67,7 @@ def has_the_values(cluster, name):
     return False
 
 
-def register(cluster, name, fields):
-    schema = record(*((field, "long") for field in fields))
-    assert cluster.call_until_done("PUT", f"/schemas/{name}", json.dumps({"type": "avro", "schema": schema}).encode()).json["ok"]
-
-
-def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_path, source):
+def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_5(tmp_path, source):
     old = old_code(source)
     with Cluster(tmp_path, storage__tail_cache_bytes=0) as cluster:
         start_with_packed_values(cluster, old)
@@ -107,13 +93,13 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_pa
                 restart(cluster, load, name, "")
             assert releases(cluster) == [__version__] * 3 and levels(cluster, cluster.names) == {3}
             peers_file = cluster.nodes["n1"].data / "peers"
-            wait_for(lambda: "upgrade_to_4" in json.loads(peers_file.read_bytes()), "the delay did not begin", 30)
+            wait_for(lambda: "upgrade_to_5" in json.loads(peers_file.read_bytes()), "the delay did not begin", 30)
 
             # Release 0.4.0 opens this release's files, installs its snapshot, and forgets the delay.
             restart(cluster, load, "n1", old)
             register(cluster, "other", "a")  # it also rewrites the registry's index, and validates with a dated version
             cluster.call("POST", "/broker/topics/fares/produce", b"\4\2")
-            assert has_the_values(cluster, "n1") and "upgrade_to_4" not in json.loads(peers_file.read_bytes())
+            assert has_the_values(cluster, "n1") and "upgrade_to_5" not in json.loads(peers_file.read_bytes())
             cluster.make_leader("n2", 30)
             assert cluster.client("n2").get("/admin/checkup")["feature_level"]["raised_in_ms"] is None
             cluster.stop("n1")
@@ -128,7 +114,7 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_4(tmp_pa
                 cluster.call("POST", "/broker/query", json.dumps({"query": "fares"}).encode()).json["rows"]
                 == [{"a": 1, "b": 2}] * 2
             )
-            wait_for(lambda: levels(cluster, cluster.names) == {4}, "the level did not reach every node", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {5}, "the level did not reach every node", 30)
             damage(cluster, "n1", VALUES[1])
             wait_for(lambda: has_the_values(cluster, "n1"), "the damage was not repaired in place", 60)
             load.wait_for_progress()
@@ -152,7 +138,7 @@ def test_a_follower_of_a_0_4_leader_is_ready_only_when_it_has_caught_up(tmp_path
 
 
 @pytest.mark.soak
-def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_level_4(tmp_path, source):
+def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_level_5(tmp_path, source):
     def refusal(*arguments):
         command = [sys.executable, "-m", "ayder", *arguments, "--set", f"raft.node_id={server.node_id}"]
         done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
@@ -164,10 +150,10 @@ def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_level_4(tmp_path
         with Client(server.start(), token="dev") as client:
             client.topic("t").send("record")
         server.terminate()
-        assert "the log has feature level 4" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert "the log has feature level 5" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
         with Client(server.start(), token="dev") as client:
             assert [record.value for record in client.topic("t").read()] == [b"record"], "the attempt did no harm"
             backup.write_bytes(client.api("GET", "/admin/backup").body)
         server.terminate()
-        assert "version 8" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
-        assert "version 8" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
+        assert "version 9" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert "version 9" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")

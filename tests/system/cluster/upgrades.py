@@ -1,10 +1,12 @@
 """Helpers for the tests that replace the release of a running cluster: a continuous write load, and its checks."""
 
 import itertools
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from ayder.client import AyderError, Client
+from tests.schemas.orders import record
 from tests.support.waiting import wait_for
 
 EAGER = "import ayder.broker.idempotency as keys\nkeys.WRITES_BEFORE_LEVEL_2 = 0\n"
@@ -126,3 +128,16 @@ def replace(cluster, name, code):
     cluster.stop(name)
     cluster.mistakes[name] = code
     cluster.start(name)
+
+
+def restart(cluster, load, name, code):
+    """Restart a node as the upgrade procedure does, and then let it lead, so that each release gets to follow the other."""
+    replace(cluster, name, code)
+    cluster.wait_founded(60)
+    cluster.make_leader(name, 30)
+    load.wait_for_progress()
+
+
+def register(cluster, name, fields):
+    schema = record(*((field, "long") for field in fields))
+    assert cluster.call_until_done("PUT", f"/schemas/{name}", json.dumps({"type": "avro", "schema": schema}).encode()).json["ok"]

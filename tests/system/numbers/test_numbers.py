@@ -118,7 +118,7 @@ def expected_metrics(cluster):
     status, (payload, kv_bytes) = cluster.wait_agreed(), stored_bytes(cluster)
     index, segments = status.commit_index, cluster.nodes["n1"].segments
     return dict.fromkeys(ZERO.split(), 0) | {
-        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 4),
+        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 5),
         "raft_commit_index": index, "raft_applied_index": index, "raft_peer_match_index": 2 * index,
         "raft_peer_sent_bytes_total": between(2 * payload, 1e7), "raft_peer_received_bytes_total": SOME,
         "tick_lateness_seconds": between(0, 5), "log_clock_behind_seconds": between(0, 1), "raft_stalled_seconds": between(0, 5),

@@ -227,7 +227,7 @@ def _print_call(node: Node, options: Options) -> None:
 class _RecordDecoder:
     """Implements ``--decode``: sends the values to the node, which converts them to JSON with their topic's schema.
 
-    As in an export, an undecodable value becomes an object with the field ``_error``.
+    As in an export, erased records are left out, and an undecodable value becomes an object with the field ``_error``.
     """
 
     def __init__(self, client: Client, topic: str, *, outlasts_outages: bool) -> None:
@@ -237,6 +237,7 @@ class _RecordDecoder:
         self.failures = 0
 
     def decode(self, records: Sequence[Record]) -> list[Record]:
+        records = [record for record in records if record.value or "ayder-erased" not in record.headers]
         outcomes = [outcome for batch in _value_batches(records) for outcome in self._outcomes(batch)]
         return [self._with_outcome(record, outcome) for record, outcome in zip(records, outcomes, strict=True)]
 

@@ -28,7 +28,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from ayder.cli.commands.data.produce_copy import KeyCheck, without_redriven
+from ayder.cli.commands.data.produce_copy import KeyCheck, MeaningCheck, without_redriven
 from ayder.cli.commands.data.produce_once import NAMESPACE, Journal, RequestId, changed_input, complete_records
 from ayder.cli.exit_codes import CommandExit, UsageError
 from ayder.cli.output.progress import Progress, amount, records_text, say, warn
@@ -162,6 +162,7 @@ class _Sender:
         self.progress = Progress("records", quiet=options.quiet)
         self._journal: Journal | None = None
         self._key_check = KeyCheck(self._node, options.topic)
+        self._meaning_check = MeaningCheck(self._node, options.topic)
         self._calls = 0
         """The number of single-record requests so far."""
         self._duplicates = 0
@@ -278,6 +279,7 @@ class _Sender:
             self._journal.stored(part)
         if not self._options.curl:
             self._key_check.check(part, self._form)
+            self._meaning_check.check(part, self._form)
 
     def _fit_partitions(self, batch: Batch) -> bool:
         """Handle ``partition_not_found`` for records that are copied from a topic with more partitions than this one.

@@ -1,10 +1,11 @@
 """Checks the output of ``ayder consume -o json`` that ``ayder produce --json`` copies to another topic.
 
-Two things can go wrong in such a copy:
+Three things can go wrong in such a copy:
 
 * The source may have *redriven* records: dead letters that were appended to it again, for redelivery to one queue only. In the
   new topic they would be ordinary records, and so duplicates.
 * A copied record keeps its partition number, but the new topic may put later records with the same key in another partition.
+* A copied value counts as written now, so a binary value without a Confluent header may be read with another schema.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from ayder.cli.output.progress import records_text, say, warn
-from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm
+from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm, has_consumed_records
 from ayder.cli.remote.session import Node
 from ayder.client import AyderError
 
@@ -45,6 +46,41 @@ def _is_redriven(line: bytes) -> bool:
     except (ValueError, RecursionError):  # the node reports invalid lines
         return False
     return isinstance(headers, dict) and _ONLY_FOR.decode() in headers
+
+
+class MeaningCheck:
+    """Warns once if the topic may decode copied values with another schema or version than they were written with."""
+
+    def __init__(self, node: Node, topic: str) -> None:
+        self._node = node
+        self._topic = topic
+        self._is_done = False
+
+    def check(self, batch: Batch, form: RecordForm) -> None:
+        if self._is_done or not form.is_typed or not has_consumed_records(batch):
+            return
+        self._is_done = True
+        try:
+            setting = self._node.get("broker", "topics", self._topic).get("schema")
+        except AyderError as error:
+            warn(f"cannot check that the copied values keep their meaning in {self._topic}: {error}")
+            return
+
+        is_bare_binary = setting is not None and setting["encoding"] == "binary" and setting["framing"] == "none"
+        if is_bare_binary and not self._is_only_version():
+            warn(
+                f"{self._topic} reads the copied values with its current version of schema {setting['name']}, so values that "
+                "were written with another version or schema may change their meaning. To convert them instead, copy with a "
+                "SQL pipeline"
+            )
+
+    def _is_only_version(self) -> bool:
+        """Return whether the registry has nothing else that a value could be written with. The input does not name its topic."""
+        try:
+            schemas = self._node.get("schemas")["schemas"]
+        except AyderError:  # the token may not list them
+            return False
+        return [schema["versions"] for schema in schemas] == [1]
 
 
 class KeyCheck:

@@ -71,6 +71,7 @@ def _check(options: Options) -> None:
 
 def _remove(options: Options) -> None:
     response = Node(options).delete("schemas", options.name)
+    report_warnings(response)
     report_result(options, response, f"{options.name} deleted")
 
 

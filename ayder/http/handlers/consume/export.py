@@ -44,7 +44,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition
 from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.field_types import type_of
-from ayder.schemas.history import NO_HISTORY
 from ayder.schemas.topic_values import TopicValues, registered_for
 
 _PAGE_RECORDS: Final = 2000
@@ -151,8 +150,7 @@ class _Export:
         """
         options, schemas = self._options, self._context.schemas
         if not options.raw:
-            schema = self._topic.schema
-            self._decoder = TopicValues(schemas, schema, await schemas.history(self._topic.name) if schema else NO_HISTORY)
+            self._decoder = TopicValues(schemas, self._topic)
         self._position = TopicPosition(tuple([await self._start_of(number, at) for number, at in enumerate(self._given_start())]))
         first = await self._next_lines(may_skip=options.offset is None and not options.cursor)
         headers = [(b"accept-ranges", b"none"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]

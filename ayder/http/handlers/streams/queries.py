@@ -51,7 +51,6 @@ from ayder.streams.read_options import read_options
 from ayder.streams.rules import NEWEST
 from ayder.streams.scheduler import CLEANUP_S, QueryScheduler, drain, execute, node_scheduler
 from ayder.streams.spec import (
-    DEFAULT_DECODE,
     MAX_PAGE_MS,
     MAX_RECORDS,
     MAX_ROWS,
@@ -64,7 +63,7 @@ from ayder.streams.spec import (
     read_join,
     read_query,
 )
-from ayder.streams.topic_schemas import implied_decode, schemaless_codec, source_codec
+from ayder.streams.topic_schemas import implied_decode, source_codec
 from ayder.streams.typed_requests import typed
 from ayder.streams.windowed_join import LEFT, RIGHT
 
@@ -252,9 +251,7 @@ class _ResolvedSource:
     async def codec(self, schemas: SchemaRegistry, name: str, options: ReadOptions) -> Codec:
         """Build the codec for the source, which is in the request field ``name``. Raise ``AyderError`` (invalid_request)."""
         with spec_errors():
-            if self.decode is DEFAULT_DECODE:
-                return await schemaless_codec(f"{name}.decode", schemas, options)
-            return await source_codec(self.decode, f"{name}.decode", schemas, options, self.source.topic)
+            return await source_codec(self.decode, f"{name}.decode", schemas, options, topic=self.source.topic, rules=NEWEST)
 
     @property
     def has_more(self) -> bool:

@@ -41,7 +41,14 @@ class Schemas(Feature):
         await self.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(schema)})
 
     def steps(self):
-        return {self.produce: 4, self.evolve: 1, self.register_and_delete: 1, self.suspend_validation: 0.5, self.check: 1}
+        return {
+            self.produce: 4,
+            self.evolve: 1,
+            self.register_and_delete: 1,
+            self.suspend_validation: 0.5,
+            self.change_format: 1,
+            self.check: 1,
+        }
 
     async def enforce_schema(self):
         await self.api("PUT", f"{PATH}/schema", {"name": "trip", "encoding": "binary", "framing": "confluent"})
@@ -66,6 +73,10 @@ class Schemas(Feature):
         assert (await self.api("DELETE", f"{PATH}/schema"))["changed"]
         await self.enforce_schema()
 
+    async def change_format(self):
+        setting = {"encoding": self.random.choice(["binary", "json"]), "framing": self.random.choice(["none", "confluent"])}
+        await self.api("PUT", "/broker/topics/fares/schema", {"name": "fare", **setting})
+
     async def produce(self):
         version, value = self.random.randrange(len(self.ids)), io.BytesIO()
         self.trips.append(next(self.app.numbers))
@@ -81,6 +92,7 @@ class Schemas(Feature):
         export = await self.app.request("GET", f"{PATH}/export")
         assert export.is_complete and [line["id"] for line in export.lines()] == self.trips
         assert list((await self.app.request("GET", "/broker/topics/fares/export")).lines()) == self.fares
+        assert (await self.api("POST", "/broker/query", {"query": "fares limit 100"}))["rows"] == self.fares[:100]
         value = (await self.api("POST", f"{PATH}/encode", {"id": 7}))["value_b64"]
         (decoded,) = (await self.api("POST", f"{PATH}/decode", {"values_b64": [value]}))["values"]
         assert json.loads(decoded["json"])["id"] == 7
