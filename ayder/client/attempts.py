@@ -36,6 +36,8 @@ class Attempt:
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
         if error is not None and not isinstance(error, Exception | KeyboardInterrupt | SystemExit):
+            if self.outcomes and isinstance(self.outcomes[0], TimeoutError):  # show where the cancelled task was waiting
+                self.outcomes[0].__traceback__ = error.__traceback__
             cause = error
             error = RuntimeError(f"the handler raised {cause!r}")  # as when it awaits a cancelled task
             error.__cause__ = cause

@@ -399,3 +399,13 @@ def test_a_reason_keeps_the_innermost_frames(ayder, message, depth):
     assert summary.startswith("ValueError: ")
     assert {line.split()[-1] for line in outer} == {"handler"}
     assert last.endswith(", in innermost")
+
+
+@BACKENDS
+def test_the_reason_for_a_timeout_shows_where_the_task_was_waiting(ayder, ayder_node, backend):
+    async def waits(job):
+        await anyio.Event().wait()
+
+    queue = queue_of(ayder, "a")
+    run_async(ayder_node, queue, backend, waits, timeout=0.01, tracebacks=True, follow=False)
+    assert ", in waits" in dead(queue)["a"]
