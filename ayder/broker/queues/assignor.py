@@ -65,7 +65,8 @@ class PartitionAssignor:
             kept = self._not_moving(held[donor])
             if donor == worker or len(kept) < share + 2:  # a move would not improve the balance
                 break
-            self._moving[kept[-1]] = worker
+            idle = (number for number in reversed(kept) if not busy(number))
+            self._moving[next(idle, kept[-1])] = worker
             share += 1
 
         ready = [number for number, to in self._moving.items() if to == worker and not busy(number)]

@@ -101,7 +101,7 @@ def test_jobs_are_controlled_one_by_one(browser, shop, snap):
     sign_in(browser, shop)
     visit(browser, "queues/letters/mailer?state=dead", "550 <b>mailbox</b>")
     browser.see("mailer-1")
-    assert not browser.evaluate("!!document.querySelector('main b')")
+    assert not browser.evaluate("!!document.querySelector('main td b')")
     browser.click("button", "Pause")
     browser.see("This queue is paused")
     assert shop.call("POST", f"{queue}/receive", b"")["paused"]

@@ -138,3 +138,13 @@ async def test_the_details_of_a_job_have_its_record_and_stored_reason():
 
         await client.post(f"{QUEUE}/discard", {"all": True})
         assert await client.get(path) == {"ok": True, "partition": 0, "offset": 1, "state": "finished"}
+
+
+@pytest.mark.parametrize("busy", [0, 1])
+async def test_a_new_worker_gets_the_partition_that_its_owner_is_not_processing(busy):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 2})
+        await put(client, order="partition")
+        for worker, partition in (("first", busy), ("second", 1 - busy)):
+            await send(client, {"value": "job", "partition": partition})
+            assert len(await receive(client, f"worker={worker}")) == 1
