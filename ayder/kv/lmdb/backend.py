@@ -9,7 +9,7 @@ only ``view`` keeps one open.
 
 A corrupt page can crash the process. Cursors therefore check each page before they enter it (``steps``, from ``pages.py``), and
 marker files record starts and crashes, so that the next start knows when to verify the store (``crash_markers.py``).
-Touching a mapped page of a truncated file is fatal too, so each transaction first checks the files' lengths.
+Touching a mapped page of a truncated file is fatal too, so the files' lengths are checked before a transaction.
 
 The environment has four databases:
 
@@ -25,6 +25,7 @@ import errno
 import os
 import struct
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -55,8 +56,8 @@ __all__ = ["CONDEMNED", "DATA_FILE", "LmdbKv", "decode_meta"]
 
 DATA_FILE: Final = "data.mdb"
 FORMAT_VERSION: Final = 2
-_READABLE: Final = (1, FORMAT_VERSION)
-"""Readable format versions. Version 1 has a separate history record for each change."""
+_OLDEST_VERSION: Final = 1
+"""The oldest readable format version, which has a separate history record for each change."""
 
 _META: Final = struct.Struct(f"<IIIIQQQQQQ{HASH_BYTES}sQQ")
 _MAGIC: Final = int.from_bytes(b"AYLM", "little")
@@ -69,6 +70,8 @@ _DUE: Final = struct.Struct(">QQ")
 _REVISION: Final = struct.Struct(">Q")
 _HEADROOM_BYTES: Final = 64 << 20
 _MAX_RETRIES: Final = 3
+_LENGTH_CHECK_INTERVAL_S: Final = 0.0002
+"""Reads in a burst share one check of the files' lengths, which takes longer than a lookup."""
 _SCRUB_STEP_BYTES: Final = 64 << 10
 _PROBE_GROWTH: Final = 8
 """Factor by which each retry of a failed commit increases the amount of free space that it checks for."""
@@ -108,6 +111,7 @@ class LmdbKv:
         """The length that the data file must have, which is the end of its last page."""
         self._pages = PageReader(file.fd, directory)
         self._committed_id = self._pages.newest_meta().transaction
+        self._next_length_check = 0.0
         self._scrub_damage = ""
         self._closing = threading.Lock()
         """Keeps the store from being closed during a step of the scrubber."""
@@ -170,7 +174,10 @@ class LmdbKv:
 
     def _begin(self, tree: Any = None, *, write: bool = False) -> lmdb.Transaction[bytes]:
         """Begin a transaction. Raises ``KvDamaged`` or ``lmdb.Error``."""
-        self._check_lengths()
+        now = time.perf_counter()
+        if write or now >= self._next_length_check:
+            self._check_lengths()
+            self._next_length_check = now + _LENGTH_CHECK_INTERVAL_S
         committed_id = self._committed_id
         txn = self._env.begin(tree, write=write)
         if txn.id() < committed_id:  # LMDB takes this number from the lock file, and would silently use an older commit
@@ -494,8 +501,8 @@ def decode_meta(data: bytes, directory: str) -> tuple[KvStats, int, int]:
     if len(data) != _META.size or crc32c(data[_COVERED_FROM:]) != checksum:
         raise KvDamaged(f"{directory}: the metadata record fails its checksum")
     magic, _, version, _, *stats, first, size = _META.unpack(data)
-    if magic != _MAGIC or version not in _READABLE:
-        raise KvDamaged(f"{directory} has format version {version}, but this release reads versions {_READABLE}")
+    if magic != _MAGIC or not _OLDEST_VERSION <= version <= FORMAT_VERSION:
+        raise KvDamaged(f"{directory} has format version {version}, but this release reads versions up to {FORMAT_VERSION}")
     return KvStats(*stats), first, size
 
 
