@@ -199,13 +199,18 @@ class DroppedSegments:
 
     def rewrite_if_damaged(self) -> None:
         """Write the file again from memory if it is missing or fails its checksum. Raises ``OSError``."""
+        if self.is_file_damaged():
+            self._save(self._ranges)
+
+    def is_file_damaged(self) -> bool:
+        """Return whether the file is missing or fails its checksum. Raises ``OSError``."""
         try:
             self.load(self._files, self._directory, [DROPPED_FILE])
         except LostBytes:
-            self._save(self._ranges)
+            return True
         except FileNotFoundError:
-            if self._ranges:
-                self._save(self._ranges)
+            return bool(self._ranges)
+        return False
 
     def _save(self, ranges: list[tuple[int, int]]) -> None:
         header = _DROPPED_HEADER.pack(FORMAT_VERSION, 0, len(ranges))

@@ -161,6 +161,11 @@ class SegmentChanges:
 
     def restore_dropped_list(self) -> None:
         """Rewrite the list of dropped segments if its file is lost. Raises ``StorageFull`` or ``StoragePoisoned``."""
+        try:
+            if not self._dropped.is_file_damaged():
+                return
+        except OSError:  # a lack of descriptors, for example, says nothing about the file
+            return
         with self._lock:
             self._poison.check()
             self._change(f"rewriting {self._directory}/{DROPPED_FILE}", self._dropped.rewrite_if_damaged)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from functools import partial
@@ -69,6 +70,22 @@ async def test_a_scrub_through_an_open_descriptor_does_not_clear_a_missing_file(
             await until(lambda: node.warnings, seconds=10)
             await node.cleaner.scrubber.scrub()
             assert (list(node.broker.known_damage.files), node.broker.known_damage.found) == ([path.name], 1)
+
+
+async def test_a_lack_of_descriptors_is_not_taken_for_a_loss(tmp_path, monkeypatch):
+    real_open = os.open
+
+    def failing_open(path, *args, **options):
+        if f"{tmp_path}/log/" in str(path):
+            raise OSError(errno.EMFILE, "Too many open files")
+        return real_open(path, *args, **options)
+
+    async with living(tmp_path) as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "open", failing_open)
+            await trio.sleep(10)
+        await client.produce("t", b"x")
+        assert client.node.warnings == []
 
 
 async def test_an_idle_node_stops_and_puts_its_deleted_segment_back(tmp_path):
