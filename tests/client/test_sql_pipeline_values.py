@@ -49,7 +49,7 @@ def as_converted(value):
         return {name: as_converted(item) for name, item in value.items()}
     if isinstance(value, list):
         return list(map(as_converted, value))
-    if isinstance(value, Decimal) and len(value.as_tuple().digits) <= 17 and sys.float_info.min < abs(value) < 1e308:
+    if isinstance(value, Decimal) and len(value.as_tuple().digits) <= 17 and 0 < abs(float(value)) < sys.float_info.max:
         return Decimal(repr(float(value)))
     is_time = isinstance(value, tuple) and len(value) == 2
     return value[0] + datetime.timedelta(microseconds=int(value[1] * 10**6)) if is_time else value

@@ -142,16 +142,18 @@ def _loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
     if Decimal(repr(double)) == number:
         return None
 
-    is_printed_double = any(Decimal(f"{double:.{digits}g}") == number for digits in (_DOUBLE_DIGITS - 1, _DOUBLE_DIGITS))
-    if is_printed_double or f"{double:.{_DOUBLE_DIGITS}f}" == f"{number}":
+    if f"{double:.{_DOUBLE_DIGITS}f}" == str(number):
+        return Loss.NOTATION
+    _, digits, exponent = number.as_tuple()
+    if len(digits) > _DOUBLE_DIGITS:
+        return Loss.VALUE
+    if Decimal(f"{double:.{len(digits)}g}") == number:
         return Loss.NOTATION
 
     # Some libraries print a double with a last digit that is not the closest one. A whole number is more likely an ID.
-    _, digits, exponent = number.as_tuple()
     is_in_range = sys.float_info.min <= abs(double) < math.inf
     is_whole = int(exponent) <= 0 and number == number.to_integral_value()
-    may_be_double = len(digits) <= _DOUBLE_DIGITS and is_in_range and not is_whole
-    return Loss.LAST_DIGITS if may_be_double else Loss.VALUE
+    return Loss.LAST_DIGITS if is_in_range and not is_whole else Loss.VALUE
 
 
 def _fits_decimal(number: Decimal, precision: int, scale: int) -> bool:
