@@ -305,3 +305,14 @@ def test_lost_nanoseconds_get_one_warning_for_each_field(pipe, ayder, caplog):
     pipe.follow("select copied, meta.ts, since, coalesce(x, 0) as x from SRC join SRC_rates using (n)", lambda: pipe.send(record))
     assert pipe.output() == [{"copied": exact, "ts": cut, "since": cut, "x": 0.1}] * 3
     assert [re.match(r"field '(.*?)'.* nanoseconds", message)[1] for message in caplog.messages] == ["since", "meta.ts"]
+
+
+@pytest.mark.slow
+def test_a_field_of_a_reference_topic_is_not_mistaken_for_one_of_the_source(pipe, ayder):
+    ayder.topic(f"{pipe.name}_rates").send(b'{"n":1,"rate":2,"fee":1.000000000000000001}')
+    pipe.send(b'{"n":1,"rate":1.000000000000000001}')
+    for query in ("select r.fee from SRC join SRC_rates r using (n)", "with c as (from SRC) select r.rate from c r"):
+        with pytest.raises(Invalid, match="would change"):
+            pipe.run(query)
+    pipe.run("select coalesce(r.rate, 0) as rate from SRC join SRC_rates r using (n)")
+    assert pipe.output() == [{"rate": 2}]

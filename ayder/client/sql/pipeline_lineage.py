@@ -43,6 +43,9 @@ class Lineage:
             for name in (node.get("alias"), node.get("table_name"))
             if name
         }
+        self._references = _reference_aliases(query, source.lower()) - self._fields.keys()
+        self._passed_from_references = set[str]()
+        """The names that the query qualifies with a reference table, as in ``r.rate``, and so does not take from the source."""
         selected = query.get("select_list", [])
         is_hidden = any(entry["key"].lower() == source.lower() for entry in query["cte_map"]["map"])
         if selected and not is_hidden and (table := _alias_in(query["from_table"], source.lower())):
@@ -55,11 +58,13 @@ class Lineage:
         # An item of the select list can refer to a copy by its alias.
         self._passed |= {field.lower() for column, field in self.copied.items() if column.lower() in self._passed}
         # DuckDB numbers repeated names, and a field with an empty name becomes the column ``_``.
-        self._passed |= {re.sub(r"(_\d+)+$|^_$", "", name) for name in self._passed}
+        for names in (self._passed, self._passed_from_references):
+            names.update({re.sub(r"(_\d+)+$|^_$", "", name) for name in names})
 
-    def passes_on(self, path: Sequence[str]) -> bool:
-        """Return whether the value at a path of field names may be passed on."""
-        return "*" in self._passed or not self._passed.isdisjoint(map(str.lower, path))
+    def passes_on(self, path: Sequence[str], *, is_source: bool = True) -> bool:
+        """Return whether the value at a path of field names, in the source or in a reference topic, may be passed on."""
+        passed = self._passed if is_source else self._passed | self._passed_from_references
+        return "*" in passed or not passed.isdisjoint(map(str.lower, path))
 
     def _note_copies(self, item: Node, table: str) -> bool:
         """Add the copies in an item of the select list to ``copied``, and return whether the item is one such column."""
@@ -93,7 +98,10 @@ class Lineage:
             if is_renaming or node.get("type") in ("POSITIONAL_REFERENCE", "PIVOT"):
                 yield "*"
             # In ``tags.list_sort()``, the column is parsed as the function's schema.
-            if name := (node.get("column_names") or [node.get("schema", "")])[-1].lower():
+            *qualifiers, name = map(str.lower, node.get("column_names") or [node.get("schema", "")])
+            if qualifiers and qualifiers[0] in self._references:
+                self._passed_from_references.add(name)
+            elif name:
                 yield "*" if name in self._tables and name not in self._fields else name
             for part, child in node.items():
                 if part not in _CONDITIONS:
@@ -113,6 +121,18 @@ def assigned_names(query: Node) -> set[str]:
         names += [node.get("alias", ""), *node.get("aliases", ()), *node.get("column_name_alias", ()), *_replaced([node])]
         names += [entry["value"] for entry in node.get("rename_list", ())]
     return set(map(str.lower, names))
+
+
+def _reference_aliases(query: Node, source: str) -> set[str]:
+    """Return the lower-case aliases that mean a stored table other than the source, and nothing else in the query."""
+    parts = list(nodes(query))
+    derived = {source} | {entry["key"].lower() for node in parts if "cte_map" in node for entry in node["cte_map"]["map"]}
+    references = set[str]()
+    others = set(derived)
+    for node in parts:
+        is_reference = node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in derived
+        (references if is_reference else others).add(node.get("alias", "").lower())
+    return references - others
 
 
 def _replaced(items: list[Node]) -> list[str]:

@@ -249,7 +249,7 @@ class Statement:
 
     def _check_passed_on(self, inexact: set[Inexact], lineage: Lineage, topic: str, fields: Fields) -> Inexact | None:
         """Return a value that is passed on but must not be converted. If there is none, warn of those that lose precision."""
-        passed = sorted(value for value in inexact if lineage.passes_on(value.path))
+        passed = sorted(value for value in inexact if lineage.passes_on(value.path, is_source=topic == self.source))
         for value in passed:
             if value.loss is Loss.VALUE:
                 return value
