@@ -18,7 +18,7 @@ SHORT_MS = 2000
 LONG_MS = 3_600_000
 WAIT_S = 15
 ACTIONS = {
-    "receive": 5, "wait": 4, "ack": 6, "nack": 3, "release": 1, "extend": 1, "dead-letter": 1,
+    "receive": 5, "wait": 4, "ack": 4, "ack-batch": 2, "nack": 3, "release": 1, "extend": 1, "dead-letter": 1,
     "produce": 2, "redrive": 1, "discard": 1, "cancel": 1, "run-now": 2, "pause": 0.2, "resume": 0.5,
 }  # fmt: skip
 """The weight of each action."""
@@ -44,6 +44,7 @@ def generate(random):
         settings["max_attempts"] = random.choice([1, 1, 2])
 
     actions = ["produce"] * random.randint(1, 3) + ["receive"]
+    actions += random.choice([[], [], ["wait", "ack"]])  # a slow worker
     actions += random.choices(list(ACTIONS), list(ACTIONS.values()), k=12)
     actions += ["redrive", "receive"]
     durations = [SHORT_MS, SHORT_MS, LONG_MS]
@@ -79,6 +80,8 @@ class _Queue:
         self.client = client
         self.settings = settings
         self.receipts = []
+        self.batch = []
+        """The receipts of the latest response that had jobs."""
         self.last_attempts = {}
         """By receipt, when the lease of each unfinished last attempt ends."""
 
@@ -113,6 +116,8 @@ class _Queue:
                 return f"{target}?limit=100&worker=w&lease_ms={request.duration_ms}", b""
             case "ack" | "release":
                 return target, {"receipts": [receipt]}
+            case "ack-batch":
+                return f"{self.PATH}/ack", {"receipts": self.batch}
             case "nack" | "dead-letter":
                 return target, {"receipts": [receipt], "reason": "failed"}
             case "extend":
@@ -127,12 +132,16 @@ class _Queue:
         end = trio.current_time() + request.duration_ms / 1000
         if request.action == "receive":
             response["messages"].sort(key=lambda message: message["offset"])
+            self.batch = [message["receipt"] for message in response["messages"]] or self.batch
             for message in response["messages"]:
                 self.receipts.append(message["receipt"])
                 if message["attempt"] == self.settings.get("max_attempts"):
                     self.last_attempts[message["receipt"]] = end
         elif request.action == "extend" and receipt in self.last_attempts:
             self.last_attempts[receipt] = end
+        elif request.action == "ack-batch":
+            for acknowledged in self.batch:
+                self.last_attempts.pop(acknowledged, None)
         elif request.action in ("ack", "nack", "release", "dead-letter"):
             self.last_attempts.pop(receipt, None)
 
