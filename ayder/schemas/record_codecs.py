@@ -221,6 +221,10 @@ class RecordCodecs:
             return None
         return topic_id, history.period(log_time_ms), self._readers_history.period(log_time_ms)
 
+    def last_period_since_ms(self) -> int:
+        """Return the log time from which all of the topic's own records are in one period. Its history must be loaded."""
+        return max([0, *self._histories[self.topic_id].changes[-1:], *self._readers_history.changes[-1:]])
+
     async def history(self, topic_id: int) -> SchemaHistory:
         """Return the history for the values that were first written to a topic. It is loaded only once."""
         if topic_id in self._histories:

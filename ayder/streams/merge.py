@@ -20,6 +20,7 @@ from typing import Final, Protocol
 import attrs
 
 from ayder.model.origin import Origin
+from ayder.schemas.errors import LARGE_PAYLOAD_BYTES
 from ayder.streams.machine import Batch, never
 
 _BATCH_RECORDS: Final = 128
@@ -88,6 +89,8 @@ class Cursor:
     """Index in the page of the next record."""
     batch_records: int = 1
     """Number of this page's records that add up to about ``_BATCH_BYTES``."""
+    has_large: bool = False
+    """Whether the page has a value over ``LARGE_PAYLOAD_BYTES``."""
 
     @property
     def has_more(self) -> bool:
@@ -157,7 +160,9 @@ class Merge:
             cursor.deleted, cursor.deleted_count = gap, cursor.deleted_count + len(gap)
         if page.values:
             cursor.page, cursor.page_index, cursor.next_offset = page, 0, page.first_offset
-            cursor.batch_records = max(1, _BATCH_BYTES * len(page.values) // (sum(map(len, page.values)) + 1))
+            sizes = list(map(len, page.values))
+            cursor.has_large = max(sizes) > LARGE_PAYLOAD_BYTES
+            cursor.batch_records = max(1, _BATCH_BYTES * len(sizes) // (sum(sizes) + 1))
             cursor.order = _timestamp_order(page) if self._by_timestamp else page.arrivals
             heapq.heappush(self._heap, (cursor.order[0], number))
         else:
@@ -193,6 +198,7 @@ class Merge:
             keys=keys,
             arrivals=page.arrivals[first:last],
             origins=page.origins[first:last],
+            may_have_large=cursor.has_large,
         )
 
     def consumed(self, count: int) -> None:

@@ -13,16 +13,15 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from itertools import islice
 from typing import Final
 
 import attrs
 import trio
 
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import SlowCodec, has_large
+from ayder.schemas.codecs import SlowCodec
 from ayder.schemas.decoding import Codec
-from ayder.streams.machine import FallbackCodec, Machine
+from ayder.streams.machine import Batch, FallbackCodec, Machine
 from ayder.streams.merge import Merge
 from ayder.streams.versioned_codec import VersionedCodec
 
@@ -137,7 +136,7 @@ def _feed_until(machine: Machine, merge: Merge, until: float, codecs: Sequence[C
             merge.consumed(0)
             return False if has_fed else partial(preferred.prepare, batch)
 
-        ready = _count_ready(codec, batch.values[:count])
+        ready = _count_ready(_slow_codecs(codec, batch), batch.values, count)
         if isinstance(ready, SlowCodec):
             merge.consumed(0)
             return False if has_fed else partial(ready.prepare, batch.values[0])
@@ -153,25 +152,22 @@ def _feed_until(machine: Machine, merge: Merge, until: float, codecs: Sequence[C
     return False
 
 
-def _parts(codec: Codec | None) -> Iterator[Codec]:
-    """Yield the codecs that a source's codec tries on the current batch, in order."""
+def _slow_codecs(codec: Codec | None, batch: Batch) -> list[SlowCodec]:
+    """Return the parts of a source's codec that may need a thread for a batch, in the order in which they are tried."""
+    fallbacks: Sequence[Codec] = ()
     if isinstance(codec, FallbackCodec):
-        yield from _parts(codec.preferred)
-        yield from codec.fallbacks
-    elif isinstance(codec, VersionedCodec):
-        yield from codec.parts
-    elif codec is not None:
-        yield codec
+        fallbacks = codec.fallbacks
+        codec = codec.preferred
+    parts = codec.parts if isinstance(codec, VersionedCodec) else [codec]
 
-
-def _count_ready(codec: Codec | None, values: list[bytes]) -> int | SlowCodec:
-    """Return how many leading values can be decoded on the event loop. If none can, return the codec to prepare the first."""
     # A small value may fall back to another codec on the event loop, because the limits on small payloads bound that work.
-    parts = _parts(codec) if has_large(values) else islice(_parts(codec), 1)
-    count = len(values)
+    tried = [*parts, *fallbacks] if batch.may_have_large else parts[:1]
+    return [part for part in tried if isinstance(part, SlowCodec)]
+
+
+def _count_ready(parts: list[SlowCodec], values: list[bytes], count: int) -> int | SlowCodec:
+    """Return how many of the first ``count`` values need no thread. If the first does, return the codec to prepare for it."""
     for part in parts:
-        if not isinstance(part, SlowCodec):
-            continue
         if part.has_decoded(values[0]):
             return 1
         first_slow = part.first_slow(values[:count])

@@ -9,6 +9,7 @@ if a newer version lacks a field that it needs, or if its rules are older than v
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -77,6 +78,8 @@ class VersionedCodec(SwitchingCodec):
         self._default = default
         self._stops = stops
         self._choices: dict[_Key, _Choice] = {}
+        self._selected_since_ms = math.inf
+        """The log time from which the selected codec is for every original record. It saves a lookup for most batches."""
         self._newer_ids: dict[bytes, int] = {}
         """For a continuous query, the id of each version after the reader, by its Confluent header."""
 
@@ -91,10 +94,16 @@ class VersionedCodec(SwitchingCodec):
         """Switch to the codec of the first record, and return how many records it is for. If 0, await ``prepare`` and repeat."""
         if self._stops is not None and self._records.forget_if_outdated():
             self._choices.clear()
+        elif batch.arrivals[0] >= self._selected_since_ms and not batch.origins:
+            return len(batch.values)
+
+        self._selected_since_ms = math.inf
         key, count = self._leading(batch)
         if key not in self._choices:
             return 0
         self.switch_to(*self._choices[key])
+        if not batch.origins and not self._newer_ids and batch.arrivals[0] >= (since_ms := self._records.last_period_since_ms()):
+            self._selected_since_ms = since_ms
         return count
 
     async def prepare(self, batch: Batch) -> None:
