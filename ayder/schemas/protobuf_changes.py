@@ -102,16 +102,11 @@ class _Comparison:
     def changes(self, sample: Any, fields: Sequence[Any], new_type: Any, *, as_json: bool) -> Iterator[Change]:
         """Read a sample with the new type, and compare ``fields``."""
         try:
-            before = self._old.fields_of(sample)
+            before = self._old.fields_of(_read_back(sample, sample.DESCRIPTOR, as_json=as_json))
         except (*LIBRARY_ERRORS, Undecodable):
-            return
-        read = _new_message(new_type)
+            return  # a topic would not have accepted it
         try:
-            if as_json:
-                json_format.ParseDict(json_format.MessageToDict(sample, preserving_proto_field_name=True), read)
-            else:
-                read.ParseFromString(sample.SerializePartialToString())
-            after = self._new.fields_of(read)
+            after = self._new.fields_of(_read_back(sample, new_type, as_json=as_json))
         except (*LIBRARY_ERRORS, Undecodable) as error:
             yield unreadable(new_type.full_name, error)
             return
@@ -136,6 +131,16 @@ class _Comparison:
             if kind is not None and field.number in kind.fields_by_number:
                 return age > 0 and kind.fields_by_number[field.number].name != field.name
         return True
+
+
+def _read_back(message: Any, kind: Any, *, as_json: bool) -> Any:
+    """Encode a message, and parse it as the given type."""
+    parsed = _new_message(kind)
+    if as_json:
+        json_format.ParseDict(json_format.MessageToDict(message, preserving_proto_field_name=True), parsed)
+    else:
+        parsed.ParseFromString(message.SerializePartialToString())
+    return parsed
 
 
 def _outline(field: Any, value: Any) -> Any:
