@@ -76,11 +76,12 @@ class CatchUpSpace:
         missing_bytes -= await trio.to_thread.run_sync(self._delete_set_aside, missing_bytes)
         if missing_bytes <= 0 or not self._store.last_index:
             return ""
-        reason = "this node deleted its log to make space for a snapshot"
-        if not await trio.to_thread.run_sync(self._store.start_over_next, reason):
+        if not await trio.to_thread.run_sync(self._store.start_over_next, "segments were deleted to make space for a snapshot"):
             return "its log store cannot start over"
         await trio.to_thread.run_sync(self._delete_sealed_segments)
-        raise StartAgain(f"{reason}, and must start again to be repaired from the other nodes")
+        raise StartAgain(
+            "this node deleted its log to make space for a snapshot, and must start again to be repaired from the other nodes"
+        )
 
     async def run(self) -> None:
         """Until this node is repaired, delete set-aside files whenever its disk is too full for the leader's entries."""

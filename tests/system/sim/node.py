@@ -210,6 +210,10 @@ class SimNode:
             ),
             **arguments,
         )
+        if knobs.flip_every_ms:
+            # As in ``data_directory._begin_start``. A repair without a majority must be able to apply what the KV store has.
+            log = self.core.log
+            log.commit_index = max(log.commit_index, self.state.kv.applied_index, self.disk.index.unsealed_first_index - 1)
         for log_time_ms in self.disk.log_times():
             self.core.observe_log_time(log_time_ms)
         self.core.observe_log_time(self.state.log_time_ms)
