@@ -189,6 +189,8 @@ class ErasingClients:
         if seen is None:
             assert node.broker.may_lack_records, ("C-1: a record is gone", node, uid, offset)
             return
+        if held.erased_by and seen == (b"", b"") and self._world.decay.flips:
+            return  # a repair may bring in a committed erasure before this node has applied it (ADR 0045)
         is_erased = bool(held.erased_by) and held.erased_by <= node.state.applied_index
         wanted = (b"", b"") if is_erased else (held.key, held.value)
         assert seen == wanted, ("T-3: read returned the wrong record", node, uid, offset, seen, held)
