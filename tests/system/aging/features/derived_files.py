@@ -58,7 +58,6 @@ class LostDerivedFiles(Feature):
 
         with self.app.errors.expecting(EXPECTED_ERRORS):
             await self.restart(names, lose)
-            await self.wait_until_healed()
             await self.restart(names, lambda data: shutil.rmtree(data / "kv"))
 
     async def restart(self, names, lose):
@@ -68,4 +67,5 @@ class LostDerivedFiles(Feature):
             lose(nodes.data_dir(name))
         await nodes.start()
         self.app.leader_changed()
+        await self.wait_until_healed()  # the check allows no warning of a damaged file
         await self.app.check()
