@@ -178,6 +178,20 @@ def offered(rate: int, reached: float) -> str:
     return f"{rate:,}" if reached >= fixed_rate.SUSTAINED * rate else f"{figure(reached)} of {rate:,}; not sustained"
 
 
+def highest_rate(scale: Scale) -> Section:
+    with ExitStack() as stack:
+        loads = {}
+        for label, accelerator in (("Python alone", "false"), ("With the accelerator", "true")):
+            leader, _ = stack.enter_context(cluster(scale.root, http__accelerator=accelerator)).leader_and_follower()
+            assert ("C accelerator" in leader.log) == (accelerator == "true"), "the accelerator is not compiled"
+            for connections in (256, 512, 900):
+                load = partial(wrk.produce_app, leader.url, connections=connections, seconds=scale.seconds(5))
+                loads[label, connections] = partial(rate_and_latency, load)
+        found = in_turns(scale.rounds(3), loads)
+    rows = [(label, connections, figure(rate), ms(p50), ms(p99)) for (label, connections), (rate, p50, p99) in found.items()]
+    return Section(table(("Nodes", "Connections", "Requests/s", "p50", "p99"), rows))
+
+
 def target_rate(scale: Scale) -> Section:
     seconds, rounds = scale.seconds(3), scale.rounds(3)
     with cluster(scale.root) as nodes:
@@ -364,6 +378,18 @@ def queries(scale: Scale) -> Section:
 
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
-    for one in (requests, throughput, latency, target_rate, delivery, recovery, workloads, python_client, with_frontends, queries)
+    for one in (
+        requests,
+        throughput,
+        latency,
+        highest_rate,
+        target_rate,
+        delivery,
+        recovery,
+        workloads,
+        python_client,
+        with_frontends,
+        queries,
+    )
 }
 """The sections by the names of their regions. Those with the README's figures come first, in case time runs out."""

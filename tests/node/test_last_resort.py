@@ -13,11 +13,11 @@ import trio
 
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
-from ayder.node.node import open_node
 from ayder.node.restore import restore
 from ayder.node.verify import verify
 from tests.support.archiving import archived, archiving, command
 from tests.support.backups import download
+from tests.support.in_process import started
 from tests.support.lives import SETTINGS, delete, living, put, remove_lmdb, seen
 from tests.support.lost_files import BLOCK, HARMS, age, zero_block
 from tests.support.packed_logs import cover
@@ -195,7 +195,7 @@ async def test_a_member_that_has_set_its_log_aside_can_be_restored(tmp_path, pat
             path.unlink()
     for _ in range(5):
         with suppress(CorruptLog):
-            async with open_node(config):
+            async with started(config, wait_ready=False):
                 await trio.sleep(3)
     report = recover(tmp_path / name, tmp_path / "restored")
     async with living(tmp_path / "restored") as client:
