@@ -386,7 +386,9 @@ def test_a_slot_takes_no_job_while_too_many_threads_hang(ayder, queue, monkeypat
 
 @pytest.mark.parametrize("message", ["short", "é" * 2000, "\udcff" * 2000], ids=["short", "long", "surrogates"])
 @pytest.mark.parametrize("depth", [0, 100])
-def test_a_reason_keeps_the_innermost_frames(ayder, message, depth):
+def test_a_reason_keeps_the_innermost_frames(ayder, message, depth, caplog):
+    caplog.set_level("CRITICAL", "ayder.client")  # pytest-xdist cannot transfer a captured log that has surrogates
+
     def innermost():
         raise ValueError(message)
 
