@@ -27,7 +27,7 @@ from ayder.http.context import Context
 from ayder.http.handlers.produce import plain
 from ayder.http.handlers.produce.options import UNSET_KEYS, ProduceOptions, produce_options, producer_section
 from ayder.http.handlers.produce.routes import produce
-from ayder.http.messages import Deferred, Request
+from ayder.http.messages import Deferred, HeadMemo, Request
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.model.commands import LEVEL_3
 from ayder.model.errors import AyderError
@@ -77,8 +77,7 @@ class Coalescer:
 
         memo = template.memo
         if memo.layout is None:
-            # Followers pipeline the requests that they forward.
-            if memo.access is None or memo.record_headers.others or not plain.has_plain_headers(request) or is_forwarded(request):
+            if not _has_coalesced_headers(request, memo):
                 transport.offers_to_skip = REQUESTS_BEFORE_REJOINING
                 return
             memo.layout = layout_of(template, request.captures)
@@ -207,6 +206,14 @@ class Coalescer:
             partition = without_key if request.placement_hash < 0 else request.placement_hash % count
             by_partition[partition].append(request)
         return by_partition
+
+
+def _has_coalesced_headers(request: Request, memo: HeadMemo) -> bool:
+    if memo.record_headers is None:  # this node has only forwarded such requests, without parsing them
+        return False
+    if is_forwarded(request):  # followers pipeline these
+        return False
+    return memo.access is not None and not memo.record_headers.others and plain.has_plain_headers(request)
 
 
 def _submit(block: PendingBlock, uid: int, waiter: PartitionWaiter, is_idempotent: bool) -> None:

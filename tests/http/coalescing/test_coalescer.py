@@ -11,6 +11,7 @@ from tests.http.coalescing.conversation import CONNECTIONS, Conversation
 from tests.http.frontends.nodes import exchange, produce, request, running, warm_up
 from tests.http.sockets import read_all
 from tests.support.in_process import config_of
+from tests.support.three_nodes import three_nodes
 
 
 async def test_the_requests_of_one_poll_share_an_access_check(monkeypatch):
@@ -62,6 +63,16 @@ async def test_a_connection_that_joined_in_vain_waits_before_it_joins_again():
         for _ in range(coalescer.REQUESTS_BEFORE_REJOINING + 3):
             await exchange(stream, produce())
         assert node.server.state.coalesced_produces - before == 2
+
+
+async def test_a_follower_that_has_never_led_forwards_consecutive_requests():
+    async with three_nodes() as cluster:
+        await cluster.leader.post("/broker/topics", {"name": "t", "partitions": 1})
+        await cluster.settle()
+        async with await trio.open_tcp_stream("127.0.0.1", cluster.followers[0].node.config.http.port) as stream:
+            for _ in range(2):
+                await warm_up(stream, query="?forward=1")
+        assert (await cluster.leader.get("/broker/topics/t/records"))["count"] == 8
 
 
 @pytest.mark.contained_failures
