@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from ayder.http.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
 
-_ADDED_LATER: Final = frozenset((b"details", b"history"))
+ADDED_LATER: Final = frozenset((b"details", b"history"))
 """Parameters whose misspellings get only a warning, because their endpoints accepted those names in an earlier release."""
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
@@ -25,7 +25,7 @@ PARAMETERS: Final = frozenset(
     b" partition plain prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event state states"
     b" ticket timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
     b" linearizable_timeout_ms".split()
-).union(_ADDED_LATER)
+).union(ADDED_LATER)
 """The names that are never treated as typos. The last two are unused, but clients of ayder's C predecessor may send them."""
 _UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
 """Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
@@ -67,7 +67,7 @@ def _suggest_parameters(name: bytes) -> tuple[bytes, ...]:
     letters = _letters(name)
     return tuple(
         right
-        for right in sorted(PARAMETERS - _ADDED_LATER)
+        for right in sorted(PARAMETERS - ADDED_LATER)
         if (len(right) >= _MIN_LETTERS and is_typo(name, right))
         or (right in _UNSAFE_TO_IGNORE and letters in (_letters(right), _letters(right.removesuffix(b"_ms"))))
     )

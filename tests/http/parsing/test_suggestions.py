@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 import ayder.http
 from ayder.http.openapi.builder import OPERATIONS
 from ayder.http.parsing import params
-from ayder.http.parsing.suggestions import PARAMETERS, is_typo, suggest_parameters, suggest_path
+from ayder.http.parsing.suggestions import ADDED_LATER, PARAMETERS, is_typo, suggest_parameters, suggest_path
 from ayder.http.routes import table
 from tests.support.in_process import running
 
 TEMPLATES = tuple(route.template for route in table())
-LONG = sorted(name for name in PARAMETERS if len(name) >= 5)
+LONG = sorted(name for name in PARAMETERS - ADDED_LATER if len(name) >= 5)
 
 
 # -- typo detection ---------------------------------------------------------------------------------------------
