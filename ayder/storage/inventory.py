@@ -23,7 +23,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Sequence
 from functools import partial
-from itertools import pairwise
 from typing import NamedTuple
 
 import attrs
@@ -165,9 +164,6 @@ def _derive_trailers(reader: SegmentReader, found: list[_File], cluster_id: str)
             start = _sealed_start(file)
         elif end.first_index <= checkpoint_index:
             start = _start_after_checkpoint(reader, file, checkpoint_index)
-            follows_sealed = bool(waiting) and waiting[0].segment_id > newest_sealed
-            if start is not None and follows_sealed and _are_unsealed(reader, waiting, file):
-                return
         else:
             return  # the remaining segments are unsealed
 
@@ -183,25 +179,13 @@ def _derive_trailers(reader: SegmentReader, found: list[_File], cluster_id: str)
                     lost.trailer = locate_indexes(reader, lost.trailer, later_ids) or lost.trailer
                 end = _end_of(lost.trailer, end)
 
+        follows_checkpoint = start is not None and file.segment_id > newest_sealed
+        if follows_checkpoint:
+            return  # ``end`` does not show this if the segments just before the checkpoint were dropped
         if file.trailer is None:
             waiting.append(file)
         else:
             end = _end_of(file.trailer, end)
-
-
-def _are_unsealed(reader: SegmentReader, candidates: list[_File], following: _File) -> bool:
-    """Return whether these files have lost no frame, so that recovery can read them like any unsealed segment."""
-    for file, successor in pairwise([*candidates, following]):
-        if file.header is None or successor.header is None:
-            return False
-        chain = None
-        with open_file(reader.files, f"{reader.directory}/{segment_name(file.segment_id)}", write=False) as fd:
-            pread = partial(pread_readable, reader.files, fd)
-            for frame, _ in scan_frames(pread, SEGMENT_HEADER_BYTES, file.size, file.header.seed):
-                chain = frame.crc
-        if chain != successor.header.chain_in:
-            return False
-    return True
 
 
 def _end_of(trailer: Trailer, previous_end: _Start) -> _Start:

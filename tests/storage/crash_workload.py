@@ -211,7 +211,9 @@ class Workload:
             self.store.rewrite_segment(segment_id, starts)
 
     def _write_checkpoint(self) -> None:
-        new = (self.applied.index, self._choose.randbytes(self._choose.choice((20, 1500))))
+        """Like a node, cover only sealed segments. Recovery takes an unsealed one under a checkpoint to have lost its footer."""
+        index = max((info.last_index for info in self.store.segments() if info.sealed), default=0)
+        new = (index, self._choose.randbytes(self._choose.choice((20, 1500))))
         if self.checkpoint is not None and new[0] <= self.checkpoint[0]:
             return
         self._mark(checkpoints=[self.checkpoint, new])
