@@ -6,13 +6,10 @@ need several attempts to reproduce.
 """
 
 import os
-from unittest import mock
 
 import pytest
 
 from ayder.http import routes
-from ayder.http.coalescing.cohort import PartitionWaiter
-from tests.support.server import FRONTENDS
 from tests.support.soak import in_soak
 from tests.system.aging import swarm
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
@@ -66,16 +63,7 @@ def test_a_random_combination(seed, tmp_path):
 @pytest.mark.timeout(900)
 def test_all_features_together_exercise_every_endpoint_and_task(tmp_path):
     """A new endpoint or background task needs a step in ``features/``, or a reason above."""
-    coalesced = set()
-    appended = PartitionWaiter.appended
-
-    def note_coalesced(waiter, *result):
-        coalesced.add(waiter.cohort.route.parameters)
-        appended(waiter, *result)
-
-    with mock.patch.object(PartitionWaiter, "appended", note_coalesced):
-        coverage = run(EVERYTHING, tmp_path)
-    assert (b"readings",) in coalesced or FRONTENDS
+    coverage = run(EVERYTHING, tmp_path)
     endpoints = {f"{route.method} {route.template}" for route in routes.table()}
     assert endpoints - coverage.endpoints == set(ENDPOINTS_LEFT_OUT)
     assert coverage.tasks - coverage.effects == set(TASKS_WITHOUT_CHECKED_WORK)
