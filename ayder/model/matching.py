@@ -1,0 +1,142 @@
+"""Match records by key, key prefix and header. Reads, event streams, queues and webhooks all use this one matcher.
+
+A header condition is written ``NAME:VALUE,VALUE,…``. For example, ``type:order.*,refund.made`` matches a record whose header
+``type`` (or ``Type``) starts with ``order.`` or equals ``refund.made``. The name ends at the first colon. There is no escaping,
+so a value cannot contain a comma, and ``*`` is a wildcard only at the end of a value.
+
+Queues store the text of their filters in the log, so text that is accepted here must keep its meaning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.runs import HEADERS, KEYS, Run
+
+MAX_KEY_PREFIX_BYTES: Final = 1024
+MAX_HEADER_BYTES: Final = 1024
+"""The maximum size of a whole header condition."""
+MAX_HEADER_VALUES: Final = 16
+_MAX_HEADER_NAME_BYTES: Final = 255
+
+
+@attrs.frozen(slots=True)
+class HeaderCondition:
+    """Requires a header called ``name`` that equals one of ``values`` or starts with one of ``prefixes``."""
+
+    name: bytes
+    """In lower case. Only ASCII letters have a case here, as in HTTP."""
+    values: frozenset[bytes]
+    prefixes: tuple[bytes, ...]
+
+    def matches(self, headers: bytes) -> bool:
+        """Return whether one record's encoded headers meet the condition."""
+        # This walks the format of ``encode_headers`` itself, to avoid decoding the names and values of other headers.
+        name_length = len(self.name)
+        at = 0
+        while at < len(headers):
+            name_end = at + 1 + headers[at]
+            value_end = name_end + 2 + headers[name_end] + (headers[name_end + 1] << 8)
+            if headers[at] == name_length and headers[at + 1 : name_end].lower() == self.name:
+                value = headers[name_end + 2 : value_end]
+                if value in self.values or value.startswith(self.prefixes):
+                    return True
+            at = value_end
+        return False
+
+
+@attrs.frozen(slots=True, cache_hash=True)
+class Matcher:
+    """Conditions that a record must all meet. Create one with ``parse_matcher``. A matcher without conditions is false.
+
+    Matchers are hashable, and equal if they differ only in the case of the header's name or the order of its values.
+    """
+
+    key: bytes = b""
+    key_prefix: bytes = b""
+    header: HeaderCondition | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self.key or self.key_prefix or self.header)
+
+    def indexes(self, run: Run, first: int, last: int) -> Sequence[int]:
+        """Return the indexes of the matching records among records ``first..last-1`` of ``run``, in ascending order.
+
+        An erased record meets no condition, and redriven copies get no special treatment. Without conditions, all match.
+        """
+        indexes = self._with_key(run, first, last)
+        if self.header is None or not indexes:
+            return indexes
+        if not run.flags & HEADERS:
+            return ()
+        headers = run.headers(first, last)
+        # The records of a batch often have the same headers, so each distinct encoding is examined once.
+        accepted = set(filter(self.header.matches, {headers[index - first] for index in indexes}))
+        indexes = [index for index in indexes if headers[index - first] in accepted]
+        if ERASED_HEADERS in accepted:
+            # A producer can set that header too, so a record that has a value is not erased.
+            return [index for index in indexes if headers[index - first] != ERASED_HEADERS or run.value(index)]
+        return indexes
+
+    def _with_key(self, run: Run, first: int, last: int) -> Sequence[int]:
+        wanted = self.key or self.key_prefix
+        if not wanted:
+            return range(first, last)
+        if not run.flags & KEYS or wanted not in bytes(run.blob_columns(KEYS, first, last)[1]):
+            return ()
+        keys = enumerate(run.keys(first, last), first)
+        if self.key:
+            return [index for index, key in keys if key == wanted]
+        return [index for index, key in keys if key.startswith(wanted)]
+
+
+NO_CONDITIONS: Final = Matcher()
+
+
+def parse_matcher(*, key: bytes = b"", key_prefix: str | bytes | None = None, header: str | bytes | None = None) -> Matcher:
+    """Return the matcher for a filter. ``None`` means that a condition is absent, and so does an empty ``key``.
+
+    Raises ``AyderError`` (invalid_request) with a message that starts with the name of the invalid parameter.
+    """
+    prefix = b"" if key_prefix is None else _checked("key_prefix", key_prefix, MAX_KEY_PREFIX_BYTES)
+    if key and prefix:
+        raise _invalid("key_prefix", "cannot be combined with key")
+    condition = None if header is None else _parse_header(_checked("header", header, MAX_HEADER_BYTES))
+    return Matcher(key, prefix, condition)
+
+
+def _checked(parameter: str, given: str | bytes, max_bytes: int) -> bytes:
+    try:
+        encoded = given.encode() if isinstance(given, str) else given
+    except UnicodeEncodeError:
+        raise _invalid(parameter, "must be valid Unicode") from None
+    if not encoded:
+        raise _invalid(parameter, "must not be empty; omit it to match every record")
+    if len(encoded) > max_bytes:
+        raise _invalid(parameter, f"must be at most {max_bytes} bytes, got {len(encoded)}")
+    return encoded
+
+
+def _parse_header(text: bytes) -> HeaderCondition:
+    name, colon, listed = text.partition(b":")
+    if not name or not colon:
+        raise _invalid("header", "must be NAME:VALUE or NAME:VALUE,VALUE, such as type:order.*,refund.made")
+    if len(name) > _MAX_HEADER_NAME_BYTES:
+        raise _invalid("header", f"the name must be at most {_MAX_HEADER_NAME_BYTES} bytes, got {len(name)}")
+    values = listed.split(b",")
+    if len(values) > MAX_HEADER_VALUES:
+        raise _invalid("header", f"must have at most {MAX_HEADER_VALUES} values, got {len(values)}")
+    if b"" in values:
+        raise _invalid("header", "a value must not be empty; NAME:* matches any value")
+    exact = frozenset(value for value in values if not value.endswith(b"*"))
+    prefixes = {value[:-1] for value in values if value.endswith(b"*")}
+    return HeaderCondition(name.lower(), exact, tuple(sorted(prefixes)))
+
+
+def _invalid(parameter: str, message: str) -> AyderError:
+    return AyderError(ErrorCode.INVALID_REQUEST, f"{parameter}: {message}", parameter=parameter)
