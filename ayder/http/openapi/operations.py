@@ -85,6 +85,10 @@ _PRODUCE_ERRORS: Final = (
     _E.SCHEMA_NOT_FOUND,
 )
 _START_EVENT: Final = flag("start_event", "Event streams only. 1: send a relative start position as a `start` event")
+_FILTERS: Final = (
+    query("key_prefix", text("Only the records whose key starts with this. Cannot be combined with key")),
+    query("header", text("Only the records with this header: NAME:VALUE, with up to 16 values, each of which may end in *")),
+)
 _READ_QUERY: Final = (
     query("offset", integer("First offset to read; -1 means the log start", minimum=-1)),
     query(
@@ -97,7 +101,8 @@ _READ_QUERY: Final = (
     _CONSISTENCY,
     _EPOCH,
     _TOPIC_ID,
-    query("key", text("Return only the records with this key. Not supported for event streams")),
+    query("key", text("Return only the records with this key")),
+    *_FILTERS,
     _START_EVENT,
     header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
@@ -125,6 +130,7 @@ _EXPORT_QUERY: Final = (
     flag("raw", "1: return records as in an NDJSON page, without decoding their values"),
     flag("end_marker", "1: end a complete export with the line given in the Ayder-End-Marker header"),
     query("key", text("Export only the records with this key")),
+    *_FILTERS,
     query("since", text(f"Earliest record timestamp, inclusive: {_TIME}")),
     query("until", text(f"Latest record timestamp, exclusive: {_TIME}")),
     query("from", text("Start position in each partition: earliest, latest, tail:N or time:RFC3339")),
@@ -206,7 +212,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
     ("POST", "/tickets"): OperationSpec(
-        response="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+        response="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL, _E.NOT_SUPPORTED)
     ),
     ("GET", "/broker/topics/{topic}/export"): OperationSpec(
         other_types=("application/x-ndjson",), parameters=_EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)

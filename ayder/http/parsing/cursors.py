@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 from zlib import crc32
 
@@ -60,7 +60,7 @@ class TopicCursors:
             _issued.add(text, (self._head, position))
         return text
 
-    def after_each(self, offsets: Sequence[int], number: int, read: range) -> list[bytes]:
+    def after_each(self, offsets: Sequence[int], number: int, read: Iterable[int]) -> list[bytes]:
         """Return one cursor per offset in ``read``, positioned after that record of partition ``number``.
 
         The other partitions keep their positions from ``offsets``.

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from ayder.http.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
 
-ADDED_LATER: Final = frozenset((b"details", b"history"))
+ADDED_LATER: Final = frozenset((b"details", b"header", b"history", b"key_prefix"))
 """Parameters whose misspellings get only a warning, because their endpoints accepted those names in an earlier release."""
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
