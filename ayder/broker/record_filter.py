@@ -1,4 +1,4 @@
-"""Selects records by key and timestamp, and reads pages that contain only the selected records."""
+"""Selects records by key, header and timestamp, and reads pages that contain only the selected records."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.time_slices import TimeSlice
 from ayder.broker.topic_reader import Skipped, TopicPage
 from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.matching import NO_CONDITIONS, Matcher
 from ayder.model.records import TopicPosition
 from ayder.model.redriven import redriven_indexes
-from ayder.model.runs import HEADERS, KEYS
+from ayder.model.runs import HEADERS
 
 _STEP_RECORDS: Final = 5000
 _STEP_BYTES: Final = 1 << 20
+_HEADER_STEP_BYTES: Final = 128 << 10
+"""A step is smaller with a condition on headers, because examining many tiny headers would block the event loop."""
 _MAX_SCANNED_RECORDS: Final = 1_000_000
 _MAX_SCANNED_BYTES: Final = 256 << 20
 _MAX_HELD_BYTES: Final = 16 << 20
@@ -28,8 +31,7 @@ _MAX_HELD_BYTES: Final = 16 << 20
 class RecordFilter:
     """Conditions that a record must meet. Erased records never match, nor do the copies that retry a queue's dead letters."""
 
-    key: bytes = b""
-    """The required key; empty for any key."""
+    matcher: Matcher = NO_CONDITIONS
     since_ms: int | None = None
     until_ms: int | None = None
     """The exclusive upper bound on the timestamp."""
@@ -48,13 +50,11 @@ class RecordFilter:
 
     def _indexes(self, piece: Slice) -> Sequence[int]:
         run, first, last = piece.cached.run, piece.first, piece.last
-        indexes: Sequence[int] = range(first, last)
-        if self.key:
-            if not run.flags & KEYS or self.key not in bytes(run.blob_columns(KEYS, first, last)[1]):
-                return ()
-            indexes = [index for index, key in enumerate(run.keys(first, last), first) if key == self.key]
-        elif run.flags & HEADERS and ERASED_HEADERS in bytes(run.blob_columns(HEADERS, first, last)[1]):
-            # An erased record has these headers and no value. It has no key either, so the branch above never selects it.
+        indexes = self.matcher.indexes(run, first, last)
+        if not indexes:
+            return ()
+        if not self.matcher and run.flags & HEADERS and ERASED_HEADERS in bytes(run.blob_columns(HEADERS, first, last)[1]):
+            # An erased record has these headers and no value. A matcher with conditions has left it out already.
             headers = enumerate(run.headers(first, last), first)
             indexes = [index for index, encoded in headers if encoded != ERASED_HEADERS or run.value(index)]
         if copies := set(redriven_indexes(run, first, last)):
@@ -81,16 +81,17 @@ class FilteredPage(Page):
         return sum([piece.last - piece.first for piece in self.slices])
 
 
-class KeySearch:
-    """Reads one page of the records whose key is ``key``.
+class FilteredRead:
+    """Reads one page of the records that ``matcher`` selects.
 
     The search stops when the page is full or a fixed amount has been scanned, so a page can be empty although more records
     follow. Its position is always after the last record that was scanned.
     """
 
-    def __init__(self, fetcher: Fetcher, key: bytes, limit: int, max_bytes: int) -> None:
+    def __init__(self, fetcher: Fetcher, matcher: Matcher, limit: int, max_bytes: int) -> None:
         self._fetcher = fetcher
-        self._filter = RecordFilter(key)
+        self._filter = RecordFilter(matcher)
+        self._step_bytes = _STEP_BYTES if matcher.header is None else _HEADER_STEP_BYTES
         self._limit = limit
         self._max_bytes = max_bytes
         self._time_slice = TimeSlice()
@@ -106,7 +107,7 @@ class KeySearch:
         start, end = max(offset, partition.log_start_offset), partition.next_offset
         result = FilteredPage(partition.uid, start, start, partition.log_start_offset, end, [])
         while result.next_offset < end and not self._is_finished:
-            page = await self._fetcher.fetch(partition, result.next_offset, _STEP_RECORDS, _STEP_BYTES)
+            page = await self._fetcher.fetch(partition, result.next_offset, _STEP_RECORDS, self._step_bytes)
             if page.start_offset > result.next_offset or page.is_empty:
                 break  # retention deleted the next records; the next read reports the gap
             result.next_offset, result.high_watermark = self._add_matches(page, result.slices), page.high_watermark
@@ -114,7 +115,7 @@ class KeySearch:
         return result
 
     async def in_topic(self, partitions: Sequence[Partition], position: TopicPosition) -> TopicPage:
-        """Search all partitions: a key can be in several, if producers chose the partition or partitions were added."""
+        """Search all partitions. Even one key can be in several, if producers chose the partition or partitions were added."""
         count = len(partitions)
         offsets, parts, skipped, turn = position.within(count), [], [], 0  # ``turn`` is the partition that a page starts with
         for number in [(position.turn + place) % count for place in range(count)]:
@@ -143,7 +144,11 @@ class KeySearch:
                     return cached.base_offset + index
                 if not matches or matches[-1].cached is not cached:
                     self._held_bytes += cached.length
-                matches.append(record)
+                    matches.append(record)
+                elif matches[-1].last == index:
+                    matches[-1].last += 1
+                else:
+                    matches.append(record)
                 self._count += 1
                 self._bytes += record.weight
                 if self._count == self._limit:

@@ -136,7 +136,8 @@ def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
     cache, form = page.slices[0].cached.cache, "b64" if b64 else "text"
     if cache is None or not cache.note_read(page.uid, form, page.start_offset, page.next_offset):
         return None
-    if _excess_bytes(page) > _MAX_EXCESS_BYTES:
+    has_gaps = page.count < page.next_offset - page.start_offset  # each match of a filter would need a whole fragment
+    if has_gaps or _excess_bytes(page) > _MAX_EXCESS_BYTES:
         return None
     fragments: list[bytes] = []
     for piece in page.slices:

@@ -68,8 +68,8 @@ class Feed(ABC, Generic[S]):
     async def read(self) -> FeedChunk[S] | None:
         """Return the next chunk of events, or ``None`` if there is nothing to read until subscribers are next woken.
 
-        A chunk without data only advances the position; this method yields to the event loop before it returns one. Raises
-        ``AyderError``.
+        A chunk without data only advances the position; this method yields to the event loop before it returns one. Before
+        it returns ``None``, it may advance the position past items that it would not send. Raises ``AyderError``.
         """
 
     @abstractmethod

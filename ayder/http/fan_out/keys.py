@@ -60,7 +60,7 @@ class Watchers:
         self._wakeups = wakeups
         self._kv = kv
         self._hubs: dict[_Target, Hub] = {}
-        self._cache: BatchCache[tuple[_Target, int], int] = BatchCache()
+        self._cache: BatchCache[tuple[_Target, int], EventBatch[int]] = BatchCache()
 
     def forget(self) -> None:
         """Clear the cache, because KV keys have been erased."""

@@ -112,21 +112,42 @@ class EventBatch(Generic[S]):
     count: int
     reached: S
 
+    @property
+    def size_bytes(self) -> int:
+        return len(self.data)
 
-class BatchCache(Generic[K, S]):
-    """A cache of encoded batches, limited by total size. The oldest entries are evicted first."""
+
+class Batch(Protocol):
+    """Something that subscribers share: encoded events, or records from which they select their own."""
+
+    @property
+    def reached(self) -> Hashable: ...
+
+    @property
+    def size_bytes(self) -> int: ...
+
+
+B = TypeVar("B", bound=Batch)
+
+
+class BatchCache(Generic[K, B]):
+    """A cache of batches, limited by total size. The oldest entries are evicted first."""
 
     def __init__(self) -> None:
-        self._batches: dict[K, EventBatch[S]] = {}
+        self._batches: dict[K, B] = {}
         self._bytes = 0
 
-    def get(self, key: K) -> EventBatch[S] | None:
+    def get(self, key: K) -> B | None:
         return self._batches.get(key)
 
-    def add(self, key: K, batch: EventBatch[S]) -> None:
+    def clear(self) -> None:
+        self._batches.clear()
+        self._bytes = 0
+
+    def add(self, key: K, batch: B) -> None:
         if key in self._batches:
             return
         self._batches[key] = batch
-        self._bytes += len(batch.data) + _BATCH_OVERHEAD_BYTES
+        self._bytes += batch.size_bytes + _BATCH_OVERHEAD_BYTES
         while self._bytes > CACHE_BYTES and len(self._batches) > 1:  # keep one, or every subscriber would re-encode it
-            self._bytes -= len(self._batches.pop(next(iter(self._batches))).data) + _BATCH_OVERHEAD_BYTES
+            self._bytes -= self._batches.pop(next(iter(self._batches))).size_bytes + _BATCH_OVERHEAD_BYTES

@@ -3,25 +3,32 @@
 The subscribers of a hub share encoded batches, so a wake-up costs one task switch and one send per subscriber. Between two
 wake-ups, they all read up to the same position, the *frontier*.
 
+Subscribers with a filter share the unencoded records instead (``scans.py``). What a filter selects from them is encoded once for
+all subscribers with that filter.
+
 Invariants: only committed records are cached, and a hub exists only while it has subscribers.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import trio
 
-from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.record_reader import Fetcher, Page, Slice
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.state.partition import Partition
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
 from ayder.http.encoding.large_pages import is_slow, join_messages
-from ayder.http.encoding.pages import encode_messages
-from ayder.http.fan_out.pacing import BatchCache, EventBatch, Pacer, S, T
+from ayder.http.encoding.pages import encode_messages, open_messages
+from ayder.http.fan_out.pacing import B, BatchCache, EventBatch, Pacer, S, T
+from ayder.http.fan_out.scans import Scan
 from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.threads import LoopBudget
+from ayder.model.matching import Matcher
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 from ayder.raft.driver import Driver
 
@@ -39,23 +46,10 @@ class Skip(NamedTuple, Generic[S]):
 
 
 class Unencoded(NamedTuple, Generic[S]):
-    """The records of a batch, the event id of each, and the position after them."""
+    """The records of a batch, with one page for each partition, and the position after them."""
 
     parts: list[Page]
-    ids: list[bytes]
     reached: S
-
-
-async def _encode(records: Unencoded[S], *, b64: bool) -> EventBatch[S]:
-    """Encode records as server-sent events. Waits only if they are large."""
-    slices, ids = [piece for part in records.parts for piece in part.slices], records.ids
-    if is_slow(slices, b64=b64):
-        endings = [*[b"}\n\nid: %b\ndata: " % following for following in ids[1:]], b"}\n\n"]
-        data = await join_messages(slices, b"id: %b\ndata: " % ids[0], endings, b64=b64)
-    else:
-        messages = [message for part in records.parts for message in encode_messages(part, b64=b64)]
-        data = b"".join([b"id: %b\ndata: %b\n\n" % event for event in zip(ids, messages, strict=True)])
-    return EventBatch(data, len(ids), records.reached)
 
 
 class Hub(Pacer[T], ABC, Generic[T, S]):
@@ -93,6 +87,13 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
         """Return the event id that resumes a stream at ``position``."""
 
     @abstractmethod
+    def event_ids(self, start: S, parts: list[Page], sent: Mapping[int, Iterable[int]]) -> list[bytes]:
+        """Return the event ids of records in ``parts``, which were read from ``start``.
+
+        ``sent`` has the offsets of those records, by partition uid.
+        """
+
+    @abstractmethod
     def skip(self, position: S) -> Skip[S] | None:
         """Return the gap that retention has left at ``position``, or ``None`` if there is none."""
 
@@ -107,8 +108,47 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
 
 H = TypeVar("H", bound=Hub[Any, Any])
 
-_BatchKey = tuple[int, str, Hashable, int, bool]
-"""A cache key: the hub's uid, its epoch, the start position, the byte limit, and whether base64 is used."""
+_BatchKey = tuple[Hashable, ...]
+"""A cache key: the hub's uid, its epoch, the start position and the byte limit. The key of encoded events adds whether base64 is
+used, and then any filter."""
+
+
+async def _read(hub: Hub[T, S], start: S, limit_bytes: int) -> Unencoded[S]:
+    return hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes)
+
+
+async def _encode_all(hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> EventBatch[S]:
+    """Read a batch and encode it as server-sent events. Waits only if the records are large or not in memory."""
+    parts, reached = await _read(hub, start, limit_bytes)
+    ids = hub.event_ids(start, parts, {part.uid: range(part.start_offset, part.next_offset) for part in parts})
+    slices = [piece for part in parts for piece in part.slices]
+    if is_slow(slices, b64=b64):
+        data = await _encode_in_thread(slices, ids, b64=b64)
+    else:
+        messages = [message for part in parts for message in encode_messages(part, b64=b64)]
+        data = b"".join([b"id: %b\ndata: %b\n\n" % event for event in zip(ids, messages, strict=True)])
+    return EventBatch(data, len(ids), reached)
+
+
+async def _encode_selected(hub: Hub[T, S], start: S, scan: Scan[S], slices: list[Slice], *, b64: bool) -> EventBatch[S]:
+    """Encode the records that a filter has selected from ``scan``. Waits only if they are large."""
+    if not slices:
+        return EventBatch(b"", 0, scan.reached)
+    offsets: dict[int, list[int]] = {}
+    for piece in slices:
+        base = piece.cached.base_offset
+        offsets.setdefault(piece.cached.run.uid, []).extend(range(base + piece.first, base + piece.last))
+    ids = hub.event_ids(start, scan.parts, offsets)
+    if is_slow(slices, b64=b64):
+        data = await _encode_in_thread(slices, ids, b64=b64)
+    else:
+        data = b"".join([b"id: %b\ndata: %b}\n\n" % event for event in zip(ids, open_messages(slices, b64=b64), strict=True)])
+    return EventBatch(data, len(ids), scan.reached)
+
+
+async def _encode_in_thread(slices: list[Slice], ids: list[bytes], *, b64: bool) -> bytes:
+    endings = [*[b"}\n\nid: %b\ndata: " % following for following in ids[1:]], b"}\n\n"]
+    return await join_messages(slices, b"id: %b\ndata: " % ids[0], endings, b64=b64)
 
 
 class FanOut:
@@ -117,8 +157,11 @@ class FanOut:
     def __init__(self) -> None:
         self.subscribers = 0
         self._hubs: dict[int, Hub[Any, Any]] = {}
-        self._cache: BatchCache[_BatchKey, Any] = BatchCache()
+        self._cache: BatchCache[_BatchKey, EventBatch[Any]] = BatchCache()
+        self._scans: BatchCache[_BatchKey, Scan[Any]] = BatchCache()
+        self._erasures = 0
         self._reading: dict[_BatchKey, trio.Event] = {}
+        self._filter_budget = LoopBudget()
 
     def join(self, hub: H) -> H:
         """Add a subscriber. Return the existing hub for the same partition or topic, or ``hub`` if there is none."""
@@ -137,8 +180,10 @@ class FanOut:
             del self._hubs[hub.uid]
 
     def forget(self, _uids: Collection[int]) -> None:
-        """Clear the cache after an erasure. All batches are dropped, because a topic's batch can hold any of its partitions."""
-        self._cache = BatchCache()
+        """Drop all cached batches after an erasure, because a topic's batch can hold any of its partitions."""
+        self._cache.clear()
+        self._scans.clear()
+        self._erasures += 1
 
     async def batch(self, hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> EventBatch[S]:
         """Return the events for the records from ``start`` up to ``hub.frontier``, or none if retention has deleted them.
@@ -146,20 +191,50 @@ class FanOut:
         Does not wait if the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """
         key = (hub.uid, hub.epoch, start, limit_bytes, b64)
-        while (cached := self._cache.get(key)) is None and key in self._reading:
+        if (cached := self._cache.get(key)) is not None:
+            return cached
+        return await self._shared(self._cache, key, start, partial(_encode_all, hub, start, limit_bytes, b64=b64))
+
+    async def matching(self, hub: Hub[T, S], start: S, limit_bytes: int, matcher: Matcher, *, b64: bool) -> EventBatch[S]:
+        """Like ``batch``, but return only the events that ``matcher`` selects, with the position after all scanned records."""
+        key = (hub.uid, hub.epoch, start, limit_bytes)
+        scan = self._scans.get(key) or await self._scan(hub, start, limit_bytes)
+        if matcher.key and matcher.key not in scan.by_key:
+            return EventBatch(b"", 0, scan.reached)  # the usual result when each subscriber has its own key
+        select = partial(self._select, hub, start, limit_bytes, matcher, b64=b64)
+        return await self._shared(self._cache, (*key, b64, matcher), start, select)
+
+    async def _scan(self, hub: Hub[T, S], start: S, limit_bytes: int) -> Scan[S]:
+        async def read() -> Scan[S]:
+            return Scan(*await _read(hub, start, limit_bytes))
+
+        return await self._shared(self._scans, (hub.uid, hub.epoch, start, limit_bytes), start, read)
+
+    async def _select(self, hub: Hub[T, S], start: S, limit_bytes: int, matcher: Matcher, *, b64: bool) -> EventBatch[S]:
+        if self._filter_budget.is_spent:  # subscribers are woken together, and each filter may examine the whole batch
+            await self._filter_budget.renew()
+        scan = await self._scan(hub, start, limit_bytes)
+        self._filter_budget.spend(scan.cost_us(matcher))
+        return await _encode_selected(hub, start, scan, scan.select(matcher), b64=b64)
+
+    async def _shared(
+        self, cache: BatchCache[_BatchKey, B], key: _BatchKey, start: Hashable, build: Callable[[], Awaitable[B]]
+    ) -> B:
+        """Return the batch that is cached under ``key``, or else build it, once for all subscribers that need it."""
+        while (cached := cache.get(key)) is None and key in self._reading:
             await self._reading[key].wait()
         if cached is not None:
             return cached
-        self._reading[key] = trio.Event()  # read and encode once for all subscribers that need the same batch
+        self._reading[key] = trio.Event()
         try:
             while True:
-                cache = self._cache
-                batch = await _encode(hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes), b64=b64)
-                if cache is self._cache:  # otherwise some of these records may have been erased meanwhile
+                erasures = self._erasures
+                batch = await build()
+                if erasures == self._erasures:  # otherwise some of these records may have been erased meanwhile
                     break
         finally:
             self._reading.pop(key).set()
-        if batch.count:
+        if batch.reached != start:
             cache.add(key, batch)
         return batch
 
@@ -178,6 +253,9 @@ class PartitionHub(Hub[int, int]):
     def id_before(self, position: int) -> bytes:
         return b"%b%d" % (self._id_prefix, position - 1)
 
+    def event_ids(self, start: int, parts: list[Page], sent: Mapping[int, Iterable[int]]) -> list[bytes]:
+        return [b"%b%d" % (self._id_prefix, offset) for offset in sent.get(self.uid, ())]
+
     def skip(self, position: int) -> Skip[int] | None:
         """Return the gap at ``position``, if any. Its event id makes a resumed stream begin at the log start."""
         start = self.partition.log_start_offset
@@ -187,20 +265,19 @@ class PartitionHub(Hub[int, int]):
 
     def from_memory(self, start: int, limit_bytes: int) -> Unencoded[int] | None:
         page = self.fetcher.from_memory(self.partition, start, self._records(start), limit_bytes)
-        return None if page is None else self._with_ids(page, start)
+        return None if page is None else self._unless_skipped(page, start)
 
     async def fetch(self, start: int, limit_bytes: int) -> Unencoded[int]:
         page = await self.fetcher.fetch(self.partition, start, self._records(start), limit_bytes)
-        return self._with_ids(page, start)
+        return self._unless_skipped(page, start)
 
     def _records(self, start: int) -> int:
         return min(self.frontier - start, MAX_BATCH_RECORDS)
 
-    def _with_ids(self, page: Page, start: int) -> Unencoded[int]:
+    def _unless_skipped(self, page: Page, start: int) -> Unencoded[int]:
         if page.start_offset > start:  # retention deleted the first records; ``skip`` reports that gap
-            return Unencoded([], [], start)
-        ids = [b"%b%d" % (self._id_prefix, offset) for offset in range(start, page.next_offset)]
-        return Unencoded([page], ids, page.next_offset)
+            return Unencoded([], start)
+        return Unencoded([page], page.next_offset)
 
 
 class TopicHub(Hub[tuple[int, ...], TopicPosition]):
@@ -217,6 +294,16 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
     def id_before(self, position: TopicPosition) -> bytes:
         return self._cursors.cursor(position)
 
+    def event_ids(self, start: TopicPosition, parts: list[Page], sent: Mapping[int, Iterable[int]]) -> list[bytes]:
+        offsets = start.within(len(self._cursors.partitions))
+        ids: list[bytes] = []
+        for part in parts:
+            number = partition_of(part.uid)
+            if part.uid in sent:
+                ids += self._cursors.after_each(offsets, number, sent[part.uid])
+            offsets[number] = part.next_offset
+        return ids
+
     def skip(self, position: TopicPosition) -> Skip[TopicPosition] | None:
         """Return the gap in the first partition in which retention deleted unsent records, if any."""
         offsets = position.within(len(self._cursors.partitions))
@@ -231,22 +318,16 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
 
     def from_memory(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition] | None:
         page = self._read(start, limit_bytes).from_memory(self.fetcher)
-        return None if page is None else self._with_ids(page, start)
+        return None if page is None else self._unless_skipped(page, start)
 
     async def fetch(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition]:
-        return self._with_ids(await self._read(start, limit_bytes).fetch(self.fetcher), start)
+        return self._unless_skipped(await self._read(start, limit_bytes).fetch(self.fetcher), start)
 
     def _read(self, start: TopicPosition, limit_bytes: int) -> TopicRead:
         records = min(MAX_BATCH_RECORDS, max(1, _MAX_ID_BYTES // len(self._cursors.cursor(start))))
         return TopicRead(self._cursors.partitions, start, self.frontier, records, limit_bytes)
 
-    def _with_ids(self, page: TopicPage, start: TopicPosition) -> Unencoded[TopicPosition]:
+    def _unless_skipped(self, page: TopicPage, start: TopicPosition) -> Unencoded[TopicPosition]:
         if page.skipped:  # retention deleted some records; ``skip`` reports that gap
-            return Unencoded([], [], start)
-        offsets = start.within(len(self._cursors.partitions))
-        ids: list[bytes] = []
-        for part in page.parts:
-            number = partition_of(part.uid)
-            ids += self._cursors.after_each(offsets, number, range(part.start_offset, part.next_offset))
-            offsets[number] = part.next_offset
-        return Unencoded(page.parts, ids, page.reached)
+            return Unencoded([], start)
+        return Unencoded(page.parts, page.reached)

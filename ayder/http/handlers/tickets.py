@@ -11,10 +11,13 @@ from ayder.http.access.route_scopes import require_scope
 from ayder.http.access.tickets import create_signing_key, issue_ticket, signing_key
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.consume import partition, topic
+from ayder.http.handlers.consume.filters import filter_parameters
 from ayder.http.handlers.kv import routes as kv
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_struct, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid, parse_query
+from ayder.http.parsing.suggestions import is_typo
 from ayder.http.router import Audit, Match, Route, Router, Scope
+from ayder.model.commands import LEVEL_5
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
 
@@ -33,12 +36,17 @@ class TicketBody(msgspec.Struct, forbid_unknown_fields=True):
 def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     body = decode_struct(TicketBody, request.body)
     path, _, query = quote(body.url, safe=_URL_PUNCTUATION).encode().partition(b"?")
-    require_scope(request.principal, _stream_at(path, Query(query)))
+    stream = _stream_at(path, Query(query))
+    require_scope(request.principal, stream)
+    _reject_ignored_filters(stream, query)
+    is_filtered = stream.route not in kv.ROUTES and bool(filter_parameters(query))
     digest = next((digest for digest, owner in context.authenticator.digests if owner is request.principal), None)
     if digest is None:
         raise AyderError(ErrorCode.UNAUTHORIZED, "a ticket stands in for a token, so this request needs one")
 
     async def run() -> Response:
+        if is_filtered:
+            await _require_filters_on_all_nodes(context)
         while (key := signing_key(context)) is None:
             require_ready(context)
             await create_signing_key(context)
@@ -63,6 +71,39 @@ def _stream_at(path: bytes, query: Query) -> Match:
     raise invalid(
         "url", "must be the path and query of an event stream, such as /broker/topics/orders/records or /kv/app?watch=1"
     )
+
+
+def _reject_ignored_filters(stream: Match, query: bytes) -> None:
+    """Raise ``AyderError`` if a parameter looks like a filter but would be ignored, so that the ticket would reveal everything."""
+    for name, value in parse_query(query).items():
+        if stream.route in kv.ROUTES:
+            if name in (b"key", b"key_prefix", b"header"):
+                raise invalid("url", f"a KV watch has no parameter {name.decode()}; use prefix, or put the key in the path")
+        elif name not in (b"key", b"key_prefix", b"header") and (meant := _filter_meant_by(name, value)):
+            raise invalid("url", f"there is no parameter {name.decode('utf-8', 'replace')}; did you mean {meant}?")
+
+
+def _filter_meant_by(name: bytes, value: bytes) -> str:
+    """Return the filter parameter that an unknown one resembles, or an empty string."""
+    letters = name.lower().translate(None, b"-_[]")
+    if letters in (b"key", b"keys"):
+        return "key"
+    if letters in (b"prefix", b"keyprefix") or is_typo(letters, b"keyprefix"):
+        return "key_prefix"
+    if b":" in value and (letters == b"header" or is_typo(letters, b"header")):
+        return "header"
+    return ""
+
+
+async def _require_filters_on_all_nodes(context: Context) -> None:
+    """Reach feature level 5, because an older leader would accept the ticket and ignore its filter. Raises ``AyderError``."""
+    if context.broker.state.level >= LEVEL_5:
+        return
+    levels = context.node.levels
+    if not levels.members_below(LEVEL_5):
+        # Otherwise even a follower refuses below. Its leader might be the older member, and would issue the ticket.
+        require_ready(context)
+    await levels.raise_to(LEVEL_5)
 
 
 ROUTES = (

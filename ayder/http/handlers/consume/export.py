@@ -33,7 +33,8 @@ from ayder.http.auth import TokenValidity
 from ayder.http.context import Context, read_with_consistency, topic_cursors
 from ayder.http.encoding.export_lines import decoded_lines, stored_lines
 from ayder.http.encoding.pages import NDJSON
-from ayder.http.handlers.consume.partition import key_parameter, position_of, require_retained
+from ayder.http.handlers.consume.filters import filter_parameters
+from ayder.http.handlers.consume.partition import position_of, require_retained
 from ayder.http.handlers.lookups import path_name, require_topic_id
 from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
@@ -68,12 +69,13 @@ class _Options:
     epoch: str
 
 
-def _options(query: Query) -> _Options:
+def _options(raw_query: bytes) -> _Options:
+    query = Query(raw_query)
     for name in ("to", "start", "end"):
         query.refuse(name, "there is no such parameter; use since and until for a time range")
     query.refuse("group", "an export does not use consumer groups; use cursor to continue from an earlier export")
     options = _Options(
-        RecordFilter(key_parameter(query), _time(query, "since"), _time(query, "until")),
+        RecordFilter(filter_parameters(raw_query), _time(query, "since"), _time(query, "until")),
         partition=query.integer("partition"),
         offset=query.integer("offset"),
         end_offset=query.integer("end_offset"),
@@ -111,7 +113,7 @@ def _time(query: Query, name: str) -> int | None:
 
 def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     query, name = Query(request.query), path_name("topic", parameters[0])
-    options = _options(query)
+    options = _options(request.query)
 
     def read() -> Work:
         topic = context.broker.topic(name)

@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from ayder.broker.group_reader import PartitionGroupReader, hides_records
-from ayder.broker.record_filter import KeySearch
+from ayder.broker.record_filter import FilteredRead
 from ayder.broker.record_reader import Page
 from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.rocket_topics import ROCKET
@@ -27,6 +27,7 @@ from ayder.http.context import Context, linearizable, wants_local
 from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
 from ayder.http.encoding.pages import BINARY, NDJSON, page_fields, render
 from ayder.http.fan_out.records import PartitionHub
+from ayder.http.handlers.consume.filters import filter_parameters
 from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.tail import resume_offset, tail_response
 from ayder.http.handlers.lookups import require_topic_id
@@ -34,13 +35,13 @@ from ayder.http.messages import JSON, HandlerResult, Headers, Request, Response,
 from ayder.http.parsing.params import Query, accepted, invalid, parse_timestamp, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.matching import Matcher
 from ayder.model.records import check_name
 
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
 DEFAULT_PAGE_BYTES = 1 << 20
 MAX_PAGE_BYTES = 16 << 20
-_MAX_KEY_BYTES = 1 << 16
 _CACHE_ENTRIES = 1024
 _PARTITION = re.compile(rb"[0-9]{1,9}")
 
@@ -59,14 +60,9 @@ class ReadOptions:
     local: bool
     epoch: str
     topic_id: str = ""
-    key: bytes = b""
-    """If not empty, only records with this key are returned."""
+    matcher: Matcher | None = None
+    """The filter, if the request has one."""
     start_event: bool = False
-
-    def require_no_key(self) -> None:
-        """Reject ``key`` for an event stream, whose subscribers all receive the same bytes."""
-        if self.key:
-            raise invalid("key", "is not supported for event streams; poll with wait_ms instead")
 
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
@@ -90,21 +86,14 @@ def read_options(raw: bytes) -> ReadOptions:
         local=wants_local(query),
         epoch=query.text("epoch"),
         topic_id=query.text("topic_id"),
-        key=key_parameter(query),
+        matcher=filter_parameters(raw) or None,
         start_event=query.flag("start_event"),
     )
     if offset is not None and query.text("from"):
         raise invalid("from", "cannot be combined with offset")
-    if not options.key:  # the cache must not hold a record key, which may later have to be erased from the node
+    if options.matcher is None:  # the cache must not hold a record key, which may later have to be erased from the node
         _cached_options.add(raw, options)
     return options
-
-
-def key_parameter(query: Query) -> bytes:
-    """Return the record key to filter by, or ``b""`` if the request has none."""
-    query.require_value("key", "omit it to read all records")
-    query.refuse("key_b64", "is not supported: pass the key's bytes in key, percent-encoded")
-    return query.raw("key", max_bytes=_MAX_KEY_BYTES)
 
 
 @attrs.define(slots=True, eq=False)
@@ -168,7 +157,6 @@ def _read_here(
     if group and not options.start.startswith("tail:"):
         reader.group = group
     if accept and wants_stream(accept):
-        options.require_no_key()
         if not broker.driver.ready:
             raise broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         offset = None
@@ -177,8 +165,8 @@ def _read_here(
             if epoch or topic.storage == ROCKET:
                 require_epoch(epoch, partition)
         return Work(lambda: _tail(reader, offset))
-    if options.key:
-        return Work(lambda: _search(reader))
+    if (matcher := options.matcher) is not None:
+        return Work(lambda: _search(reader, matcher))
     start = _start_in_memory(reader)
     if start is not None:
         page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
@@ -203,15 +191,15 @@ async def _fetch(reader: _Reader) -> Response:
     return await response_of(_response(reader, start, page))
 
 
-async def _search(reader: _Reader) -> Response:
-    """Respond with the records that have the requested key. Each round of a long poll continues where the last one ended."""
+async def _search(reader: _Reader, matcher: Matcher) -> Response:
+    """Respond with the matching records. Each round of a long poll continues where the last one ended."""
     start = at = await _start(reader)
     options, partition, fetcher = reader.options, reader.partition, reader.context.fetcher
     first_scanned = start
 
     async def read() -> Page:
         nonlocal at, first_scanned
-        page = await KeySearch(fetcher, options.key, options.limit, options.max_bytes).in_partition(partition, at)
+        page = await FilteredRead(fetcher, matcher, options.limit, options.max_bytes).in_partition(partition, at)
         if page.start_offset > at:
             first_scanned = page.start_offset
         # The page must start where the first round did. Otherwise the records searched so far would be reported as deleted.
@@ -259,8 +247,9 @@ async def _tail(reader: _Reader, resumed: int | None) -> Response:
     hub = PartitionHub(context.broker.driver, context.fetcher, partition)
     start_from = options.start if resumed is None else ""
     return tail_response(
-        context, hub, start, options.max_bytes, b64=options.b64, start_from=start_from, start_event=options.start_event
-    )
+        context, hub, start, options.max_bytes, options.matcher,
+        b64=options.b64, start_from=start_from, start_event=options.start_event,
+    )  # fmt: skip
 
 
 # -- start offset -------------------------------------------------------------------------------------------------

@@ -3,7 +3,11 @@
 Each stream reads from a *feed*, which holds its position. All streams of one partition or topic share a *hub*, which wakes them
 together (``http/fan_out/records.py``). ``http/fan_out/feeds.py`` sends the stream.
 
-Invariant: within a stream, each partition's offsets only increase, and every gap is announced by a ``skipped`` event.
+A stream with a filter sends only the matching records, and its position also advances past the others. Its heartbeats carry that
+position as an event id, so a client that reconnects does not have those records scanned again.
+
+Invariants: within a stream, each partition's offsets only increase, and every gap that retention leaves is announced by a
+``skipped`` event. An event id never lies beyond a matching record that has not been sent.
 References: HTML Living Standard 9.2 (server-sent events); guarantees C-1 and C-5.
 """
 
@@ -21,6 +25,7 @@ from ayder.http.fan_out.records import Hub
 from ayder.http.messages import Request, Response
 from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError
+from ayder.model.matching import Matcher
 from ayder.model.records import topic_of
 
 MAX_PIECE_BYTES: Final = 64 << 10
@@ -42,33 +47,45 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
 
 
 def tail_response(
-    context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool, start_from: str = "", start_event: bool = False
+    context: Context,
+    hub: Hub[Any, S],
+    start: S,
+    limit_bytes: int,
+    matcher: Matcher | None = None,
+    *,
+    b64: bool,
+    start_from: str = "",
+    start_event: bool = False,
 ) -> Response:
     """Return an event stream of ``hub``'s partition or topic from ``start`` on, reading at most ``limit_bytes`` at a time.
 
     ``start_from`` is the request's ``from`` parameter. If it is relative to the end (``latest`` or ``tail:N``), the stream begins
     with an event id, so that a reconnecting client resumes at the same place. ``start_event`` sends that id in a ``start`` event.
-    ``b64`` encodes values as base64. Raise ``AyderError`` (overloaded) if too many streams are open.
+    ``b64`` encodes values as base64. Raise ``AyderError`` (overloaded) if too many streams or distinct filters are open.
     """
-    feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
+    feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), matcher, b64=b64)
+    slot = context.stream_limiter.acquire(topic_of(hub.uid), matcher)
     start_id = hub.id_before(start) if start_from.startswith(("latest", "tail:")) else b""
-    return event_stream(feed, context.stream_limiter.acquire(), start_id, start_event=start_event)
+    return event_stream(feed, slot, start_id, start_event=start_event)
 
 
 class _Records(Feed[S], Generic[S]):
     """A feed of the records of one partition or topic."""
 
-    def __init__(self, context: Context, hub: Hub[Any, S], position: S, limit_bytes: int, *, b64: bool) -> None:
+    def __init__(
+        self, context: Context, hub: Hub[Any, S], position: S, limit_bytes: int, matcher: Matcher | None, *, b64: bool
+    ) -> None:
         super().__init__(position)
         self._context = context
         self._fan_out = context.fan_out
         self._hub = hub
         self._limit_bytes = limit_bytes
+        self._matcher = matcher
         self._b64 = b64
 
     def join(self) -> None:
         self._hub = self.pacer = self._fan_out.join(self._hub)
-        self.kind = (self._hub, self._limit_bytes, self._b64)  # feeds of one kind produce the same bytes at the same position
+        self.kind = (self._hub, self._limit_bytes, self._b64, self._matcher)
 
     def leave(self) -> None:
         self._fan_out.leave(self._hub)
@@ -84,21 +101,31 @@ class _Records(Feed[S], Generic[S]):
         if not hub.has_more(position):
             return None
         try:
-            piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
+            if self._matcher is None:
+                piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
+            else:
+                piece = await self._fan_out.matching(hub, position, self._limit_bytes, self._matcher, b64=self._b64)
         except AyderError:
             if not hub.end_reason:
                 raise
             await trio.lowlevel.checkpoint()
             return FeedChunk(b"", position)  # the stream ends with the reason, such as topic_deleted
-        if not piece.count:
-            await trio.lowlevel.checkpoint()  # the next ``skip`` reports the records that retention has just deleted
-        return FeedChunk(piece.data, piece.reached, piece.count)
+        if piece.count:
+            return FeedChunk(piece.data, piece.reached, piece.count)
+        # Nothing matched the filter, or retention has just deleted the records, which the next ``skip`` reports.
+        if hub.has_more(piece.reached):
+            await trio.lowlevel.checkpoint()
+            return FeedChunk(b"", piece.reached)
+        self.position = piece.reached  # most wake-ups of a filtered stream end here, and an empty chunk would cost a task switch
+        return None
 
     async def wait(self) -> None:
         await self._hub.wait()
 
     def heartbeat(self, position: S) -> bytes:
-        return b": heartbeat\n\n"
+        if self._matcher is None:
+            return b": heartbeat\n\n"
+        return b": heartbeat\nid: %b\n\n" % self._hub.id_before(position)
 
     def count(self, chunk: FeedChunk[S], streams: int) -> None:
         self._context.metrics.records_out(topic_of(self._hub.uid), chunk.items * streams, len(chunk.data) * streams)

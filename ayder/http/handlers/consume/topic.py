@@ -16,7 +16,7 @@ import attrs
 import msgspec
 
 from ayder.broker.group_reader import TopicGroupReader, hides_records
-from ayder.broker.record_filter import KeySearch
+from ayder.broker.record_filter import FilteredRead
 from ayder.broker.rocket import require_epoch
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.topics import Topic
@@ -40,6 +40,7 @@ from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.matching import Matcher
 from ayder.model.records import TopicPosition, check_name
 
 _CURSOR_HEADER = "Last-Event-ID"
@@ -107,11 +108,10 @@ def _respond(reader: _Reader) -> Response | Work:
     if start is not None and not options.local:
         _require_not_beyond_end(start, ends)
     if reader.accept and wants_stream(reader.accept):
-        options.require_no_key()
         if not context.broker.driver.ready:
             raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         return Work(lambda: _tail(reader))
-    if start is not None and not options.key:
+    if start is not None and options.matcher is None:
         page = TopicRead(reader.cursors.partitions, start, ends, options.limit, options.max_bytes).from_memory(context.fetcher)
         if page is not None:
             must_wait = options.wait_ms and page.is_empty
@@ -139,8 +139,8 @@ async def _start(reader: _Reader) -> TopicPosition:
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
-    if reader.options.key:
-        return await response_of(_page(reader, await _search(reader, start)))
+    if reader.options.matcher is not None:
+        return await response_of(_page(reader, await _search(reader, reader.options.matcher, start)))
     source = TopicGroupReader(fetcher, partitions, reader.group, start, reader.options.limit, reader.options.max_bytes)
     page = await long_poll(
         reader.context,
@@ -152,13 +152,13 @@ async def _fetch(reader: _Reader) -> Response:
     return await response_of(_page(reader, page))
 
 
-async def _search(reader: _Reader, position: TopicPosition) -> TopicPage:
-    """Return a page of the records that have the requested key. Each round of a long poll continues where the last one ended."""
+async def _search(reader: _Reader, matcher: Matcher, position: TopicPosition) -> TopicPage:
+    """Return a page of the matching records. Each round of a long poll continues where the last one ended."""
     context, options, partitions = reader.context, reader.options, reader.cursors.partitions
 
     async def read() -> TopicPage:
         nonlocal position
-        page = await KeySearch(context.fetcher, options.key, options.limit, options.max_bytes).in_topic(partitions, position)
+        page = await FilteredRead(context.fetcher, matcher, options.limit, options.max_bytes).in_topic(partitions, position)
         position = page.reached
         return page
 
@@ -174,8 +174,9 @@ async def _tail(reader: _Reader) -> Response:
     start_from = options.start if reader.start is None else ""
     start = await _start(reader)
     return tail_response(
-        context, hub, start, options.max_bytes, b64=options.b64, start_from=start_from, start_event=options.start_event
-    )
+        context, hub, start, options.max_bytes, options.matcher,
+        b64=options.b64, start_from=start_from, start_event=options.start_event,
+    )  # fmt: skip
 
 
 def _page(reader: _Reader, page: TopicPage) -> Response | Work:

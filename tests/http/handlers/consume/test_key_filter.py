@@ -34,7 +34,6 @@ async def test_pages_hold_only_the_key_and_continue_without_gaps(path):
         assert values(await client.get(f"{path}?key=a&max_bytes=1")) == ["0"]
         await client.get(f"{path}?key=", ok=400)
         await client.get(f"{path}?key_b64=YQ", ok=400)
-        await client.call("GET", f"{path}?key=a", headers={b"accept": b"text/event-stream"}, ok=400)
 
 
 @pytest.mark.parametrize("path", PATHS[:2])

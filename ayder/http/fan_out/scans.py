@@ -1,0 +1,67 @@
+"""A batch of records that all filtered subscribers at one position share, and from which each selects its own.
+
+The batch is indexed by key once, so a subscriber whose key is absent costs one dictionary look-up. Only selected records are
+encoded. The index holds record keys, so it is dropped with its batch after an erasure.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Final, Generic
+
+from ayder.broker.record_filter import RecordFilter
+from ayder.broker.record_reader import Page, Slice
+from ayder.http.fan_out.pacing import S
+from ayder.model.matching import Matcher
+from ayder.model.redriven import redriven_indexes
+
+_INDEX_BYTES_PER_RECORD: Final = 200
+"""Memory that the index needs for one record, without the key itself."""
+_HEADER_BYTES_PER_US: Final = 16
+"""How fast the smallest possible headers are examined."""
+
+
+class Scan(Generic[S]):
+    """Consecutive records, with one page for each partition in ``parts``, and the position after them."""
+
+    def __init__(self, parts: list[Page], reached: S) -> None:
+        self.parts = parts
+        self.reached = reached
+        self._count = sum([part.count for part in parts])
+        self._slices = [piece for part in parts for piece in part.slices]
+        self._weight = sum([piece.weight for piece in self._slices])
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound on the memory that this object keeps in use. A slice holds on to its whole run."""
+        run_bytes = sum([piece.cached.length for piece in self._slices])
+        return run_bytes + self._weight + self._count * _INDEX_BYTES_PER_RECORD
+
+    @cached_property
+    def by_key(self) -> dict[bytes, list[Slice]]:
+        """The records of each key, one to a slice. Erased records have no key, and redriven copies are left out."""
+        index: dict[bytes, list[Slice]] = {}
+        for piece in self._slices:
+            run = piece.cached.run
+            copies = set(redriven_indexes(run, piece.first, piece.last))
+            for at, key in enumerate(run.keys(piece.first, piece.last), piece.first):
+                if key and at not in copies:
+                    index.setdefault(key, []).append(Slice(piece.cached, at, at + 1))
+        return index
+
+    def select(self, matcher: Matcher) -> list[Slice]:
+        """Return the matching records, in the order in which an unfiltered subscriber gets them."""
+        candidates = self._candidates(matcher)
+        if matcher.key and matcher.header is None:
+            return candidates
+        record_filter = RecordFilter(matcher)
+        return [match for piece in candidates for match in record_filter.select(piece)]
+
+    def cost_us(self, matcher: Matcher) -> int:
+        """Estimate the CPU time, in microseconds, that ``select`` takes at most."""
+        candidates = self._candidates(matcher)
+        weight = sum([piece.weight for piece in candidates]) if matcher.key else self._weight
+        return 5 * len(candidates) + weight // _HEADER_BYTES_PER_US
+
+    def _candidates(self, matcher: Matcher) -> list[Slice]:
+        return self.by_key.get(matcher.key, []) if matcher.key else self._slices
