@@ -204,6 +204,10 @@ class Node:
         """The end of the node's output."""
         return (self._server.stdout + self._server.stderr)[-4000:]
 
+    @property
+    def uses_accelerator(self) -> bool:
+        return "C accelerator" in self._server.stderr
+
     def rss_mb(self) -> float:
         """Resident memory, megabytes (10^6)."""
         return self._server.rss_bytes() / 1e6

@@ -93,7 +93,7 @@ def main():
                 for label, (source, settings) in variants.items():
                     with running(source):
                         nodes[label] = start(stack, root, kind == "cluster", **settings)
-                assert "C accelerator" in nodes["accelerator"].log, "the accelerator is not compiled"
+                assert nodes["accelerator"].uses_accelerator, "the accelerator is not compiled"
                 for name, load in (CLUSTER_LOADS if kind == "cluster" else NODE_LOADS).items():
                     compare(name, load, nodes, options.rounds)
 

@@ -183,7 +183,7 @@ def highest_rate(scale: Scale) -> Section:
         loads = {}
         for label, accelerator in (("Python alone", "false"), ("With the accelerator", "true")):
             leader, _ = stack.enter_context(cluster(scale.root, http__accelerator=accelerator)).leader_and_follower()
-            assert ("C accelerator" in leader.log) == (accelerator == "true"), "the accelerator is not compiled"
+            assert leader.uses_accelerator == (accelerator == "true"), "the accelerator is not compiled"
             for connections in (256, 512, 900):
                 load = partial(wrk.produce_app, leader.url, connections=connections, seconds=scale.seconds(5))
                 loads[label, connections] = partial(rate_and_latency, load)

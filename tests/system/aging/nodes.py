@@ -48,6 +48,10 @@ class Nodes:
     def url(self):
         return f"http://127.0.0.1:{self.port(ENTRY)}"
 
+    @property
+    def leader_url(self):
+        return f"http://127.0.0.1:{self.port(self.leader)}"
+
     def port(self, name):
         return self._peer_ports[name] + 1
 

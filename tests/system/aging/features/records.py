@@ -6,6 +6,8 @@ from functools import partial
 
 import trio
 
+from ayder.client import AsyncClient
+from tests.support.server import FRONTENDS
 from tests.system.aging import wire
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, Feature, name_of
 from tests.system.aging.log_model import Log, Record, as_read, described
@@ -14,6 +16,8 @@ TOPIC = "readings"
 PATH = f"/broker/topics/{TOPIC}"
 QUEUE = f"/broker/queue/{TOPIC}/drain"
 USERS = ("u1", "u2", "u3", "u4")
+CONNECTIONS = 4
+COALESCED = "ayder_http_coalesced_produces_total"
 DEFAULT_WINDOW = {"topics.idempotency_window_entries": 16_384, "topics.idempotency_window_ms": 7 * DAY_MS}
 
 
@@ -33,6 +37,7 @@ class Records(Feature):
             self.produce_singly: 10, self.produce_batch: 6, self.retry: 4, self.erase: 2.5, self.change_retention: 1,
             self.delete_before: 1, self.read: 6, self.drain: 3, self.read_while_deleting: 4, self.add_partitions: 0.5,
             self.recreate: 0.3, self.seek_group: 1, self.subscribe: 2, self.aggregate: 2,
+            self.produce_concurrently: 3,
         }  # fmt: skip
 
     def new_secret(self):
@@ -61,14 +66,41 @@ class Records(Feature):
         """Choose a partition. The first one is the busiest, so that it reaches its limits even in a wide topic."""
         return self.random.choice([0, self.random.randrange(len(self.log.partitions))])
 
-    def new_record(self, partition):
-        user, padding = self.random.choice(USERS), "x" * self.random.choice([0, 30, 100, 100, 900, 5000])
+    def new_record(self, partition, sizes=(0, 30, 100, 100, 900, 5000)):
+        user, padding = self.random.choice(USERS), "x" * self.random.choice(sizes)
         return Record(user, json.dumps({"user": user, "note": self.secrets[user] + padding}), partition)
 
     async def produce_singly(self, partition=None):
         for _ in range(self.random.randint(1, 12)):
             record = self.new_record(self.some_partition() if partition is None else partition)
             await self.write(f"{PATH}/produce?key={record.key}&partition={record.partition}", record.value, [record])
+        await self.check_retention()
+
+    async def produce_concurrently(self):
+        """Send records on several connections at once. The leader coalesces all but the first few requests of each."""
+        partition, has_keys = self.some_partition(), self.random.random() < 0.7
+        writes = []
+
+        async def send_all(client, records):
+            for record in records:
+                key = f"request-{next(self.app.numbers)}" if has_keys else None
+                path = f"{PATH}/produce?key={record.key}&partition={partition}"
+                parameters = {"idempotency_key": key} if has_keys else {}
+                response = await client.api("POST", path, record.value, parameters=parameters)
+                writes.append((response.json(), record, key, path))
+
+        await self.app.nodes.settle()
+        before = (await self.app.metrics())[COALESCED]
+        async with AsyncClient(self.app.nodes.leader_url, token="dev", timeout=120) as client, trio.open_nursery() as nursery:
+            for _ in range(CONNECTIONS):
+                nursery.start_soon(send_all, client, [self.new_record(partition, (0, 30, 100)) for _ in range(6)])
+        assert (await self.app.metrics())[COALESCED] > before or FRONTENDS, "no request was coalesced"
+
+        for response, record, key, path in sorted(writes, key=lambda write: write[0]["offset"]):
+            assert not response["duplicate"], response
+            self.appended([record], response, key)
+            if key:
+                self.requests.append((key, path, record.value, [record]))
         await self.check_retention()
 
     async def produce_batch(self):

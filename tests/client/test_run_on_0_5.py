@@ -1,0 +1,75 @@
+"""Applications are often upgraded before their cluster, so ``Queue.run`` must work with a node of release 0.5.0."""
+
+import sys
+import threading
+import time
+from collections import Counter
+
+import pytest
+
+from ayder.client import Client
+from tests.support.releases import old_code, released_source
+from tests.support.server import Server
+
+pytestmark = pytest.mark.slow
+
+JOBS = 24
+PARTITIONS = 3
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    source = released_source("0.5.0", tmp_path_factory.mktemp("release"))
+    with Server(tmp_path_factory.mktemp("node")) as server:
+        url = server.start(command=[sys.executable, "-c", old_code(source)])
+        with Client(url, token="dev") as client:
+            assert "ayder 0.5.0 listens" in server.stdout
+            yield client
+
+
+def filled_queue(client, name, jobs=JOBS, **settings):
+    topic = client.topic(name)
+    topic.create(partitions=PARTITIONS)
+    for number in range(jobs):
+        topic.send({"number": number}, key=f"key-{number % PARTITIONS}", partition=number % PARTITIONS)
+    queue = client.queue(name, "workers")
+    queue.configure(**settings)
+    return queue
+
+
+@pytest.mark.parametrize("order", ["none", "key", "partition"])
+@pytest.mark.parametrize(("concurrency", "batch"), [(1, 1), (8, 1), (3, 4)])
+def test_every_job_runs_until_it_succeeds(client, order, concurrency, batch):
+    queue = filled_queue(client, f"jobs-{order}-{concurrency}", order=order)
+    attempts = []
+
+    def handle(job):
+        number = job.json()["number"]
+        attempts.append((number, job.attempt))
+        if number % 4 == 0 and job.attempt == 1:
+            job.retry(after=0)
+
+    queue.run(handle, concurrency=concurrency, batch=batch, follow=False, signals=False)
+
+    expected = [(number, 1) for number in range(JOBS)] + [(number, 2) for number in range(0, JOBS, 4)]
+    assert Counter(attempts) == Counter(expected)
+    assert queue.info()["in_flight"] == 0
+    if order != "none":
+        for partition in range(PARTITIONS):
+            own = [attempt for attempt in attempts if attempt[0] % PARTITIONS == partition]
+            assert own == sorted(own)
+
+
+def test_the_leases_of_running_jobs_are_renewed_together(client):
+    queue = filled_queue(client, "long-jobs", jobs=3)
+    all_started = threading.Barrier(3, timeout=30)
+    finished = []
+
+    def handle(job):
+        all_started.wait()
+        time.sleep(3.5)
+        finished.append((job.attempt, job.lost))
+
+    queue.run(handle, concurrency=3, lease=3, follow=False, signals=False)
+
+    assert finished == [(1, False)] * 3
