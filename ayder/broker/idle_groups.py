@@ -145,6 +145,11 @@ def _is_obsolete(state: StateMachine, uid: int, offset: int) -> bool:
     return partition is not None and offset < partition.log_start_offset
 
 
+def _never_expires(queue: Queue) -> bool:
+    """Return whether a queue tracks redriven dead letters, or holds back jobs that it would deliver if it were recreated."""
+    return is_redrive_queue(queue) or queue.is_paused or queue.limits is not None or queue.filter is not None
+
+
 @attrs.define(eq=False, repr=False, slots=False)
 class IdleGroups:
     """Removes the groups that this leader has seen unused for ``topics.group_idle_ms`` (0 disables this)."""
@@ -222,8 +227,8 @@ class IdleGroups:
                 yield group
 
     def _must_keep(self, group: str, queues: Sequence[Queue]) -> bool:
-        """Return whether an unused group is paused, tracks retried dead letters, or has a pending commit or unexpired lease."""
-        if any(queue.is_paused or is_redrive_queue(queue) for queue in queues):
+        """Return whether an unused group has a queue that never expires, a pending commit or an unexpired lease."""
+        if any(map(_never_expires, queues)):
             return True
         if group in self._activity.with_pending_commits():
             return True

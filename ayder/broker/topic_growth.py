@@ -46,7 +46,8 @@ class _PartitionsAdded(CommandWaiter):
 async def more_partitions(broker: Broker, levels: FeatureLevels, topic: Topic, partitions: int) -> TopicChanged:
     """Extend a topic to this number of partitions.
 
-    Raises ``AyderError``: topic_exists if it already has more, or any error of ``Proposer.execute``.
+    Raises ``AyderError``: topic_exists if it already has more, invalid_request if it has priorities, or any error of
+    ``Proposer.execute``.
     """
     while topic.topic_id in broker.growing:
         await growth_settled(broker, topic)
@@ -56,6 +57,8 @@ async def more_partitions(broker: Broker, levels: FeatureLevels, topic: Topic, p
         if partitions < len(topic.partitions):
             raise topic.refuse_fewer()
         return TopicChanged(topic, False)
+    if topic.has_priorities:
+        raise topic.refuse_more()
     levels.propose(PARTITIONS_LEVEL)
     added = _PartitionsAdded(broker.growing, topic.topic_id)
     broker.submit(*encode_command(GrowTopic(topic.topic_id, partitions)), added)

@@ -16,7 +16,9 @@ from ayder.model.commands import (
     CommitOffset,
     CommitOffsets,
     CorrectClock,
+    CreateCheckedPriorityTopic,
     CreateCheckedTopic,
+    CreatePriorityTopic,
     CreateTopic,
     DeleteQueue,
     DeleteStream,
@@ -32,6 +34,8 @@ from ayder.model.commands import (
     Retention,
     SetIdempotencyPolicy,
     SetJobRetention,
+    SetQueueFilter,
+    SetQueueLimits,
     SetRetention,
     SetStreamState,
     SetTopicSchema,
@@ -53,7 +57,8 @@ TAGS = {
     DeleteStream: 13, SetStreamState: 14, StreamStep: 15,
     SetTopicSchema: 16, CreateCheckedTopic: 17, RaiseLevel: 19, CorrectClock: 20, Guard: 21, PutQueue: 24,
     ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30, SetIdempotencyPolicy: 31,
-    RequireLevel: 33, SetJobRetention: 34,
+    RequireLevel: 33, SetJobRetention: 34, SetQueueLimits: 35, SetQueueFilter: 36, CreatePriorityTopic: 37,
+    CreateCheckedPriorityTopic: 38,
 }  # fmt: skip
 
 

@@ -21,7 +21,7 @@ from ayder.broker.record_reader import Page, Slice
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
-from ayder.broker.state.topics import Topic, TopicCatalogue, murmur2, partition_for_key
+from ayder.broker.state.topics import Topic, TopicCatalogue, murmur2
 from ayder.broker.time_slices import TimeSlice
 from ayder.config.settings import TopicsConfig
 from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld, TopicSchema
@@ -259,8 +259,7 @@ class DeadLetterWriter:
             headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
             headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
             headers += self._first_written(letter, origin)
-            count = len(target.partitions)
-            number = partition_for_key(letter.key, count) if letter.key else letter.partition % count
+            number = target.default_partition(letter.key, letter.partition)
             records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
             await time_slice.next_if_over()  # hashing a long key takes half a millisecond
         return records
@@ -286,19 +285,18 @@ class DeadLetterWriter:
         receiver = self._state.queues.by_name.get((target.topic_id, group))
         by_key = receiver is not None and receiver.settings.order == BY_KEY
         dead = self._state.catalogue.by_id.get(queue.topic_id)
-        # A dead-letter topic that is older than ``target`` may hold records from a deleted topic with the same name.
-        may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
         for letter in chosen:
             headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
             if letter.origin.get(TOPIC) == target.name:
                 headers += ((ONLY_FOR, group.encode()), *self._first_written(letter, target))
-                if may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
-                    # It came from a deleted topic with the same name, so its original partition means nothing.
-                    number = partition_for_key(letter.key, len(target.partitions))
+                # The original partition means nothing if the letter came from a deleted topic with the same name.
+                is_from_deleted = dead is not None and not letter.came_from(target, dead)
+                if is_from_deleted and (target.has_priorities or (by_key and letter.key)):
+                    number = target.default_partition(letter.key)
                 else:
                     number = _redrive_partition(letter, target, by_key=by_key)
             else:
-                number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
+                number = target.default_partition(letter.key)
             records.append((number, Record(letter.value, letter.key, headers, letter.timestamp_ms)))
             await time_slice.next_if_over()
         count = await self.count_accepted(queue, chosen, target)

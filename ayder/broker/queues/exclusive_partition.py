@@ -19,10 +19,12 @@ class ExclusivePartition:
 
     The leased records always come first, and this class remembers where they end so that it need not scan them again.
     ``records`` reports its changes by calling ``waits`` and ``finished``. ``on_available`` is called when a record may become
-    available earlier than expected.
+    available earlier than expected, and ``on_finished`` when a record is finished.
     """
 
-    def __init__(self, records: InFlightRecords, on_available: Callable[[], None]) -> None:
+    def __init__(
+        self, records: InFlightRecords, on_available: Callable[[], None], on_finished: Callable[[], None] = lambda: None
+    ) -> None:
         self.records = records
         self.leasing = False
         """Whether an operation has been proposed but not applied. The next record is unknown until it is."""
@@ -35,6 +37,7 @@ class ExclusivePartition:
         """Every unfinished record before this offset has a lease that lasts until at least ``_leased_until_ms``."""
         self._leased_until_ms = _NEVER
         self._on_available = on_available
+        self._on_finished = on_finished
         records.watcher = self
 
     def waits(self, first: int, _count: int, until_ms: int) -> None:
@@ -49,6 +52,7 @@ class ExclusivePartition:
     def finished(self, _offsets: array[int], _keys: array[int] | None) -> None:
         if not self.records.leased:  # the partition can now be reassigned, or its next record dead-lettered
             self._on_available()
+        self._on_finished()
 
     def _first_unleased(self, now_ms: int) -> tuple[int, int] | None:
         """Return the first unfinished record without an unexpired lease, as (offset, log time when available)."""

@@ -128,8 +128,8 @@ class UnfinishedJobs:
     async def counts(self, share: float) -> dict[str, int]:
         """Count the jobs by state, using this ``share`` of a request's budget. Raises ``AyderError``.
 
-        Only reading a record shows whether it is delayed or meant for another queue. Unread records beyond the budget count as
-        waiting, and also as ``unchecked``. The object must have been created for all states.
+        Only reading a record shows whether it is delayed, filtered out or meant for another queue. Unread records beyond the
+        budget count as waiting, and also as ``unchecked``. The object must have been created for all states.
         """
         self._budget = int(self._budget * share)
         counts = Counter(dict.fromkeys((WAITING, DELAYED, LEASED, RETRYING, "unchecked"), 0))
@@ -203,9 +203,10 @@ class UnfinishedJobs:
         records = self._queue.in_flight[partition.uid]
         if records.frontier > offset:
             return offset  # a worker has read these records meanwhile
-        for at, (until_ms, only_for) in enumerate(deliveries(page, self._correction_ms, records), page.start_offset):
+        constraints = deliveries(page, self._correction_ms, records, self._queue.filter)
+        for at, (until_ms, only_for) in enumerate(constraints, page.start_offset):
             state = RecordState(until_ms, 0, 0)
-            if only_for in ("", self._queue.group) and self._is_wanted(state):  # skip dead letters requeued for other queues
+            if only_for in ("", self._queue.group) and self._is_wanted(state):
                 if len(matches) >= limit:
                     return at
                 matches[at] = state

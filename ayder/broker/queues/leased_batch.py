@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator, Sequence
+from itertools import repeat
 from typing import Final, Protocol
 
 import attrs
 
 from ayder.broker.queues.delays import Delivery, delivery_of
+from ayder.broker.queues.job_filter import passing_indexes
 from ayder.broker.queues.op_batcher import OpWaiter, Outcome
 from ayder.broker.record_reader import Page, Slice
 from ayder.broker.state.in_flight import InFlightRecords
+from ayder.model.commands import QueueFilter
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import QueueOp
@@ -20,18 +23,20 @@ from ayder.model.runs import HEADERS
 
 _NOT_DELAYED: Final[Delivery] = (0, "")
 _FOR_NO_GROUP: Final[Delivery] = (0, "/")
-"""Restricts an erased or cancelled record to the group "/". No group can have that name, so every queue skips the record."""
+"""Restricts a record to the group "/". No group can have that name, so the queue skips the record."""
 
 
 class Incomplete(enum.IntEnum):
     """Why a receive may have missed records that are due. If several reasons apply, the highest counts."""
 
     NO = 0
-    OTHER_WORKER = 1
+    LIMITED = 1
+    """A record is unread or due, but the queue has reached its rate limit or its concurrency limit."""
+    OTHER_WORKER = 2
     """A partition with due records belongs to a worker that is not processing it."""
-    COMMIT = 2
+    COMMIT = 3
     """Proposed operations must be applied before the scan can continue."""
-    SCAN = 3
+    SCAN = 4
     """The scan stopped early, and can continue at once."""
 
 
@@ -47,6 +52,10 @@ class ReceiveOptions:
     """Whether the worker may hold only one record of each partition at a time, if the queue is ordered by partition."""
     pipelined: bool = False
     """Whether to return as soon as leases are proposed. The caller must set ``LeasedBatch.on_done`` before its next ``await``."""
+    is_probe: bool = False
+    """Whether the worker processes only one of the records and releases the others, so that the batch takes one token."""
+    is_redrive: bool = False
+    """Whether the records are only moved to another topic, so that the queue's limits do not apply."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -67,7 +76,10 @@ class LeasedBatch:
     The records have already been read, but are not leased until the operations have been applied.
     """
 
-    __slots__ = ("_on_resolved", "_pages", "count", "incomplete", "leased", "limit", "may_redeliver", "on_done", "ops", "worker")
+    __slots__ = (
+        "_on_resolved", "_pages", "count", "incomplete", "leased", "limit", "limited", "may_redeliver", "on_done", "ops",
+        "partitions", "worker",
+    )  # fmt: skip
 
     def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0, worker: str = "") -> None:
         """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
@@ -81,6 +93,10 @@ class LeasedBatch:
         self.worker = worker
         self.incomplete = Incomplete.NO
         """Why due records may have been missed. If the batch is empty and this is not ``NO``, the worker should ask again."""
+        self.limited = ""
+        """The limit that kept the batch empty, "rate" or "concurrency", if any."""
+        self.partitions: Sequence[int] = ()
+        """The partitions that the worker owns, in ascending order, if the queue is ordered by partition."""
         self.may_redeliver = False
         """Whether the queue has read any of the records before, so that this may not be their first delivery."""
         self.leased: list[LeasedRange] = []
@@ -193,14 +209,19 @@ def page_bytes(page: Page) -> int:
     return sum(piece.weight for piece in page.slices)
 
 
-def deliveries(page: Page, correction_ms: int, records: InFlightRecords | None = None) -> Iterator[Delivery]:
+def deliveries(
+    page: Page, correction_ms: int, records: InFlightRecords | None = None, wanted: QueueFilter | None = None
+) -> Iterator[Delivery]:
     """Yield ``(not_before_ms, group)`` for each record in ``page``: when it becomes due, and the only group that may receive it.
 
     0 and "" mean no constraint. Times are on the log's clock, which is the wall clock minus ``correction_ms``. ``records`` is the
     queue's state for this partition. If it is given, a cancelled record gets a group that cannot exist, and a record whose delay
-    was lifted gets the time 0.
+    was lifted gets the time 0. A record that is erased, or does not pass the filter ``wanted``, gets such a group too.
     """
-    stored = _stored_deliveries(page, correction_ms)
+    if wanted is None:
+        stored = _stored_deliveries(page.slices, correction_ms)
+    else:
+        stored = _filtered_deliveries(page, correction_ms, wanted)
     if records is None or not (records.cancelled or records.expedited):
         return stored
     return (_marked(delivery, offset, records) for offset, delivery in enumerate(stored, page.start_offset))
@@ -213,15 +234,26 @@ def _marked(delivery: Delivery, offset: int, records: InFlightRecords) -> Delive
     return (0, only_for) if offset in records.expedited else delivery
 
 
-def has_constraints(page: Page, records: InFlightRecords) -> bool:
+def has_constraints(page: Page, records: InFlightRecords, wanted: QueueFilter | None) -> bool:
     """Return whether any of the unread records in ``page`` may have to be delayed or skipped."""
+    if wanted is not None:
+        return True
     if records.cancelled and not records.cancelled.isdisjoint(range(page.start_offset, page.next_offset)):
         return True
     return has_headers(page)
 
 
-def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
+def _filtered_deliveries(page: Page, correction_ms: int, wanted: QueueFilter) -> Iterator[Delivery]:
     for piece in page.slices:
+        if passing := passing_indexes(wanted, piece):
+            for at, delivery in enumerate(_stored_deliveries([piece], correction_ms), piece.first):
+                yield delivery if at in passing else _FOR_NO_GROUP
+        else:
+            yield from repeat(_FOR_NO_GROUP, piece.last - piece.first)
+
+
+def _stored_deliveries(slices: Sequence[Slice], correction_ms: int) -> Iterator[Delivery]:
+    for piece in slices:
         cached = piece.cached
         log_times = cached.log_times_of(piece.first, piece.last)
         for at, headers in enumerate(cached.run.headers(piece.first, piece.last), piece.first):

@@ -22,6 +22,11 @@ _MIN_ACTIVE_MS: Final = 1_000
 """Minimum time for which a worker counts as active after a receive, however short its leases are."""
 
 
+def owned_partitions(queue: Queue, worker: str) -> list[int]:
+    """Return the numbers of the partitions that are assigned to ``worker``, in ascending order."""
+    return sorted(partition_of(uid) for uid, records in queue.in_flight.items() if records.owner == worker)
+
+
 @attrs.define(eq=False, repr=False, slots=False)
 class Ownership:
     """Assigns a queue's partitions to workers. A partition never changes its owner while that owner holds a lease on it.

@@ -99,12 +99,14 @@ class SharedPartition:
     """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
 
     Implements ``Watcher``. ``on_available`` gets the log time at which a record may become available earlier than expected.
+    ``on_change`` is called whenever a lease may have ended or changed its expiry.
     """
 
     records: InFlightRecords
     _partition: int
     _on_available: Callable[[int], None]
     _others: CrossPartitionOrder | None = None
+    _on_change: Callable[[], None] = lambda: None
 
     def __attrs_post_init__(self) -> None:
         self.examined = 0
@@ -131,6 +133,8 @@ class SharedPartition:
         """Offset of the last unacknowledged record of each key that has more than one."""
         self._following: dict[int, int] = {}
         """Maps an offset to the offset of the next record with the same key."""
+        self._proposed_delays: list[tuple[int, int]] = []
+        """For each selection that parked records: the offset after them, and the log time at which the first is due."""
         self._scanned_to = 0
         """Offset at which the initial scan of the in-flight records continues."""
         self.is_complete = not self.records.row_groups
@@ -167,6 +171,7 @@ class SharedPartition:
         self._push(until_ms, first, count, requeue=False)
         if len(self._heap) > 4 * self.records.size + _HEAP_SLACK:
             self._rebuild_heap()
+        self._on_change()
 
     def _push(self, until_ms: int, first: int, count: int, *, requeue: bool) -> None:
         is_next = not self._heap or until_ms < self._heap[0][0]
@@ -181,6 +186,7 @@ class SharedPartition:
             for offset, key in zip(offsets, keys, strict=True):
                 if key:
                     self._dequeue(key, offset)
+        self._on_change()
 
     def _unreserve(self, offsets: Sequence[int]) -> None:
         self._reserved.difference_update(offsets)
@@ -364,6 +370,19 @@ class SharedPartition:
         """Advance ``next_unread`` past any records that retention has removed, and return it."""
         self.next_unread = max(self.next_unread, self.records.frontier)
         return self.next_unread
+
+    def note_proposed(self, ops: Sequence[QueueOp]) -> None:
+        """Remember the delays in one selection's operations on this partition, for ``has_due_proposal``."""
+        if times := [op.ms for op in ops if op.kind == QueueOpKind.PARK]:
+            self._proposed_delays = [*self._unapplied_delays(), (self.next_unread, min(times))]
+
+    def has_due_proposal(self, now_ms: int) -> bool:
+        """Return whether a record has become due since it was parked, and cannot be leased until that is applied."""
+        self._proposed_delays = self._unapplied_delays()
+        return any(until_ms <= now_ms for _, until_ms in self._proposed_delays)
+
+    def _unapplied_delays(self) -> list[tuple[int, int]]:
+        return [(end, until_ms) for end, until_ms in self._proposed_delays if end > self.records.frontier]
 
     def offer_plain(self, count: int, lease_ms: int) -> QueueOp:
         """Return an operation that leases the next ``count`` unread records, which need no key ordering and have no headers."""

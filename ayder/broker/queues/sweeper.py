@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.queues.dispatcher import Exhausted
+from ayder.broker.queues.picker import Exhausted
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice

@@ -33,12 +33,22 @@ from ayder.broker.state.groups import AT_START, ConsumerGroups
 from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
-from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
+from ayder.model.commands import (
+    ClaimPartitions,
+    DeleteQueue,
+    PutQueue,
+    QueueFilter,
+    QueueLimits,
+    QueueSettings,
+    SetQueueFilter,
+    SetQueueLimits,
+)
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, ReceiptRange, decode_ops
 from ayder.model.records import partition_uid, topic_of
 
 _encode = msgspec.msgpack.Encoder().encode
+UNORDERED = "none"
 BY_KEY = "key"
 BY_PARTITION = "partition"
 _LEASE: Final = int(QueueOpKind.LEASE)
@@ -81,6 +91,9 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     """See ``Queue.growths``. Release 0.2.0 ignores this field, which is safe because applying the log never depends on it."""
     is_paused: bool = False
     """Written only if true. Older releases never see it, because a queue can be paused only once all nodes run 0.4.0."""
+    limits: QueueLimits | None = None
+    filter: QueueFilter | None = None
+    """The last two fields need feature level 5, and are written only if either is set."""
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -112,6 +125,9 @@ class Queue:
     """
     is_paused: bool = False
     """Whether the leader must not deliver records. Leases that were granted earlier can still be settled."""
+    limits: QueueLimits | None = None
+    filter: QueueFilter | None = None
+    """The leader enforces the limits and the filter when it selects records. Applying an operation depends on neither."""
     attempts: AttemptCounts = attrs.field(factory=AttemptCounts)
 
 
@@ -135,6 +151,8 @@ class QueueTable:
             return AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted before the queue was created")
         queue = self.by_name.get((command.topic_id, command.group))
         settings = command.settings
+        if topic.has_priorities and settings is not None and settings.order != UNORDERED:
+            return topic.refuse_order(settings.order)
         if queue is None:
             queue = Queue(self.next_id, command.topic_id, command.group, settings or QueueSettings())
             self.next_id += 1
@@ -152,6 +170,22 @@ class QueueTable:
                     )
                 queue.in_flight = {uid: _reordered(records, settings.order) for uid, records in queue.in_flight.items()}
             queue.settings = settings
+        return QueueChanged(queue.queue_id)
+
+    def restrict(
+        self, command: SetQueueLimits | SetQueueFilter, groups: ConsumerGroups, catalogue: TopicCatalogue
+    ) -> QueueChanged | AyderError:
+        """Set a queue's limits or filter. A missing queue is created in the same step, so that it never runs without them."""
+        name = (command.topic_id, command.group)
+        if name not in self.by_name:
+            created = self.put(PutQueue(*name, command.initial_settings), groups, catalogue)
+            if isinstance(created, AyderError):
+                return created
+        queue = self.by_name[name]
+        if isinstance(command, SetQueueLimits):
+            queue.limits = command.limits
+        else:
+            queue.filter = command.filter
         return QueueChanged(queue.queue_id)
 
     def delete(self, command: DeleteQueue) -> QueueChanged | AyderError:
@@ -327,7 +361,10 @@ class QueueTable:
             queue = Queue(saved.queue_id, saved.topic_id, saved.group, saved.settings, saved.dead, saved.removed)
             keyed = saved.settings.order == BY_KEY
             queue.in_flight = {uid: InFlightRecords.of(records, keyed=keyed) for uid, records in saved.in_flight.items()}
-            queue.growths, queue.is_paused = list(saved.growths), saved.is_paused
+            queue.growths = list(saved.growths)
+            queue.is_paused = saved.is_paused
+            queue.limits = saved.limits
+            queue.filter = saved.filter
             table._add(queue)
         return table
 
@@ -375,6 +412,8 @@ class QueuesSnapshot:
 
 def _trailing_fields(queue: Queue) -> tuple[object, ...]:
     """Return the ``QueueImage`` fields after ``in_flight``, omitting trailing defaults."""
+    if queue.limits is not None or queue.filter is not None:
+        return queue.growths[:], queue.is_paused, queue.limits, queue.filter
     if queue.is_paused:
         return queue.growths[:], True
     return (queue.growths[:],) if queue.growths else ()

@@ -1,0 +1,260 @@
+"""Decide from which partition, and of which kind, a queue's next records are. ``picker.py`` then adds them to the batch.
+
+Redeliveries and new records take turns (``fairness.py``). In an ordinary topic, each kind visits the partitions in its own
+rotation.
+
+In a topic with priorities, the partitions are visited from the highest down, and the kinds take turns within each. The selection
+ends at the first partition that may have a due record left, for example one that is on disk. Going on would let a lower priority
+overtake it. The one exception is a queue that is full (``limits.py``): it cannot read more records, and must be able to drain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Final
+
+import attrs
+
+from ayder.broker.queues.fairness import Kind, Turns
+from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch
+from ayder.broker.queues.limits import Capacity
+from ayder.broker.queues.page_source import CacheMiss, PageSource
+from ayder.broker.queues.partition_views import PartitionViews
+from ayder.broker.queues.picker import Picker, Selection
+from ayder.broker.queues.shared_partition import SharedPartition
+from ayder.broker.state.queues import BY_PARTITION, Queue
+from ayder.broker.state.topics import Topic
+from ayder.broker.topic_reader import SHARES
+from ayder.model.records import partition_of
+
+_TURN_COST: Final = 12
+"""A change from one kind of record to the other counts as skipping this many records, because it adds an operation."""
+_MAX_MISSES: Final = 4
+"""In a topic with more than ``SHARES`` partitions, a search stops after this many that are not in memory."""
+
+
+@attrs.define(eq=False)
+class Search:
+    """The progress of one selection's search for one kind of record."""
+
+    kind: Kind
+    partitions: Iterator[int]
+    misses: list[int]
+    """The partitions whose records were not in memory."""
+    current: int | None = None
+    """The partition with which the next turn continues."""
+    has_begun: bool = False
+    must_wait: bool = False
+    """Whether records were passed over that a later selection can take, after a disk read or a commit."""
+
+
+@attrs.define(eq=False, repr=False, slots=False)
+class Selector:
+    """Remembers whose turn it is in one queue."""
+
+    _queue: Queue
+    _topic: Topic
+    _views: PartitionViews
+    _pages: PageSource
+    _capacity: Capacity
+    _picker: Picker
+
+    def __attrs_post_init__(self) -> None:
+        self.next_partition = 0
+        """The partition in which the search for new records begins."""
+        self.turns = Turns()
+        self._next_redelivery = 0
+        self._turns_by_owner: dict[str, Turns] = {}
+        self._turns_by_priority = [Turns() for _ in range(self._topic.priorities)]
+
+    def select(self, selection: Selection) -> Search | None:
+        """Fill the selection's batch. Return the search for new records if the partitions rotate, for ``rotate``."""
+        if self._topic.has_priorities:
+            self._select_by_priority(selection)
+            return None
+        count = len(self._topic.partitions)
+        new = self._search(selection.batch, Kind.NEW, chain(range(self.next_partition, count), range(self.next_partition)))
+        turns = self._turns_of(selection.options.worker) if self._queue.settings.order == BY_PARTITION else self.turns
+        self._fill(selection, turns, new, self._with_redeliveries(selection), range(count))
+        return new if new.has_begun else None
+
+    # -- priorities -----------------------------------------------------------------------------------------------
+    def _select_by_priority(self, selection: Selection) -> None:
+        batch = selection.batch
+        for number in reversed(range(len(self._topic.partitions))):
+            shared = self._views.shared_at(number)
+            if self._may_have_due(selection, number, shared):
+                has_redelivery = not shared.is_complete or shared.may_have_available(selection.now_ms, Kind.REDELIVERY)
+                new = self._search(batch, Kind.NEW, [number])
+                earlier_ops = len(batch.ops)
+                self._fill(selection, self._turns_by_priority[number], new, [number] if has_redelivery else [], [number])
+                shared.note_proposed(batch.ops[earlier_ops:])
+                if batch.count >= batch.limit or self._may_have_due(selection, number, shared):
+                    return
+            if shared.has_due_proposal(selection.now_ms):
+                batch.stopped_early(Incomplete.COMMIT)
+                return
+
+    def _may_have_due(self, selection: Selection, number: int, shared: SharedPartition) -> bool:
+        """Return whether a partition may have a due record that the queue can take."""
+        if not shared.is_complete or any(shared.may_have_available(selection.now_ms, kind) for kind in Kind):
+            return True
+        has_unread = shared.first_unread() < self._topic.partitions[number].next_offset
+        return has_unread and self._capacity.allowance(shared.records, 1) > 0
+
+    # -- turns between the two kinds ------------------------------------------------------------------------------
+    def _fill(self, selection: Selection, turns: Turns, new: Search, due: Sequence[int], numbers: Sequence[int]) -> None:
+        """Add records of the partitions ``numbers``, letting the two kinds take turns until one of them runs out.
+
+        ``due`` lists those that may have a redelivery.
+        """
+        batch = selection.batch
+        if not due:
+            turns.delivered_new(self._take(selection, new, batch.limit))
+            return
+
+        redeliveries = self._search(batch, Kind.REDELIVERY, due)
+        searches = [redeliveries, new]
+        are_both_due = self._may_have_new(selection, numbers)
+        while searches and batch.count < batch.limit:
+            if are_both_due:
+                kind, wanted = turns.next()
+                search = new if kind is Kind.NEW else redeliveries
+                selection.skipped += _TURN_COST
+            else:
+                search, wanted = searches[0], batch.limit
+
+            taken = self._take(selection, search, wanted)
+            if search is new:
+                turns.delivered_new(taken)
+            elif are_both_due:
+                turns.overtook_new(taken)
+            else:
+                turns.reset()
+
+            if selection.room() > 0:
+                if search.must_wait or not selection.wants_more():
+                    break  # the turn continues in the next batch
+                searches.remove(search)
+                are_both_due = False
+        if redeliveries.has_begun and due[0] not in redeliveries.misses:
+            self._next_redelivery = due[0] + 1
+
+    def _take(self, selection: Selection, search: Search, wanted: int) -> int:
+        """Add up to ``wanted`` records of one kind to the batch, and return how many were added."""
+        pick = self._picker.from_exclusive if self._queue.settings.order == BY_PARTITION else self._picker.from_shared
+        before = selection.batch.count
+        selection.turn_end = before + wanted
+        if not selection.wants_more():
+            return 0
+        search.has_begun = True
+        for number in search.partitions if search.current is None else chain([search.current], search.partitions):
+            partition = self._topic.partitions[number]
+            records = self._queue.in_flight[partition.uid]
+            if not records.size and records.frontier >= partition.next_offset:
+                continue  # all its records are finished, as in most partitions of most queues
+            try:
+                search.must_wait |= pick(selection, number, search.kind)
+            except CacheMiss as cache_miss:
+                search.misses.append(number)
+                search.must_wait |= selection.waits_for_disk
+                if self._pages.is_being_read(cache_miss):
+                    selection.being_read = cache_miss
+                elif selection.cache_miss is None:
+                    selection.cache_miss = cache_miss
+            if not selection.wants_more():
+                search.current = number
+                break
+        return selection.batch.count - before
+
+    def _turns_of(self, owner: str) -> Turns:
+        """Return the turns of a worker that owns partitions. If all shared them, it could miss every turn of a kind."""
+        if owner not in self._turns_by_owner:
+            owners = {records.owner for records in self._queue.in_flight.values()}
+            self._turns_by_owner = {name: turns for name, turns in self._turns_by_owner.items() if name in owners}
+            self._turns_by_owner[owner] = Turns()
+        return self._turns_by_owner[owner]
+
+    def _with_redeliveries(self, selection: Selection) -> list[int]:
+        """Return the partitions that may have a redelivery for the worker, in the order of their rotation."""
+        views = self._views
+        if self._queue.settings.order == BY_PARTITION:
+            due = [number for number in views.with_in_flight() if self._is_next(selection, number, Kind.REDELIVERY)]
+        elif views.may_have_due(selection.now_ms):
+            views.forget_due_time()
+            due = []
+            for number in views.with_in_flight():
+                shared = views.shared_at(number)
+                if not shared.is_complete or shared.may_have_available(selection.now_ms, Kind.REDELIVERY):
+                    due.append(number)
+        else:
+            return []
+        return sorted(due, key=lambda number: (number < self._next_redelivery, number))
+
+    def _may_have_new(self, selection: Selection, numbers: Sequence[int]) -> bool:
+        """Return whether a new record of these partitions may be due. Only reading a record shows whether it is delayed."""
+        if self._queue.settings.order == BY_PARTITION:
+            return self._capacity.leases_left > 0 and any(self._is_next(selection, number, Kind.NEW) for number in numbers)
+        for number in numbers:
+            shared = self._views.shared_at(number)
+            has_unread = shared.first_unread() < self._topic.partitions[number].next_offset
+            if has_unread or not shared.is_complete or selection.has_skipped_too_many():
+                return True
+            examined = shared.examined
+            is_available = shared.has_available(selection.now_ms, Kind.NEW)
+            selection.skipped += shared.examined - examined
+            if is_available:
+                return True
+        return False
+
+    def _is_next(self, selection: Selection, number: int, kind: Kind) -> bool:
+        """Return whether an exclusive partition's next record is of this kind, and may be due for the worker."""
+        exclusive = self._views.exclusive_at(number)
+        if exclusive.records.owner != selection.options.worker or exclusive.leasing:
+            return False
+        now_ms = selection.now_ms
+        return exclusive.has_due(now_ms, self._topic.partitions[number].next_offset) and exclusive.next_kind(now_ms) is kind
+
+    # -- the rotation of partitions -------------------------------------------------------------------------------
+    def _search(self, batch: LeasedBatch, kind: Kind, numbers: Iterable[int]) -> Search:
+        misses: list[int] = []
+        return Search(kind, self._in_turn(batch, numbers, misses), misses)
+
+    def _in_turn(self, batch: LeasedBatch, numbers: Iterable[int], misses: list[int]) -> Iterator[int]:
+        """Yield the partitions to select from. The caller appends those that are not in memory to ``misses``.
+
+        After a few misses it is cheaper to read from disk than to search many more partitions for cached records.
+        """
+        count = len(self._topic.partitions)
+        for number in numbers:
+            if len(misses) >= _MAX_MISSES and count > SHARES:
+                if self._pages.loaded is not None and not batch.count:  # still try the page that was last read from disk
+                    yield partition_of(self._pages.loaded.uid)
+                return
+            yield number
+
+    def rotate(self, batch: LeasedBatch, new: Search) -> None:
+        """Let the next search for new records begin in the next partition, unless staying saves a disk read."""
+        count = len(self._topic.partitions)
+        if count <= SHARES or not self._keeps_turn(batch, new.misses):
+            self.next_partition = (self.next_partition + 1) % count
+
+    def rotate_after_one(self, offset: int) -> None:
+        """Like ``rotate``, after only the record at ``offset`` of ``next_partition`` was leased."""
+        partitions = self._topic.partitions
+        number = self.next_partition
+        if len(partitions) <= SHARES or not self._pages.is_within_oversized(partitions[number], offset, offset + 1):
+            self.next_partition = (number + 1) % len(partitions)
+
+    def _keeps_turn(self, batch: LeasedBatch, misses: list[int]) -> bool:
+        """Return whether the first partition's records are about to be read from disk, or would otherwise be read again.
+
+        They would if ``batch`` ends inside a stored batch of records that is too large to stay cached.
+        """
+        if not batch.ops or batch.ops[0].partition != self.next_partition:
+            return self.next_partition in misses
+        if not batch.count or batch.may_redeliver:
+            return False
+        first = batch.ops[0].first
+        return self._pages.is_within_oversized(self._topic.partitions[self.next_partition], first, first + batch.count)

@@ -1,0 +1,174 @@
+"""Enforce a queue's rate limit and concurrency limit.
+
+The *concurrency* limit counts unexpired leases. They are in the replicated state, so the limit holds through a failover. An
+expired lease does not count, although the state keeps it until its record is leased again.
+
+The *rate* limit is a token bucket in the leader's memory. Each delivery takes a token, and none is refunded. The bucket gains
+``rate`` tokens per ``period_ms`` of log time, up to ``burst``. It starts with one token, so that an election allows at most one
+extra delivery. With ``rate=10``, ``period_ms=1000`` and ``burst=2``, a queue that was idle delivers two jobs at once, and then
+one every 100 ms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from ayder.broker.state.in_flight import RowGroup
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.model.commands import QueueLimits
+from ayder.model.errors import AyderError, ErrorCode
+
+RATE: Final = "rate"
+CONCURRENCY: Final = "concurrency"
+MAX_CONCURRENCY: Final = 10_000
+MAX_RATE: Final = 1_000_000
+MAX_BURST: Final = 1_000_000
+DEFAULT_PERIOD_MS: Final = 1_000
+MAX_PERIOD_MS: Final = 86_400_000
+_DEFAULT_BURST_MS: Final = 100
+"""The default burst is the number of tokens that the bucket gains in this time."""
+
+
+def checked_limits(
+    *, concurrency: int | None = None, rate: int | None = None, period_ms: int | None = None, burst: int | None = None
+) -> QueueLimits | None:
+    """Return the limits with their defaults filled in, or ``None`` if none is given. Raises ``AyderError`` (invalid_request)."""
+    _require_range("concurrency", concurrency, MAX_CONCURRENCY)
+    _require_range("rate", rate, MAX_RATE)
+    _require_range("period_ms", period_ms, MAX_PERIOD_MS)
+    _require_range("burst", burst, MAX_BURST)
+    if rate is None:
+        if period_ms is not None or burst is not None:
+            name = "burst" if period_ms is None else "period_ms"
+            raise AyderError(ErrorCode.INVALID_REQUEST, f"{name}: applies only to a rate limit; give rate too", parameter=name)
+        return None if concurrency is None else QueueLimits(concurrency)
+
+    if period_ms is None:
+        period_ms = DEFAULT_PERIOD_MS
+    if burst is None:
+        burst = min(max(1, rate * _DEFAULT_BURST_MS // period_ms), MAX_BURST)
+    return QueueLimits(concurrency or 0, rate, period_ms, burst)
+
+
+def _require_range(name: str, value: int | None, maximum: int) -> None:
+    if value is not None and not 1 <= value <= maximum:
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"{name}: must be from 1 to {maximum}", parameter=name)
+
+
+class TokenBucket:
+    """Counts tokens exactly, in *units* of ``1 / period_ms`` token. The bucket gains ``rate`` units in each millisecond."""
+
+    def __init__(self, limits: QueueLimits, now_ms: int) -> None:
+        self._limits = limits
+        self._units = limits.period_ms  # one token
+        self._counted_to_ms = now_ms
+
+    @property
+    def tokens(self) -> int:
+        return self._units // self._limits.period_ms
+
+    def advance(self, limits: QueueLimits, now_ms: int) -> None:
+        """Add the tokens that were gained until ``now_ms``, and use ``limits`` from then on. A change adds no token."""
+        old = self._limits
+        if now_ms > self._counted_to_ms:
+            gained = (now_ms - self._counted_to_ms) * old.rate
+            self._units = min(self._units + gained, old.burst * old.period_ms)
+            self._counted_to_ms = now_ms
+        if limits is not old:
+            converted = self._units * limits.period_ms // old.period_ms
+            self._units = min(converted, limits.burst * limits.period_ms)
+            self._limits = limits
+
+    def take(self, count: int) -> None:
+        self._units -= count * self._limits.period_ms
+
+    def next_token_ms(self) -> int:
+        """Return the log time from which the bucket holds a token."""
+        missing = max(0, self._limits.period_ms - self._units)
+        return self._counted_to_ms + -(-missing // self._limits.rate)  # rounded up
+
+
+class Throttle:
+    """Decides how many records a queue may deliver. ``proposed`` is always the number of leases that are not applied yet."""
+
+    def __init__(self, queue: Queue) -> None:
+        self._queue = queue
+        self._bucket: TokenBucket | None = None
+        """Kept if the rate limit is removed, so that setting it again does not refill the bucket."""
+
+    def advance(self, now_ms: int) -> TokenBucket | None:
+        """Bring the token bucket up to date and return it, or return ``None`` if the queue has no rate limit."""
+        limits = self._queue.limits
+        if limits is None or not limits.rate:
+            return None
+        if self._bucket is None:
+            self._bucket = TokenBucket(limits, now_ms)
+        self._bucket.advance(limits, now_ms)
+        return self._bucket
+
+    def allowance(self, wanted: int, now_ms: int, proposed: int, *, is_probe: bool = False) -> int:
+        """Return how many records may be leased now, up to ``wanted``. A probe needs only one token for all of them."""
+        bucket = self.advance(now_ms)
+        if bucket is not None and not (is_probe and bucket.tokens):
+            wanted = min(wanted, bucket.tokens)
+        return self._free_slots(wanted, now_ms, proposed)
+
+    def take(self, count: int) -> None:
+        """Take the tokens for deliveries that ``allowance`` has just allowed."""
+        limits = self._queue.limits
+        if self._bucket is not None and limits is not None and limits.rate:
+            self._bucket.take(count)
+
+    def reached(self, now_ms: int, proposed: int) -> str:
+        """Return the limit that allows no delivery now, or an empty string. If both are reached, return ``CONCURRENCY``."""
+        if not self._free_slots(1, now_ms, proposed):
+            return CONCURRENCY
+        bucket = self.advance(now_ms)
+        return RATE if bucket is not None and not bucket.tokens else ""
+
+    def next_room_ms(self, now_ms: int, proposed: int) -> int | None:
+        """Return the log time at which the limit that is reached may next allow a delivery, unless a lease ends before then.
+
+        Return ``None`` if that is unknown, because all the leases are still only proposed.
+        """
+        if not self._free_slots(1, now_ms, proposed):
+            return min(self._lease_expiries(now_ms), default=None)
+        bucket = self.advance(now_ms)
+        return now_ms if bucket is None else bucket.next_token_ms()
+
+    def _free_slots(self, wanted: int, now_ms: int, proposed: int) -> int:
+        """Return how many more leases the concurrency limit allows, up to ``wanted``."""
+        limits = self._queue.limits
+        if limits is None or not limits.concurrency or not wanted:
+            return wanted
+        room = limits.concurrency - proposed
+        if room - sum(records.leased for records in self._queue.in_flight.values()) >= wanted:
+            return wanted  # it does not matter which leases have expired
+        for rows in self._leased_row_groups(now_ms):
+            unexpired, _ = rows.count_hidden(now_ms)
+            room -= unexpired
+        return max(0, min(wanted, room))
+
+    def _leased_row_groups(self, now_ms: int) -> Iterator[RowGroup]:
+        """Yield the row groups that have an unexpired lease."""
+        for records in self._queue.in_flight.values():
+            if records.leased:
+                for rows in records.row_groups:
+                    unexpired, _ = rows.count_hidden(now_ms)
+                    if unexpired:
+                        yield rows
+
+    def _lease_expiries(self, now_ms: int) -> Iterator[int]:
+        for rows in self._leased_row_groups(now_ms):
+            for lease, until_ms in zip(rows.leases, rows.until, strict=True):
+                if lease and until_ms > now_ms:
+                    yield until_ms
+
+
+def has_unread_or_due(queue: Queue, topic: Topic, now_ms: int) -> bool:
+    """Return whether the queue has a record that is unread, or that is neither leased nor delayed."""
+    if any(queue.in_flight[partition.uid].unread(partition.next_offset) for partition in topic.partitions):
+        return True
+    return any(rows.has_expired(now_ms) for records in queue.in_flight.values() for rows in records.row_groups)
