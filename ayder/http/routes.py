@@ -25,6 +25,7 @@ from ayder.http.handlers.queues import settings as queue_settings
 from ayder.http.handlers.streams import continuous, queries
 from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.openapi.builder import document
+from ayder.http.openapi.operations import completed
 from ayder.http.router import Route
 from ayder.http.sqs import route as sqs
 
@@ -33,12 +34,14 @@ def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]
     return Response(200, _document_bytes())
 
 
-DOCUMENT_ROUTES = (Route("GET", "/openapi.json", openapi, None, summary="Get this OpenAPI document"),)
+DOCUMENT_ROUTES = (
+    Route("GET", "/openapi.json", openapi, None, summary="Get this OpenAPI document", response_media_types=("application/json",)),
+)
 
 
 def table(*, with_console: bool = True) -> tuple[Route, ...]:
     """Return all routes, in the order in which the OpenAPI document lists them."""
-    return (
+    routes = (
         *produce.ROUTES,
         *consume_partition.ROUTES,
         *consume_topic.ROUTES,
@@ -67,6 +70,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *DOCUMENT_ROUTES,
         *(console.ROUTES if with_console else ()),
     )
+    return tuple(map(completed, routes))
 
 
 @cache

@@ -1,7 +1,7 @@
-"""Generates the OpenAPI 3.1.0 document from the route table and the classes that decode request bodies.
+"""Generates the OpenAPI 3.1.0 document from the routes and their types.
 
-``operations.py`` supplies the details that routes do not have; a test fails if a route is missing from it. Each operation lists
-every status that it can return, including those for authentication, rate limits, size limits, timeouts and shutdown.
+Each operation lists every status that it can return, including those for authentication, rate limits, size limits, timeouts and
+shutdown.
 
 An operation's id, tag and description come from its handler's name, package and docstring. Generated clients name their
 functions and modules after the first two, so those must not change.
@@ -18,10 +18,13 @@ from typing import Any, Final
 import msgspec
 
 from ayder import __version__
+from ayder.http.api.errors import Error
 from ayder.http.errors import STATUS
-from ayder.http.openapi.json_schema import Schema, flag, reference, text
-from ayder.http.openapi.operations import OPERATIONS, OperationSpec
-from ayder.http.openapi.response_schemas import RESPONSES
+from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, reference, text
+from ayder.http.openapi.operations import OPERATIONS, TableParameter, table_components
+from ayder.http.openapi.response_types import ResponseSchemas
+from ayder.http.parsing.parameter_types import Flag, Header, Integer, Limit, Parameter, Text
+from ayder.http.parsing.shared_parameters import FORWARD
 from ayder.http.router import Route
 from ayder.model.errors import ErrorCode
 
@@ -40,7 +43,6 @@ _MERGED_TAGS: Final = {
     "__main__": "admin",
 }
 """The tags of handler modules that have none of their own. ``routes.py`` is ``__main__`` when it writes the document."""
-_FORWARD: Final = flag("forward", "1: a follower forwards the request to the leader, instead of redirecting or rejecting it")
 _REDIRECT: Final = {
     "description": "redirect_to_leader: repeat the request, with its token, at `leader_url`",
     "headers": {"Location": {"schema": text()}},
@@ -57,10 +59,34 @@ _COMMON_ERRORS: Final = (
 
 
 def document(routes: Iterable[Route]) -> Schema:
-    """Return the OpenAPI 3.1 document for ``routes``. Raises ``KeyError`` if one is missing from ``OPERATIONS``."""
-    described = [(route, OPERATIONS[route.method, route.template]) for route in routes]
-    bodies = [body for _, entry in described for body in _bodies(entry)]
-    schemas, components = msgspec.json.schema_components(bodies, ref_template="#/components/schemas/{name}")
+    """Return the OpenAPI 3.1 document for ``routes``."""
+    routes = tuple(routes)
+    request_schemas, request_components = _request_schemas([kind for route in routes for kind in route.request_types])
+    responses = ResponseSchemas()
+    responses.of_response(Error)
+    paths: dict[str, Schema] = {}
+    for route in routes:
+        alternatives = [request_schemas[kind] for kind in route.request_types]
+        path = route.template.replace("*}", "}")  # OpenAPI has no syntax for a parameter that may contain slashes
+        paths.setdefault(path, {})[route.method.lower()] = _operation(route, alternatives, responses)
+    if shared_names := request_components.keys() & responses.components.keys():
+        raise TypeError(f"a request type and a response type have the same name: {shared_names}")
+    components = {**table_components(routes), **responses.components}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
+        "tags": [{"name": tag} for tag in dict.fromkeys(_tag(route) for route in routes)],
+        "paths": paths,
+        "components": {
+            "schemas": {**request_components, **dict(sorted(components.items()))},
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    }
+
+
+def _request_schemas(kinds: list[Any]) -> tuple[dict[Any, Schema], dict[str, Schema]]:
+    """Return the schema of each request type, and the components to which those refer."""
+    schemas, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     for component in components.values():
         if "description" in component:  # a docstring, which keeps its indentation before Python 3.13
             component["description"] = inspect.cleandoc(component["description"])
@@ -70,28 +96,28 @@ def document(routes: Iterable[Route]) -> Schema:
                 field["description"] = f"{field.get('description', '')} Default: `{json.dumps(default)}`".lstrip()
             if "prefixItems" in field.get("items", {}):  # a list of tuples; openapi-python-client rejects their `items: false`
                 del field["items"]["items"]
-    body_schemas = iter(schemas)
-    paths: dict[str, Schema] = {}
-    for route, entry in described:
-        alternatives = [next(body_schemas) for _ in _bodies(entry)]
-        path = route.template.replace("*}", "}")  # OpenAPI has no syntax for a parameter that may contain slashes
-        paths.setdefault(path, {})[route.method.lower()] = _operation(route, entry, alternatives)
-    return {
-        "openapi": "3.1.0",
-        "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
-        "tags": [{"name": tag} for tag in dict.fromkeys(_tag(route) for route, _ in described)],
-        "paths": paths,
-        "components": {
-            "schemas": {**components, **RESPONSES},
-            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-        },
-    }
+    return dict(zip(kinds, schemas, strict=True)), components
 
 
-def _bodies(entry: OperationSpec) -> tuple[Any, ...]:
-    if entry.body is None:
-        return ()
-    return entry.body if isinstance(entry.body, tuple) else (entry.body,)
+def _parameter(parameter: Parameter) -> Schema:
+    name, description = parameter.name, parameter.description
+    match parameter:
+        case TableParameter():
+            return parameter.schema
+        case Header():
+            return header(name, text(description))
+        case Flag(as_integer=True):
+            return query(name, integer(description))
+        case Flag():
+            return flag(name, description)
+        case Integer():
+            return query(name, integer(description, minimum=parameter.least, maximum=parameter.most))
+        case Limit():
+            return query(name, integer(description, minimum=1, maximum=parameter.most))
+        case Text():
+            return query(name, text(description, choices=parameter.choices))
+        case _:
+            return query(name, text(description))
 
 
 def _tag(route: Route) -> str:
@@ -114,7 +140,7 @@ def _description(route: Route) -> str:
     return f"{description} Requires the scope `{route.scope.action}{resource}`."
 
 
-def _operation(route: Route, entry: OperationSpec, body_schemas: list[Schema]) -> Schema:
+def _operation(route: Route, body_schemas: list[Schema], schemas: ResponseSchemas) -> Schema:
     names = re.findall(r"\{([a-z_]+)\*?\}", route.template)
     kinds = {name: "integer" if name in ("partition", "offset") else "string" for name in names}
     path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": kinds[name]}} for name in names]
@@ -123,44 +149,48 @@ def _operation(route: Route, entry: OperationSpec, body_schemas: list[Schema]) -
         "tags": [_tag(route)],
         "summary": route.summary,
         "description": _description(route),
-        "parameters": [*path_parameters, *entry.parameters],
-        "responses": _responses(route, entry),
+        "parameters": [*path_parameters, *map(_parameter, route.parameters)],
+        "responses": _responses(route, schemas),
         "security": [] if route.scope is None else [{"token": []}],
     }
     if route.scope is not None:
         operation["x-ayder-scope"] = route.scope.action
-    if entry.needs_leader and not route.always_forward:
-        operation["parameters"].append(_FORWARD)
+    if route.needs_leader and not route.always_forward:
+        operation["parameters"].append(_parameter(FORWARD))
     if body_schemas:
         body_schema = body_schemas[0] if len(body_schemas) == 1 else {"oneOf": body_schemas}
-        operation["requestBody"] = {"required": entry.body_required, "content": {_JSON: {"schema": body_schema}}}
-    elif entry.raw_bodies:
+        operation["requestBody"] = {"required": not route.optional_body, "content": {_JSON: {"schema": body_schema}}}
+    elif route.request_media_types:
         # Generators send bytes unchanged only as application/octet-stream, so the other types are only mentioned.
+        is_json = route.request_media_types == (_JSON,)
         operation["requestBody"] = {
-            "description": f"Raw bytes: {' or '.join(entry.raw_bodies)}",
-            "required": entry.body_required,
-            "content": {_JSON: {"schema": {}}} if entry.raw_bodies == (_JSON,) else {_BYTES: {"schema": _BINARY_BODY}},
+            "description": f"Raw bytes: {' or '.join(route.request_media_types)}",
+            "required": not route.optional_body,
+            "content": {_JSON: {"schema": {}}} if is_json else {_BYTES: {"schema": _BINARY_BODY}},
         }
     return operation
 
 
-def _success(entry: OperationSpec) -> Schema:
+def _success(route: Route, schemas: ResponseSchemas) -> Schema:
     """Describe an operation's 200 response.
 
     If it can be JSON, other media types appear only in the description, so that generated clients get a single response type.
     """
-    if not entry.response:
-        content = {kind: {"schema": {} if kind == _JSON else text()} for kind in entry.other_types}
+    if route.response is None:
+        content = {kind: {"schema": {} if kind == _JSON else text()} for kind in route.response_media_types}
         if not any(kind.startswith(("text/", _JSON)) for kind in content):  # openapi-python-client would discard the response
             content = {kind: {"schema": _BINARY} for kind in (*content, _BYTES)}
         return {"description": "Success", "content": content}
-    others = f". With an Accept header, also available as {', '.join(entry.other_types)}" if entry.other_types else ""
-    return {"description": f"Success{others}", "content": {_JSON: {"schema": reference(entry.response)}}}
+    description = "Success"
+    if route.response_media_types:
+        description += f". With an Accept header, also available as {', '.join(route.response_media_types)}"
+    schema = reference(route.response) if isinstance(route.response, str) else schemas.of_response(route.response)
+    return {"description": description, "content": {_JSON: {"schema": schema}}}
 
 
-def _responses(route: Route, entry: OperationSpec) -> Schema:
-    errors = {*_COMMON_ERRORS, *entry.errors}
-    if entry.body is not None:
+def _responses(route: Route, schemas: ResponseSchemas) -> Schema:
+    errors = {*_COMMON_ERRORS, *route.errors}
+    if route.request is not None:
         errors |= {ErrorCode.INVALID_JSON, ErrorCode.MISSING_FIELDS}
     if route.method != "GET":
         errors.add(ErrorCode.PAYLOAD_TOO_LARGE)
@@ -168,18 +198,16 @@ def _responses(route: Route, entry: OperationSpec) -> Schema:
         errors |= {ErrorCode.UNSUPPORTED_MEDIA_TYPE, ErrorCode.LENGTH_REQUIRED}
     if route.scope is not None:
         errors |= {ErrorCode.UNAUTHORIZED, ErrorCode.FORBIDDEN, ErrorCode.RATE_LIMITED}
-    if entry.needs_leader:
+    if route.needs_leader:
         errors |= {ErrorCode.NOT_LEADER, ErrorCode.REMOVED}
     by_status: dict[int, list[str]] = {}
     for code in ErrorCode:
         if code in errors:
             by_status.setdefault(STATUS[code], []).append(code.wire)
-    responses: Schema = {}
-    if entry.response or entry.other_types:
-        responses["200"] = _success(entry)
-    if entry.not_modified:
+    responses: Schema = {"200": _success(route, schemas)}
+    if route.not_modified:
         responses["304"] = {"description": "Not modified"}
-    if entry.needs_leader:
+    if route.needs_leader:
         responses["307"] = responses["308"] = _REDIRECT  # ``cluster.redirect_status`` selects one
     elif route.template == "/console":
         responses["308"] = {"description": "Redirect to `/console/`"}

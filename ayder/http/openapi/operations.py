@@ -1,10 +1,10 @@
-"""The OpenAPI details of each endpoint that its route does not provide: parameters, bodies, responses and errors.
-
-``builder.py`` adds path parameters and the errors that follow from the method, the scope and the body.
-"""
+"""The details of the endpoints whose routes do not declare them yet."""
+# ruff: noqa: E501
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import attrs
@@ -18,6 +18,9 @@ from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.queues import jobs, settings
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, text
+from ayder.http.openapi.response_schemas import RESPONSES
+from ayder.http.parsing.parameter_types import Parameter
+from ayder.http.router import Route
 from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
 from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
@@ -32,7 +35,7 @@ class OperationSpec:
     """The name of the response schema; empty if the response is not JSON."""
     other_types: tuple[str, ...] = ()
     """Response content types other than JSON."""
-    body: object = None
+    body: Callable[[], object] | None = None
     """The type that decodes the request body, or a tuple of alternatives."""
     raw_bodies: tuple[str, ...] = ()
     """Content types of a body that is not decoded as JSON."""
@@ -42,10 +45,52 @@ class OperationSpec:
     not_modified: bool = False
     """Whether a request with ``If-None-Match`` can return 304."""
 
-    @property
-    def needs_leader(self) -> bool:
-        """Whether a follower may redirect, forward or reject the request."""
-        return ErrorCode.NO_QUORUM in self.errors
+
+@attrs.frozen(kw_only=True)
+class TableParameter(Parameter):
+    schema: Schema
+
+
+_LENIENT: Final = {
+    "encoding": ("b64", "base64"),
+    "format": ("csv", "records", "ndjson", "jsonl", "json"),
+    "timing": ("1", "0", "true", "false"),
+}
+
+
+def completed(route: Route) -> Route:
+    """Return the route with the details from ``OPERATIONS``, unless it declares its own."""
+    if route.response is not None or route.response_media_types:
+        return route
+    entry = OPERATIONS[route.method, route.template]
+    has_watch = any(schema["name"] == "watch" for schema in entry.parameters)
+    parameters = tuple(
+        TableParameter(
+            name=schema["name"],
+            warn_unless=_LENIENT.get(schema["name"], ()),
+            needs="watch" if has_watch and schema["name"] in ("since", "start_event", "wait_ms") else "",
+            schema=schema,
+        )
+        for schema in entry.parameters
+    )
+    return attrs.evolve(
+        route,
+        parameters=parameters,
+        request=entry.body() if entry.body else None,
+        request_media_types=entry.raw_bodies,
+        optional_body=not entry.body_required,
+        response=entry.response or None,
+        response_media_types=entry.other_types,
+        not_modified=entry.not_modified,
+        errors=entry.errors,
+    )
+
+
+def table_components(routes: Iterable[Route]) -> dict[str, Schema]:
+    names = [route.response for route in routes if isinstance(route.response, str)]
+    for name in names:  # the list grows during the iteration
+        names += re.findall(r"#/components/schemas/(\w+)", str(RESPONSES[name]))
+    return {name: RESPONSES[name] for name in names}
 
 
 _CONSISTENCY: Final = query("consistency", text("", choices=("linearizable", "local")))
@@ -212,7 +257,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
     ("POST", "/tickets"): OperationSpec(
-        response="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL, _E.NOT_SUPPORTED)
+        response="Ticket", body=lambda: tickets.TicketBody, errors=(*_WRITE_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL, _E.NOT_SUPPORTED)
     ),
     ("GET", "/broker/topics/{topic}/export"): OperationSpec(
         other_types=("application/x-ndjson",), parameters=_EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
@@ -221,7 +266,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         response="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics/{topic}/decode"): OperationSpec(
-        response="DecodedValues", body=schema_values.DecodeBody, errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+        response="DecodedValues", body=lambda: schema_values.DecodeBody, errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics/{topic}/encode"): OperationSpec(
         response="EncodedValue", raw_bodies=("application/json",),
@@ -229,15 +274,15 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         errors=(_E.TOPIC_NOT_FOUND, _E.SCHEMA_MISMATCH, *_SCHEMA_READ_ERRORS),
     ),
     ("POST", "/broker/topics"): OperationSpec(
-        response="TopicCreated", body=topics.CreateTopicBody,
+        response="TopicCreated", body=lambda: topics.CreateTopicBody,
         errors=(*_WRITE_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
     ),
     ("PUT", "/broker/topics/{topic}"): OperationSpec(
-        response="TopicGrown", body=topics.ChangeTopicBody,
+        response="TopicGrown", body=lambda: topics.ChangeTopicBody,
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.TOPIC_EXISTS, _E.NOT_SUPPORTED),
     ),
     ("PUT", "/broker/topics/{topic}/schema"): OperationSpec(
-        response="TopicSchemaSet", body=topics.TopicSchemaBody,
+        response="TopicSchemaSet", body=lambda: topics.TopicSchemaBody,
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.SCHEMA_NOT_FOUND),
     ),
     ("DELETE", "/broker/topics/{topic}/schema"): OperationSpec(
@@ -250,33 +295,33 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}"): OperationSpec(response="Topic", errors=(_E.TOPIC_NOT_FOUND, _E.NO_QUORUM)),
     ("DELETE", "/broker/topics/{topic}"): OperationSpec(response="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
     ("POST", "/broker/retention"): OperationSpec(
-        response="RetentionSet", body=topics.RetentionBody,
+        response="RetentionSet", body=lambda: topics.RetentionBody,
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND),
     ),
     ("POST", "/broker/delete-before"): OperationSpec(
-        response="DeletedBefore", body=topics.DeleteBeforeBody,
+        response="DeletedBefore", body=lambda: topics.DeleteBeforeBody,
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END),
     ),
     ("POST", "/broker/erase"): OperationSpec(
-        response="Erasure", body=erase.EraseBody,
+        response="Erasure", body=lambda: erase.EraseBody,
         parameters=(query("encoding", text("b64 or base64: the keys are base64-encoded", choices=("b64", "base64"))),),
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED),
     ),
     ("GET", "/broker/erase/{id}"): OperationSpec(response="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
     ("POST", "/broker/groups/{group}/reset"): OperationSpec(
-        response="GroupReset", body=groups.ResetBody,
+        response="GroupReset", body=lambda: groups.ResetBody,
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.STORAGE_DAMAGED),
     ),
     ("DELETE", "/broker/groups/{group}"): OperationSpec(response="GroupDeleted", errors=_WRITE_ERRORS),
     ("POST", "/broker/commit"): OperationSpec(
-        response="Committed", body=commit.CommitBody | list[commit.CommitBody],
+        response="Committed", body=lambda: commit.CommitBody | list[commit.CommitBody],
         errors=(
             *_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END, _E.EPOCH_CHANGED,
             _E.QUEUE_BUSY,
         ),
     ),
     ("POST", "/broker/transaction"): OperationSpec(
-        response="Transacted", body=transaction_plan.TransactionBody,
+        response="Transacted", body=lambda: transaction_plan.TransactionBody,
         parameters=(
             *_ACK_QUERY,
             header("Idempotency-Key", text("Same as the `idempotency_key` field")),
@@ -294,7 +339,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("GET", "/broker/groups/{group}"): OperationSpec(response="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
     ("POST", "/broker/queue/{topic}/{group}/receive"): OperationSpec(
-        response="Received", body=queues.ReceiveBody, body_required=False,
+        response="Received", body=lambda: queues.ReceiveBody, body_required=False,
         errors=(*_QUEUE_ERRORS, _E.QUEUE_FULL, _E.STORAGE_DAMAGED),
         parameters=(
             query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
@@ -306,21 +351,21 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("encoding", text("b64 or base64: return values and keys in base64")),
         ),
     ),
-    ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(response="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(response="Acked", body=lambda: queues.AckBody, errors=_RECEIPT_ERRORS),
     ("POST", "/broker/queue/{topic}/{group}/nack"): OperationSpec(
-        response="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
+        response="Nacked", body=lambda: queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
     ),
     ("POST", "/broker/queue/{topic}/{group}/release"): OperationSpec(
-        response="RecordsReleased", body=queues.ReleaseBody, errors=_RECEIPT_ERRORS
+        response="RecordsReleased", body=lambda: queues.ReleaseBody, errors=_RECEIPT_ERRORS
     ),
     ("POST", "/broker/queue/{topic}/{group}/extend"): OperationSpec(
-        response="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
+        response="Extended", body=lambda: queues.ExtendBody, errors=_RECEIPT_ERRORS
     ),
     ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
-        response="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
+        response="QueuePut", body=lambda: settings.QueueBody, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
     ),
     ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
-        response="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
+        response="QueuePut", body=lambda: settings.QueueChanges, errors=(*_QUEUE_ERRORS, _E.QUEUE_BUSY)
     ),
     ("DELETE", "/broker/queue/{topic}/{group}"): OperationSpec(
         response="QueueDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED)
@@ -340,18 +385,18 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
-        response="Redriven", body=settings.RedriveBody, body_required=False,
+        response="Redriven", body=lambda: settings.RedriveBody, body_required=False,
         errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
     ),
     ("POST", "/broker/queue/{topic}/{group}/discard"): OperationSpec(
-        response="Discarded", body=settings.DiscardBody, errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED)
+        response="Discarded", body=lambda: settings.DiscardBody, errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED)
     ),
     ("POST", "/broker/queue/{topic}/{group}/pause"): _PAUSE_OR_RESUME,
     ("POST", "/broker/queue/{topic}/{group}/resume"): _PAUSE_OR_RESUME,
-    ("POST", "/broker/queue/{topic}/{group}/cancel"): OperationSpec(response="Cancelled", body=jobs.JobsBody, errors=_JOB_ERRORS),
-    ("POST", "/broker/queue/{topic}/{group}/run-now"): OperationSpec(response="MadeDue", body=jobs.JobsBody, errors=_JOB_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/cancel"): OperationSpec(response="Cancelled", body=lambda: jobs.JobsBody, errors=_JOB_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/run-now"): OperationSpec(response="MadeDue", body=lambda: jobs.JobsBody, errors=_JOB_ERRORS),
     ("POST", "/broker/queue/{topic}/{group}/dead-letter"): OperationSpec(
-        response="DeadLettered", body=jobs.DeadLetterBody, errors=(*_JOB_ERRORS, _E.LEASE_LOST, _E.STORAGE_DAMAGED)
+        response="DeadLettered", body=lambda: jobs.DeadLetterBody, errors=(*_JOB_ERRORS, _E.LEASE_LOST, _E.STORAGE_DAMAGED)
     ),
     ("GET", "/broker/queue/{topic}/{group}/jobs"): OperationSpec(
         response="JobList", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.STORAGE_DAMAGED),
@@ -370,14 +415,14 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(response="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(
-        response="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,
+        response="QueryResponse", body=lambda: (QueryRequest, TextRequest), errors=_QUERY_ERRORS,
         parameters=(_CONSISTENCY, flag("dry_run", "1: only translate a one-line query into JSON")),
     ),
     ("POST", "/broker/join"): OperationSpec(
-        response="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
+        response="JoinResult", body=lambda: JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
     ),
     ("PUT", "/schedules/{name}"): OperationSpec(
-        response="SchedulePut", body=schedules.ScheduleBody,
+        response="SchedulePut", body=lambda: schedules.ScheduleBody,
         errors=(
             *_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
             _E.SCHEMA_NOT_FOUND, _E.KV_FULL,
@@ -395,7 +440,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("DELETE", "/schedules/{name}"): OperationSpec(response="ScheduleDeleted", errors=(*_WRITE_ERRORS, _E.SCHEDULE_NOT_FOUND)),
     ("PUT", "/streams/{name}"): OperationSpec(
-        response="StreamPut", body=(StreamQuery, StreamJoin),
+        response="StreamPut", body=lambda: (StreamQuery, StreamJoin),
         parameters=(flag("dry_run", "1: preview the output without changing anything"),),
         errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.STREAM_EXISTS),
     ),
@@ -439,7 +484,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         errors=(_E.REVISION_COMPACTED, _E.NO_QUORUM, _E.KEYS_DAMAGED),
     ),
     ("PUT", "/schemas/{name}"): OperationSpec(
-        response="SchemaRegistered", body=registry.SchemaBody,
+        response="SchemaRegistered", body=lambda: registry.SchemaBody,
         errors=(*_WRITE_ERRORS, _E.INVALID_SCHEMA, _E.SCHEMA_INCOMPATIBLE, _E.KV_FULL, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
     ("GET", "/schemas"): OperationSpec(response="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
@@ -450,7 +495,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/schemas/{name}/versions/{version}"): _SCHEMA,
     ("GET", "/schemas/ids/{id}"): _SCHEMA,
     ("POST", "/schemas/{name}/check"): OperationSpec(
-        response="SchemaChecked", body=registry.SchemaBody,
+        response="SchemaChecked", body=lambda: registry.SchemaBody,
         errors=(_E.INVALID_SCHEMA, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
     ("DELETE", "/schemas/{name}"): OperationSpec(
@@ -464,7 +509,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/metrics/history"): OperationSpec(response="TrafficHistory"),
     ("GET", "/admin/sealed/status"): OperationSpec(response="SealedStatus"),
     ("GET", "/admin/checkup"): OperationSpec(response="Checkup"),
-    ("POST", "/admin/sealed/gc"): OperationSpec(response="Collected", body=operations.CollectBody, body_required=False),
+    ("POST", "/admin/sealed/gc"): OperationSpec(response="Collected", body=lambda: operations.CollectBody, body_required=False),
     ("POST", "/admin/sealed/release"): OperationSpec(response="Released"),
     ("POST", "/admin/compact"): OperationSpec(response="Compacted"),
     ("POST", "/admin/clock/confirm"): OperationSpec(
@@ -484,11 +529,11 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/ha/membership"): OperationSpec(response="Membership"),
     ("GET", "/ha/nodes"): OperationSpec(response="Nodes", errors=(_E.NO_QUORUM, _E.SHUTTING_DOWN)),
     ("POST", "/ha/membership/{change}"): OperationSpec(
-        response="MembershipChanged", body=membership.MemberBody,
+        response="MembershipChanged", body=lambda: membership.MemberBody,
         errors=(_E.NOT_SUPPORTED, _E.ROUTE_NOT_FOUND, _E.CHANGE_IN_PROGRESS, _E.STORAGE_FULL, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
     ("POST", "/ha/transfer"): OperationSpec(
-        response="Transferred", body=cluster.TransferBody, body_required=False,
+        response="Transferred", body=lambda: cluster.TransferBody, body_required=False,
         errors=(_E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
     ("POST", "/hooks/{name}"): _HOOK,

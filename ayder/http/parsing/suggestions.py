@@ -17,16 +17,17 @@ from typing import Final, NamedTuple
 from ayder.http.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
 
-ADDED_LATER: Final = frozenset((b"details", b"header", b"history", b"key_prefix"))
-"""Parameters whose misspellings get only a warning, because their endpoints accepted those names in an earlier release."""
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
     b" format forward from group idempotency_key key key_b64 key_field lease_ms limit max_bytes metadata missing offset"
     b" partition plain prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event state states"
     b" ticket timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
     b" linearizable_timeout_ms".split()
-).union(ADDED_LATER)
-"""The names that are never treated as typos. The last two are unused, but clients of ayder's C predecessor may send them."""
+)
+"""The parameters whose misspellings are rejected. Do not add new ones: earlier releases accepted their misspellings.
+
+The last two are unused, but clients of ayder's C predecessor may send them.
+"""
 _UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
 """Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
 OWN_DELAY_PREFIX: Final = b"ayder-del"
@@ -67,7 +68,7 @@ def _suggest_parameters(name: bytes) -> tuple[bytes, ...]:
     letters = _letters(name)
     return tuple(
         right
-        for right in sorted(PARAMETERS - ADDED_LATER)
+        for right in sorted(PARAMETERS)
         if (len(right) >= _MIN_LETTERS and is_typo(name, right))
         or (right in _UNSAFE_TO_IGNORE and letters in (_letters(right), _letters(right.removesuffix(b"_ms"))))
     )

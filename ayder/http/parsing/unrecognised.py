@@ -1,8 +1,8 @@
 """Warns about the query parameters, values and bodies that an endpoint ignores.
 
-Handlers reject invalid values, except those in ``_LENIENT``. These and unknown names have always been accepted, so the request
-still succeeds, and its response gets an ``Ayder-Warning`` header. An ignored value is also reported in the ``warning`` field of
-a JSON response.
+Handlers reject invalid values, except those of a parameter with ``warn_unless``. These and unknown names have always been
+accepted, so the request still succeeds, and its response gets an ``Ayder-Warning`` header. An ignored value is also reported in
+the ``warning`` field of a JSON response.
 """
 
 from __future__ import annotations
@@ -14,30 +14,28 @@ from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from ayder.http.messages import JSON, Response
+from ayder.http.parsing.parameter_types import Header, Parameter
+from ayder.http.parsing.shared_parameters import EVERYWHERE
 
 _HEADER: Final = b"ayder-warning"
-_EVERYWHERE: Final = ("forward", "redirect", "ticket", "timeout_ms", "timing", "durable", "linearizable_timeout_ms")
-"""Parameters that are read outside the handlers. The last two are unused, but clients of ayder's C predecessor send them."""
-_LENIENT: Final = {
-    b"encoding": (b"b64", b"base64"),
-    b"format": (b"csv", b"records", b"ndjson", b"jsonl", b"json"),
-    b"forward": (b"1", b"0"),
-    b"redirect": (b"1", b"0"),
-    b"timing": (b"1", b"0", b"true", b"false"),
-}
-_ONLY_WITH_WATCH: Final = (b"since", b"start_event", b"wait_ms")
+_HINTS: Final = {b"expected_offset": b" (only a transaction can check it; see Optimistic append in ayder docs transactions)"}
 _MAX_EXAMINED: Final = 32
 _MAX_QUOTED_BYTES: Final = 40
 
 
 class KnownParameters:
-    """The query parameters of one endpoint."""
+    """The query parameters of one endpoint: the given ones, and those that every endpoint accepts."""
 
-    def __init__(self, names: Iterable[str]) -> None:
-        self._names = [name.encode() for name in dict.fromkeys((*names, *_EVERYWHERE))]
-        self._need_watch = _ONLY_WITH_WATCH if b"watch" in self._names else ()
-        ordinary = [name for name in self._names if name not in (b"timing", *self._need_watch)]
-        pairs = [b"%b=(?:%b)" % (name, b"|".join(_LENIENT.get(name, [b"[^&]*+"]))) for name in ordinary]
+    def __init__(self, parameters: Iterable[Parameter | str]) -> None:
+        formats = ("csv", "records", "ndjson", "jsonl", "json")
+        known = [Parameter(one, warn_unless=formats * (one == "format")) if isinstance(one, str) else one for one in parameters]
+        known += EVERYWHERE
+        self._by_name = {parameter.name.encode(): parameter for parameter in known if not isinstance(parameter, Header)}
+        pairs = [
+            b"%b=(?:%b)" % (name, "|".join(parameter.warn_unless or ["[^&]*+"]).encode())
+            for name, parameter in self._by_name.items()
+            if name != b"timing" and not parameter.needs
+        ]
         self.is_ordinary = re.compile(b"(?:(?:%b)(?:&|$))*+" % b"|".join(pairs)).fullmatch
         """Matches a query string that certainly adds no header to the response: neither a warning nor ``Server-Timing``."""
 
@@ -48,12 +46,13 @@ class KnownParameters:
         names, values = [], []
         for part in islice(filter(None, query.split(b"&")), _MAX_EXAMINED):
             name, value = map(unquote_to_bytes, part.partition(b"=")[::2])
-            if name not in self._names:
-                names.append(b"%b is not a parameter of this endpoint" % _quoted(name))
-            elif name in self._need_watch and b"watch=" not in query:
-                names.append(b"%b was ignored; it needs watch=1" % name)
-            elif value and name in _LENIENT and value.lower() not in _LENIENT[name]:
-                values.append(b"%b=%b was ignored; use %b" % (name, _quoted(value), b" or ".join(_LENIENT[name])))
+            parameter = self._by_name.get(name)
+            if parameter is None:
+                names.append(b"%b is not a parameter of this endpoint%b" % (_quoted(name), _HINTS.get(name, b"")))
+            elif parameter.needs and parameter.needs.encode() + b"=" not in query:
+                names.append(b"%b was ignored; it needs %b=1" % (name, parameter.needs.encode()))
+            elif value and parameter.warn_unless and value.lower().decode("latin-1") not in parameter.warn_unless:
+                values.append(b"%b=%b was ignored; use %b" % (name, _quoted(value), " or ".join(parameter.warn_unless).encode()))
         if names or values:
             response.headers += ((_HEADER, b"; ".join(values + names)),)
         body = response.body

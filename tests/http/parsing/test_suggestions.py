@@ -10,14 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import ayder.http
-from ayder.http.openapi.builder import OPERATIONS
 from ayder.http.parsing import params
-from ayder.http.parsing.suggestions import ADDED_LATER, PARAMETERS, is_typo, suggest_parameters, suggest_path
+from ayder.http.parsing.suggestions import PARAMETERS, is_typo, suggest_parameters, suggest_path
 from ayder.http.routes import table
 from tests.support.in_process import running
 
 TEMPLATES = tuple(route.template for route in table())
-LONG = sorted(name for name in PARAMETERS - ADDED_LATER if len(name) >= 5)
+LONG = sorted(name for name in PARAMETERS if len(name) >= 5)
 
 
 # -- typo detection ---------------------------------------------------------------------------------------------
@@ -40,12 +39,12 @@ def test_unrelated_names_are_not_treated_as_typos(name: bytes) -> None:
     assert suggest_parameters(name) == ()
 
 
-def test_every_endpoint_parameter_is_in_the_list_of_known_names() -> None:
-    """A new parameter that is missing from the list could be mistaken for a misspelling of another."""
-    described = {one["name"].encode() for call in OPERATIONS.values() for one in call.parameters if one["in"] == "query"}
+def test_no_parameter_is_mistaken_for_a_misspelling_of_another() -> None:
+    described = {parameter.name.encode() for route in table() for parameter in route.parameters}
     read = r'\.(?:integer|flag|raw|text|refuse|require_value)\(\s*"(\w+)"'
     source = "".join(path.read_text(encoding="utf-8") for path in Path(ayder.http.__file__).parent.rglob("*.py"))
-    assert (described | {name.encode() for name in re.findall(read, source)}) - PARAMETERS == set()
+    names = described | {name.encode() for name in re.findall(read, source)}
+    assert [name for name in names - PARAMETERS if name.islower() and suggest_parameters(name)] == []
 
 
 # -- parameters ---------------------------------------------------------------------------------------------------

@@ -4,7 +4,6 @@ import sys
 
 import pytest
 
-from ayder.http.openapi.operations import OPERATIONS
 from ayder.http.router import Body, Parsing
 from ayder.http.routes import table
 from tests.system.limits.cases_costly import COSTLY, TOPIC
@@ -12,11 +11,7 @@ from tests.system.limits.costs import AT_ONCE, measured_node
 from tests.system.limits.generator import CASES, KIB, MIB
 
 ROUTES = {f"{route.method} {route.template}": route for route in table()}
-WITH_BODY = [
-    name
-    for name, route in ROUTES.items()
-    if route.body is not Body.CONTROL or (spec := OPERATIONS[route.method, route.template]).body or spec.raw_bodies
-]
+WITH_BODY = [name for name, route in ROUTES.items() if route.body is not Body.CONTROL or route.takes_body]
 ALL_CASES = [case for case in (*COSTLY, *CASES) if case.route in WITH_BODY]
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 
