@@ -121,6 +121,8 @@ class ReadOptions:
     """Whether Protobuf fields are output under their ``.proto`` names by default, instead of their lowerCamelCase JSON names."""
     needs_default: frozenset[str] = frozenset()
     """Names of the fields that must appear even when proto3 omits them for holding their default (0, ``""`` or ``false``)."""
+    marks_unknown_fields: bool = False
+    """Whether binary Protobuf with fields that its schema lacks is decoded to a ``PartialMessage``."""
     like_first_release: bool = False
     """Whether to decode as release 0.1.0 did, for continuous queries that were created with that release."""
 

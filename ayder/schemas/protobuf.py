@@ -50,6 +50,10 @@ _JSON_FIELD: Final = re.compile(r"Failed to parse (\w+) field: ")
 """Matches the field prefixes in the library's JSON error messages, one for each level of nesting."""
 
 
+class PartialMessage(dict[str, Any]):
+    """A decoded message whose payload has, at some depth, fields that the schema lacks."""
+
+
 class ProtobufCodec:
     """Decodes payloads of one schema. ``decode`` is synchronous and keeps no state between calls."""
 
@@ -84,6 +88,7 @@ class ProtobufCodec:
         self._framed = framing == "confluent"
         self._json = encoding == "json"
         self._ignore_unknown_fields = options.unknown_fields
+        self._marks_unknown_fields = options.marks_unknown_fields and not self._json
         self._by_indexes = self._framed and message_name is None
         candidates = list(self._file.message_types_by_name.values()) if self._by_indexes else []
         chosen = candidates or [self._message(message_name)]
@@ -121,7 +126,8 @@ class ProtobufCodec:
                 )
             else:
                 value.ParseFromString(payload)
-            return self._top_level_converters[value.DESCRIPTOR.full_name](value)
+            plain = self._top_level_converters[value.DESCRIPTOR.full_name](value)
+            return PartialMessage(plain) if self._marks_unknown_fields and _has_unknown_fields(value, payload) else plain
         except LIBRARY_ERRORS as error:
             reason = str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
             raise Undecodable(reason) from error
@@ -251,6 +257,16 @@ class ProtobufCodec:
         names = {name: renamed[field.json_name] for field in fields for name in self._plain.names_of(field)}
         convert = self._plain.of_type(kind)
         return lambda value: {names.get(name, name): plain for name, plain in convert(value).items()}
+
+
+def _has_unknown_fields(value: message.Message, payload: bytes) -> bool:
+    """Return whether the message that was parsed from ``payload`` has unknown fields. This modifies ``value``."""
+    value.DiscardUnknownFields()
+    known = value.SerializePartialToString()
+    if known == payload:
+        return False
+    value.ParseFromString(payload)  # the payload may only have another order or another encoding of the same fields
+    return len(value.SerializePartialToString()) > len(known)
 
 
 def _by_name(kind: descriptor.Descriptor) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Converts a topic's stored values to single-line JSON, using the topic's schema if it has one, and back.
+"""Converts a topic's stored values to single-line JSON, using the topic's schema if it has one.
 
 A value is tried as it was written (``record_codecs.py``), then with the schema that its Confluent header names, and finally as
 plain JSON.
@@ -19,16 +19,16 @@ from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import Origin
-from ayder.schemas.avro.encoder import AvroEncoder
 from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
-from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
+from ayder.schemas.confluent import schema_id_of
+from ayder.schemas.conversion import Given, ValueConverter
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable, scaled_limit
-from ayder.schemas.protobuf import ProtobufCodec
+from ayder.schemas.protobuf import PartialMessage
 from ayder.schemas.protobuf_values import json_number
 from ayder.schemas.record_codecs import Period, RecordCodecs, topic_decode
 from ayder.schemas.registry import SchemaRegistry
-from ayder.schemas.registry_codecs import Schemas, codec_of
+from ayder.schemas.registry_codecs import Schemas
 from ayder.schemas.subjects import Registered
 from ayder.schemas.version_codecs import NO_CANDIDATE, FirstFit, VersionCodecs
 from ayder.schemas.worker import in_worker
@@ -40,10 +40,10 @@ _MAX_INLINE_CHARACTERS: Final = 1 << 20
 _LONG_NAME_CHARACTERS: Final = 250
 """With shorter names, the codecs' limits on the number of values keep a small payload below ``_MAX_CHARACTERS``."""
 _NAME_DELIMITERS: Final = re.compile('[";]')
-_OPTIONS: Final = ReadOptions(unknown_fields=False, proto_names=True)
+_OPTIONS: Final = ReadOptions(unknown_fields=False, proto_names=True, marks_unknown_fields=True)
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
 _validate = msgspec.json.Decoder(msgspec.Raw).decode
-_to_json = msgspec.json.Encoder(decimal_format="number").encode
+_encode_plain = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def registered_for(registry: Schemas, schema: TopicSchema) -> Registered:
@@ -52,50 +52,6 @@ def registered_for(registry: Schemas, schema: TopicSchema) -> Registered:
     if registered is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}", schema=schema.name)
     return registered
-
-
-async def from_json(schema: TopicSchema, writer: Registered, payload: bytes, *, is_decoded: bool = False) -> bytes:
-    """Return the value to store for one JSON payload. See ``plain_encoder``."""
-    return await in_worker(lambda: plain_encoder(schema, writer, is_decoded=is_decoded)(payload))
-
-
-def plain_encoder(
-    schema: TopicSchema, writer: Registered, *, is_decoded: bool = True, rejects_ambiguous: bool = False
-) -> Callable[[bytes], bytes]:
-    """Return a function that converts JSON, as an export has it, to the topic's encoding and framing, or raises ``Undecodable``.
-
-    Unless ``is_decoded`` is set, a payload that is already valid in a topic's JSON encoding is kept. That matters for Avro's
-    bytes, which are Latin-1 in that encoding and Base64 in an export.
-    """
-    content, header = writer.content, header_for(writer.id)
-    convert: Callable[[bytes], bytes]
-    if content.type == "proto":
-        codec = ProtobufCodec(content.compiled, message_name=content.message, encoding="json")
-        header += encode_message_indexes(codec.message_indexes())
-        convert = codec.to_binary if schema.encoding == "binary" else partial(_validated, codec)
-    else:
-        avro = AvroEncoder(content.text, is_decoded=is_decoded, rejects_ambiguous=rejects_ambiguous)
-        convert = avro.to_binary if schema.encoding == "binary" else avro.to_json
-        if schema.encoding != "binary" and not is_decoded:
-            convert = partial(_validated, codec_of(content, Decode(encoding="json", apply_defaults=True)), otherwise=convert)
-
-    def encode(payload: bytes) -> bytes:
-        if len(payload) > MAX_VALUE_BYTES:
-            raise Undecodable(f"the value has {len(payload)} bytes, but at most {MAX_VALUE_BYTES} can be encoded")
-        return header + convert(payload) if schema.framing == "confluent" else convert(payload)
-
-    return encode
-
-
-def _validated(codec: Codec, payload: bytes, otherwise: Callable[[bytes], bytes] | None = None) -> bytes:
-    """Return the payload if ``codec`` accepts it, or else as ``otherwise`` converts it."""
-    try:
-        codec.decode(payload)
-    except Undecodable:
-        if otherwise is None:
-            raise
-        return _validated(codec, otherwise(payload))
-    return payload
 
 
 def is_single_line_json(values: list[bytes]) -> bool:
@@ -111,6 +67,13 @@ def is_single_line_json(values: list[bytes]) -> bool:
     return True
 
 
+class PartialJson(bytes):
+    """The JSON of a Protobuf value, without the fields that its schema lacks."""
+
+    schema = ""
+    """The name of that schema."""
+
+
 class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
@@ -124,7 +87,7 @@ class TopicValues:
             decode = topic_decode(topic.schema, reader)
         self._records = RecordCodecs(registry, VersionCodecs(self._registry), topic.topic_id, reader, decode, _OPTIONS)
         self._by_period: dict[Period | None, FirstFit | None] = {}
-        self._by_id: dict[int, Codec | None] = {}
+        self._by_id: dict[int, tuple[Codec, str] | None] = {}
         self._encode: Callable[[object], bytes] = _to_json
         self._longest_name = 0
 
@@ -146,7 +109,7 @@ class TopicValues:
         if codec is not None:
             for candidate in codec.candidates:  # one at a time, because each decides whether it needs a thread
                 try:
-                    return await self._convert(candidate.codec, value)
+                    return await self._convert(candidate.codec, value, candidate.writer.name)
                 except Undecodable as error:
                     if candidate.rules_out_others(error):
                         reason = str(error)
@@ -157,20 +120,27 @@ class TopicValues:
 
     async def _with_fallbacks(self, value: bytes, reason: str) -> bytes:
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
+            codec, schema_name = framed
             try:
-                return await self._convert(framed, value)
+                return await self._convert(codec, value, schema_name)
             except Undecodable as error:
                 reason = reason or str(error)
         if len(value) > LARGE_VALUE_BYTES:
             return await in_worker(partial(_plain_json, value, reason))
         return _plain_json(value, reason)
 
-    async def _convert(self, codec: Codec, value: bytes) -> bytes:
+    async def _convert(self, codec: Codec, value: bytes, schema_name: str) -> bytes:
+        text: bytes | None
         if scaled_limit(self._longest_name, len(value)) <= _LONG_NAME_CHARACTERS:
-            return await decode_any_size(codec, value, self._encode)
-        text = await decode_any_size(codec, value, _encode_if_small)
-        # A large value is decoded again, so that it takes no memory while it waits for the thread.
-        return text if text is not None else await in_worker(lambda: _encode(codec.decode(value)))
+            text = await decode_any_size(codec, value, self._encode)
+        else:
+            text = await decode_any_size(codec, value, _encode_if_small)
+        if text is None:  # a large value is decoded again, so that it takes no memory while it waits for the thread
+            text = await in_worker(lambda: _encode(codec.decode(value)))
+
+        if isinstance(text, PartialJson):
+            text.schema = schema_name
+        return text
 
     async def _codec_for(self, origin: Origin) -> FirstFit | None:
         try:
@@ -186,8 +156,8 @@ class TopicValues:
         self._by_period[self._records.period(*origin)] = codec
         return codec
 
-    async def _framed_codec(self, value: bytes) -> Codec | None:
-        """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
+    async def _framed_codec(self, value: bytes) -> tuple[Codec, str] | None:
+        """Return the codec and the schema's name for a value with a Confluent header, or ``None`` if its id is not registered."""
         try:
             number = schema_id_of(value)
         except Undecodable:
@@ -198,7 +168,7 @@ class TopicValues:
             self._choose_encoder(registered.content.text)
             self._by_id[number] = None
             with suppress(SpecRefused):
-                self._by_id[number] = await build_codec(decode, "schema", self._registry, _OPTIONS)
+                self._by_id[number] = await build_codec(decode, "schema", self._registry, _OPTIONS), registered.name
         return self._by_id.get(number)
 
     def _choose_encoder(self, schema_text: str) -> None:
@@ -206,6 +176,11 @@ class TopicValues:
         self._longest_name = max(self._longest_name, *map(len, _NAME_DELIMITERS.split(schema_text)))
         if '"float"' in schema_text or '"double"' in schema_text:
             self._encode = _encode
+
+
+def _to_json(value: object) -> bytes:
+    text = _encode_plain(value)
+    return PartialJson(text) if isinstance(value, PartialMessage) else text
 
 
 def _encode(value: object) -> bytes:
@@ -217,7 +192,7 @@ def _encode(value: object) -> bytes:
 
 def _with_json_numbers(value: object) -> object:
     if isinstance(value, dict):
-        return {name: _with_json_numbers(item) for name, item in value.items()}
+        return type(value)({name: _with_json_numbers(item) for name, item in value.items()})
     if isinstance(value, list):
         return list(map(_with_json_numbers, value))
     return json_number(value) if isinstance(value, float) else value
@@ -264,3 +239,10 @@ def _single_line(value: bytes) -> bytes:
         value.decode()
         _validate(value)
     return msgspec.json.format(value, indent=-1) if b"\n" in value or b"\r" in value else value
+
+
+def plain_encoder(schema: TopicSchema, writer: Registered, *, rejects_ambiguous: bool = False) -> Callable[[bytes], bytes]:
+    """Return a function that converts decoded values, for callers that do not use ``ValueConverter`` yet."""
+    return ValueConverter(
+        schema, writer, Given(is_decoded=True, rejects_ambiguous=rejects_ambiguous, has_decimal_text=False)
+    ).convert

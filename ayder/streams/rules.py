@@ -61,6 +61,7 @@ class Rules:
 
     decodes_records_as_written: bool = _since(6)  # also after a change of the topic's setting, and in a dead-letter topic
     shortens_key_fields_separately: bool = _since(6)
+    converts_decimal_text: bool = _since(6)
 
     @property
     def feature_level(self) -> int:

@@ -14,7 +14,7 @@ from ayder.model.origin import origins_of_copies
 from ayder.model.records import partition_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES
 from ayder.schemas.errors import Undecodable
-from ayder.schemas.topic_values import TopicValues, is_single_line_json
+from ayder.schemas.topic_values import PartialJson, TopicValues, is_single_line_json
 
 _MAX_REASON_CHARACTERS: Final = 500
 _encoder = msgspec.json.Encoder()
@@ -33,6 +33,8 @@ class _Line(msgspec.Struct, omit_defaults=True, gc=False):
     value_text: str | None = None
     value_b64: bytes | None = None
     error: str | None = None
+    unknown_to_schema: str | None = None
+    """The name of the Protobuf schema, if the stored value has fields that it lacks."""
 
 
 class _Failure(msgspec.Struct, omit_defaults=True, gc=False, rename=lambda name: f"_{name}"):
@@ -73,6 +75,8 @@ async def decoded_lines(slices: list[Slice], decoder: TopicValues, *, metadata: 
     lines = [line for piece in slices for line in _metadata(piece)]
     for line, value in zip(lines, values, strict=True):
         line.value = msgspec.Raw(value)
+        if isinstance(value, PartialJson):
+            line.unknown_to_schema = value.schema
     for index, failure in failures.items():
         line = lines[index]
         line.value, line.value_text, line.value_b64, line.error = None, failure.value, failure.value_b64, failure.error

@@ -1,9 +1,9 @@
 """Encodes JSON values as Avro, in its binary or its JSON encoding.
 
 It accepts the *plain* values that ``codec.py`` returns, so that a decoded value can be edited and produced again: Base64 for
-bytes, numbers for decimals and ISO 8601 for dates and times. Dates and times may also be their underlying integers. A union
-value is written as ``{"branch": value}`` or as the bare value, which takes the first branch that fits, if possible without
-rounding. Nothing is rounded except to ``float`` and ``double``.
+bytes, numbers for decimals and ISO 8601 for dates and times. Decimals may also be text, and dates and times their underlying
+integers. A union value is written as ``{"branch": value}`` or as the bare value, which takes the first branch that fits, if
+possible without changing it. Nothing is rounded except to ``float`` and ``double``.
 
 fastavro's writer is not used, because it ignores unknown fields, rounds times and does not say where a value is wrong. See the
 Avro specification 1.12, "Binary Encoding".
@@ -41,6 +41,7 @@ _MAX_DECIMAL_DIGITS: Final = 1200
 _MAX_SHOWN_CHARACTERS: Final = 100
 _INTEGER_BITS: Final = {"int": 32, "long": 64}
 _FRACTION: Final = re.compile(r"[.,](\d+)")
+_DECIMAL_TEXT: Final = re.compile(r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,9})?")
 _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
 _KINDS_BY_JSON_TYPE: Final[dict[type, tuple[str, ...]]] = {
     int: ("int", "long", "float", "double"),
@@ -75,15 +76,22 @@ class AvroEncoder:
     are Latin-1 instead of Base64, and logical types are written as their underlying type.
     """
 
-    def __init__(self, schema_text: str, *, is_decoded: bool = False, rejects_ambiguous: bool = False) -> None:
-        """With ``is_decoded``, payloads come from a decoder, so a union prefers the branch that decodes to the same JSON.
-
-        With ``rejects_ambiguous`` too, it is an error if two of its records do.
-        """
+    def __init__(
+        self,
+        schema_text: str,
+        *,
+        is_decoded: bool = False,
+        rejects_ambiguous: bool = False,
+        omits_nulls: bool = False,
+        has_decimal_text: bool = True,
+    ) -> None:
+        """``conversion.py:Given`` describes the options."""
         self._schema = checked_schema(schema_text)
         self._definitions = definitions(self._schema)
         self._is_decoded = is_decoded
         self._rejects_ambiguous = rejects_ambiguous
+        self._omits_nulls = omits_nulls
+        self._has_decimal_text = has_decimal_text
         self._steps = 0
         self._changes = 0
         """Number of values so far that would decode to something else. Unions use it to choose a branch."""
@@ -126,6 +134,9 @@ class AvroEncoder:
                     entries.append(_sized(key.encode()) + binary)
                 return _Encoded(_block(entries), as_json)
         try:
+            if isinstance(value, str) and self._has_decimal_text and not is_default and _is_decimal(schema):
+                value = _decimal_from_text(value)
+                self._changes += 1  # a union prefers a branch that keeps the text
             stored = _from_default(schema, value) if is_default else _underlying(schema, value)
             binary = _scalar(schema, stored)
         except (ValueError, ArithmeticError, struct.error) as error:
@@ -146,6 +157,9 @@ class AvroEncoder:
             elif "default" in field:
                 binary = self._encode(field["type"], field["default"], f"{path}.{name}", is_default=True).binary
                 self._changes += self._is_decoded
+            elif self._omits_nulls and _allows_null(field["type"]):
+                binary, as_json[name] = self._encode(field["type"], None, f"{path}.{name}", is_default=is_default)
+                self._changes += 1
             else:
                 raise Undecodable("the field is missing", f"{path}.{name}")
             parts.append(binary)
@@ -297,6 +311,22 @@ def _underlying(schema: Any, value: Any) -> Any:
     return value
 
 
+def _allows_null(schema: Any) -> bool:
+    branches = schema if isinstance(schema, list) else [schema]
+    return "null" in map(branch_name, branches)
+
+
+def _is_decimal(schema: Any) -> bool:
+    logical = logical_type(schema)
+    return logical is not None and logical.kind == "decimal"
+
+
+def _decimal_from_text(text: str) -> Decimal:
+    if not _DECIMAL_TEXT.fullmatch(text.strip()):
+        raise ValueError('a decimal must be a number, or text such as "-1200.50"')
+    return Decimal(text)
+
+
 def _decimal_bytes(number: Decimal, logical: LogicalType, size: int | None) -> bytes:
     problem = ValueError(f"the number does not fit in {logical}")
     if max(abs(number.adjusted()), len(number.as_tuple().digits)) > _MAX_DECIMAL_DIGITS:
@@ -315,7 +345,7 @@ def _time_units(text: str, logical: LogicalType) -> int:
     fraction = match[1].rstrip("0") if match else ""
     if len(fraction) > digits:
         raise ValueError(f"the time has more digits than {logical} stores")
-    whole = _FRACTION.sub("", text, count=1)
+    whole = _FRACTION.sub("", text, count=1).upper()  # RFC 3339 allows a lower-case z
     moment = datetime.datetime.fromisoformat(f"1970-01-01T{whole}" if logical.kind == "time" else whole)
     needs_zone = logical.kind == "timestamp"
     if needs_zone != (moment.tzinfo is not None):

@@ -25,6 +25,8 @@ Read = Callable[[Any, Path], Any]
 """A function that converts a JSON value at a path to the value that fastavro would return, or raises ``_Mismatch``."""
 Tag = Callable[[list[Any], int], str | None]
 """A function that returns the name that marks values of a union's branch, or ``None``. See ``Resolution.tag``."""
+WrapBytes = Callable[[Any, str, Path], Any]
+"""A function that returns what to use in place of a valid ``bytes`` or ``fixed`` value, given its type, JSON string and path."""
 _INT: Final = range(-(1 << 31), 1 << 31)
 _LONG: Final = range(-(1 << 63), 1 << 63)
 _MAX_WORK: Final = 20_000
@@ -43,12 +45,19 @@ class _Mismatch(Exception):
         self.reason = reason
         self.path = path
 
-    def path_text(self) -> str:
-        steps, path = [], self.path
-        while not isinstance(path, str):
-            path, step = path
-            steps.append(f"[{step}]" if isinstance(step, int) else f".{step}")
-        return path + "".join(reversed(steps))
+
+class BranchName(str):
+    """The step in a ``Path`` from ``{"branch": value}`` to the value."""
+
+    __slots__ = ()
+
+
+def path_text(path: Path) -> str:
+    steps = []
+    while not isinstance(path, str):
+        path, step = path
+        steps.append(f"[{step}]" if isinstance(step, int) else f".{step}")
+    return path + "".join(reversed(steps))
 
 
 class _WorkLimitExceeded(_Mismatch):
@@ -65,7 +74,9 @@ class _Cost(NamedTuple):
 class JsonReader:
     """Reads JSON values according to one validated schema."""
 
-    def __init__(self, schema: Any, tag: Tag, *, apply_defaults: bool, strict: bool = True) -> None:
+    def __init__(
+        self, schema: Any, tag: Tag, *, apply_defaults: bool, strict: bool = True, wrap_bytes: WrapBytes | None = None
+    ) -> None:
         """Build a reader for ``schema``.
 
         With ``apply_defaults``, missing fields take their defaults, and an invalid default raises ``SchemaRefused``. If
@@ -73,6 +84,7 @@ class JsonReader:
         """
         self._named: dict[str, Read] = {}
         self._tag = tag
+        self._wrap_bytes = wrap_bytes
         self._apply_defaults = apply_defaults
         self._strict = strict
         self._max_work = _MAX_WORK
@@ -90,7 +102,7 @@ class JsonReader:
         try:
             return self._read_whole(self._read, value, "$", payload_bytes)
         except _Mismatch as error:
-            raise Undecodable(error.reason, error.path_text()) from None
+            raise Undecodable(error.reason, path_text(error.path)) from None
 
     def base_defaults(self) -> dict[int, Any]:
         """Return each default in the form that fastavro would return, keyed by ``id(field)``. May raise ``SchemaRefused``."""
@@ -108,6 +120,8 @@ class JsonReader:
         return read(value, root)
 
     def _of(self, schema: Any) -> Read:
+        if schema == "bytes":
+            return self._bytes(schema, _binary)
         if isinstance(schema, str):
             return _PRIMITIVES.get(schema) or self._named[schema]
         if isinstance(schema, list):
@@ -118,7 +132,9 @@ class JsonReader:
             case "enum":
                 return self._define(schema, _enum(schema["symbols"]))
             case "fixed":
-                return self._define(schema, _fixed(schema["size"]))
+                return self._define(schema, self._bytes(schema, _fixed(schema["size"])))
+            case "bytes":
+                return self._bytes(schema, _binary)
             case "array":
                 return self._array(self._of(schema["items"]))
             case "map":
@@ -129,6 +145,17 @@ class JsonReader:
     def _define(self, schema: dict[str, Any], read: Read) -> Read:
         self._named[schema["name"]] = read
         return read
+
+    def _bytes(self, schema: Any, read: Read) -> Read:
+        wrap = self._wrap_bytes
+        if wrap is None:
+            return read
+
+        def read_wrapped(value: Any, path: Path) -> Any:
+            read(value, path)
+            return wrap(schema, value, path)
+
+        return read_wrapped
 
     def _record(self, schema: dict[str, Any]) -> Read:
         fields = [(field["name"], self._of(field["type"]), field) for field in schema["fields"]]
@@ -164,7 +191,8 @@ class JsonReader:
                     f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults", path
                 )
             if cost is None:
-                return read(field["default"], (path, f"{name} (its default)"))
+                default = read(field["default"], (path, f"{name} (its default)"))
+                return None if self._wrap_bytes else default  # only the payload's own strings are wrapped
             # A known cost means that the schema's defaults are being validated, and that this one has already passed. Reading it
             # again inside each enclosing default would take quadratic time, and validation needs no result.
             self._count(cost.work)
@@ -200,7 +228,7 @@ class JsonReader:
                 try:
                     self._read_whole(read, field["default"], f"{record}.{name}", MAX_SCHEMA_BYTES)
                 except _Mismatch as error:
-                    raise SchemaRefused(f"invalid default: {error.reason}", error.path_text()) from None
+                    raise SchemaRefused(f"invalid default: {error.reason}", path_text(error.path)) from None
                 self._defaults[id(field)] = read, field["default"]
                 self._default_costs[id(field)] = _Cost(self._defaults_used, self._work)
 
@@ -228,7 +256,7 @@ class JsonReader:
             if isinstance(value, dict) and len(value) == 1:
                 (name, inner), *_ = value.items()
                 if name in by_name:
-                    return by_name[name](inner, (path, name))
+                    return by_name[name](inner, (path, BranchName(name)))
             # Try the branches strictly first, so that an exact match wins over a branch that would drop unknown fields.
             strict, self._strict = self._strict, True
             try:
@@ -328,6 +356,5 @@ _PRIMITIVES: Final[dict[str, Read]] = {
     "long": _integer(_LONG),
     "float": _floating,
     "double": _floating,
-    "bytes": _binary,
     "string": _string,
 }

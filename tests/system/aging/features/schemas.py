@@ -11,6 +11,7 @@ from ayder.client import Invalid
 from tests.system.aging.application import Feature
 
 PATH = "/broker/topics/trips"
+MONEY = {"type": "bytes", "logicalType": "decimal", "precision": 18, "scale": 2}
 
 
 def schema_with(extra_fields):
@@ -37,7 +38,7 @@ class Schemas(Feature):
     async def swap_fields(self):
         """Register a version that would misread every value of the previous one, because the values have no header."""
         self.fare_fields = [{**field, "default": next(self.app.numbers)} for field in reversed(self.fare_fields)]
-        schema = {"type": "record", "name": "Fare", "fields": self.fare_fields}
+        schema = {"type": "record", "name": "Fare", "fields": [*self.fare_fields, {"name": "tip", "type": MONEY}]}
         await self.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(schema)})
 
     def steps(self):
@@ -82,11 +83,16 @@ class Schemas(Feature):
         self.trips.append(next(self.app.numbers))
         fastavro.schemaless_writer(value, schema_with(version), {"id": self.trips[-1]})
         await self.client.topic("trips").send(b"\0" + self.ids[version].to_bytes(4) + value.getvalue())
-        self.fares.append({"id": self.trips[-1], "cents": -1})
-        fare = await self.api("POST", "/broker/topics/fares/encode", self.fares[-1])
-        await self.client.topic("fares").send(base64.b64decode(fare["value_b64"]))
+        await self.produce_fare()
         with pytest.raises(Invalid):
             await self.client.topic("trips").send(b"not Avro")
+
+    async def produce_fare(self):
+        """Have the node convert a fare for the topic's current format. Its decimal is a number or text."""
+        self.fares.append({"id": self.trips[-1], "cents": -1, "tip": 12.5})
+        fare = {**self.fares[-1], "tip": self.random.choice([12.5, "12.50"])}
+        encoded = await self.api("POST", "/broker/topics/fares/encode", fare)
+        await self.client.topic("fares").send(base64.b64decode(encoded["value_b64"]))
 
     async def check(self):
         export = await self.app.request("GET", f"{PATH}/export")

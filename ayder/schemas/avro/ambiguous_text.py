@@ -1,0 +1,121 @@
+"""Decides whether a value that is valid in Avro's JSON encoding was meant to be in that encoding.
+
+Avro JSON writes a decimal as a string of its bytes, so 12.50 is ``"\\u0004\\u00e2"``. Almost any string is therefore valid: the
+price ``"12.50"`` would be 2112952865.76. The string itself is the only evidence of what its writer meant:
+
+============================================  =========================  =========================
+String in a decimal field                     If Avro JSON is expected   Otherwise
+============================================  =========================  =========================
+``"12.50"``, ``"$1,200"``, ``"1250"``         text                       text
+``"12"`` (a number of one or two characters)  bytes, with a warning      text, with a warning
+``"n/a"`` (three or more printable), ``""``   bytes, with a warning      text
+any other printable ASCII, such as ``"09"``   bytes, with a warning      bytes, with a warning
+anything else                                 bytes                      bytes
+============================================  =========================  =========================
+
+Text is then converted like any other, which fails unless it is a number. Avro JSON is always expected inside a union value that
+names its branch, such as ``{"bytes": "12"}``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from ayder.schemas.avro.from_json import BranchName, JsonReader, Path, path_text
+from ayder.schemas.avro.logical_types import logical_type
+from ayder.schemas.avro.validation import checked_schema
+from ayder.schemas.errors import json_of
+
+_CERTAINLY_TEXT: Final = re.compile(r"[0-9][.,][0-9]|\A[-+]?[0-9]{3,}\Z|\A-[0-9]{2}\Z")
+_SHORT_NUMBER: Final = re.compile(r"[-1-9]?[0-9]")
+_PRINTABLE: Final = re.compile(r"[ -~]*")
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
+_TAKEN_AS_BYTES: Final = "a string was stored as the bytes of a decimal, as in Avro JSON; if it is a number, omit the quotes"
+_TAKEN_AS_NUMBER: Final = "a short string was stored as the number that it spells, although in Avro JSON it would be bytes"
+_TAKEN_AS_LATIN_1: Final = "a string was stored with one byte for each character, as in Avro JSON, although it may be Base64"
+
+
+class _String(NamedTuple):
+    """The JSON string of a ``bytes`` or ``fixed`` value."""
+
+    text: str
+    path: Path
+    is_decimal: bool
+
+
+class Doubt(NamedTuple):
+    """Something that may have been stored differently from how it was meant."""
+
+    path: str
+    reason: str
+
+
+class Reading(NamedTuple):
+    """How the strings of one value are to be read."""
+
+    has_decimal_text: bool
+    """Whether a decimal is written as text, in which case the value is not Avro JSON after all."""
+    has_decimal_bytes: bool
+    doubts: list[Doubt]
+
+
+class AmbiguousText:
+    """Inspects the ``bytes`` and ``fixed`` strings in JSON values of one schema."""
+
+    def __init__(self, schema_text: str, *, expects_avro_json: bool) -> None:
+        self._expects_avro_json = expects_avro_json
+        self._reader = JsonReader(checked_schema(schema_text), lambda *_: None, apply_defaults=True, wrap_bytes=_wrapped)
+
+    def read(self, payload: bytes) -> Reading:
+        """Raises ``Undecodable`` unless the payload is valid Avro JSON."""
+        strings = list(_strings_in(self._reader.read(json_of(payload), len(payload))))
+        decimals = [string for string in strings if string.is_decimal]
+
+        texts = [string for string in decimals if self._is_text(string)]
+        if texts:
+            is_certain = not all(_SHORT_NUMBER.fullmatch(string.text) for string in texts)
+            doubts = [] if is_certain else [Doubt(path_text(texts[0].path), _TAKEN_AS_NUMBER)]
+            return Reading(has_decimal_text=True, has_decimal_bytes=False, doubts=doubts)
+
+        doubts = []
+        for string in strings:
+            if reason := self._doubt_about_bytes(string):
+                doubts.append(Doubt(path_text(string.path), reason))
+                break
+        return Reading(has_decimal_text=False, has_decimal_bytes=bool(decimals), doubts=doubts)
+
+    def _is_text(self, string: _String) -> bool:
+        if _CERTAINLY_TEXT.search(string.text):
+            return True
+        if self._expects_avro_json or _names_its_branch(string):
+            return False
+        if len(string.text) in (1, 2):
+            return bool(_SHORT_NUMBER.fullmatch(string.text))
+        return bool(_PRINTABLE.fullmatch(string.text))
+
+    def _doubt_about_bytes(self, string: _String) -> str | None:
+        if _names_its_branch(string):
+            return None
+        if string.is_decimal:
+            return _TAKEN_AS_BYTES if _PRINTABLE.fullmatch(string.text) else None
+        may_be_base64 = len(string.text) % 4 == 0 and _BASE64.fullmatch(string.text)
+        return _TAKEN_AS_LATIN_1 if may_be_base64 and not self._expects_avro_json else None
+
+
+def _wrapped(schema: Any, text: str, path: Path) -> _String:
+    logical = logical_type(schema)
+    return _String(text, path, is_decimal=logical is not None and logical.kind == "decimal")
+
+
+def _names_its_branch(string: _String) -> bool:
+    return not isinstance(string.path, str) and isinstance(string.path[1], BranchName)
+
+
+def _strings_in(value: Any) -> Iterator[_String]:
+    if isinstance(value, _String):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _strings_in(item)
