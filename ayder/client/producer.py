@@ -71,8 +71,10 @@ class Producer(SharedContext[W, "_Block[W]"]):
         key: str | bytes | None = None,
         headers: Mapping[str, str] | None = None,
         partition: int | None = None,
+        priority: int | None = None,
         timestamp_ms: int | None = None,
         delay: Delay | None = None,
+        tombstone: bool = False,
     ) -> Plan[None]:
         """Queue a record for sending. Wait only if 10,000 records or 16 MiB are already queued.
 
@@ -83,7 +85,7 @@ class Producer(SharedContext[W, "_Block[W]"]):
             AyderError: A batch failed. ``unsent`` includes this record if it had been queued by then.
             TypeError: An argument has the wrong type, or the value cannot be encoded as JSON.
         """
-        message = Message(value, key, headers, partition, timestamp_ms, delay)
+        message = Message(value, key, headers, partition, timestamp_ms, delay, priority=priority, tombstone=tombstone)
         line = message.line()
         if tracing.is_enabled() and (traced := tracing.traced_message(self._topic, message)) is not message:
             return self._buffer().add(_Entry(message, traced.line(), untraced_line=line))

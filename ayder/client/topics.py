@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from ayder.client import tracing
@@ -52,8 +52,10 @@ class Topic(Resource[W]):
         key: str | bytes | None = None,
         headers: Mapping[str, str] | None = None,
         partition: int | None = None,
+        priority: int | None = None,
         timestamp_ms: int | None = None,
         delay: Delay | None = None,
+        tombstone: bool = False,
         idempotency_key: str | None = None,
         ack: str | None = None,
         timeout: float | None = None,
@@ -65,9 +67,13 @@ class Topic(Resource[W]):
             key: The record key. Records with the same key go to the same partition.
             headers: The record headers.
             partition: The partition. By default it is chosen by the key, or round-robin if there is no key.
+            priority: The priority, in a topic that was created with ``priorities``. Queues deliver higher ones first.
+                Default: 0. Any other topic rejects it.
             timestamp_ms: The timestamp in milliseconds since the Unix epoch. By default the node sets it.
             delay: The seconds or ``timedelta`` after which, or the ``datetime`` at which, queues may deliver the
                 record. Other readers see it immediately.
+            tombstone: Whether the record deletes its key from a table of each key's latest record. Other readers see an
+                ordinary record with the header ``ayder-tombstone``.
             idempotency_key: Identifies the write. Pass your own to prevent duplicates across restarts of your
                 program too. Default: a random key.
             ack: Which nodes must have stored the record: ``"leader"``, ``"majority"`` or ``"all"``.
@@ -81,12 +87,14 @@ class Topic(Resource[W]):
             Unavailable: The record could not be stored before the timeout.
             OutcomeUnknown: The record may have been stored. Call ``repeat()`` on the exception to retry safely.
             TypeError: An argument has the wrong type, or the value cannot be encoded as JSON.
+            ValueError: A tombstone has no key.
         """
         request_key = idempotency_key or self._session.new_key()
         raw_key = None if key is None else key_bytes(key) or None
-        has_metadata = headers or timestamp_ms is not None or delay is not None
+        # A priority is never sent in the URL, where an older node or a topic without priorities would ignore it.
+        has_metadata = headers or tombstone or timestamp_ms is not None or delay is not None or priority is not None
         if has_metadata or (raw_key and not _fits_in_query(raw_key)):  # only the batch endpoint's JSON lines can carry these
-            message = Message(value, key, headers, partition, timestamp_ms, delay)
+            message = Message(value, key, headers, partition, timestamp_ms, delay, priority=priority, tombstone=tombstone)
             return self._send(batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout), [message])
         parameters = {"partition": partition, "key": raw_key, "ack": ack}
         produce = Call(
@@ -106,6 +114,7 @@ class Topic(Resource[W]):
         messages: Iterable[Message | Data],
         *,
         partition: int | None = None,
+        priority: int | None = None,
         idempotency_key: str | None = None,
         ack: str | None = None,
         timeout: float | None = None,
@@ -114,7 +123,8 @@ class Topic(Resource[W]):
 
         Args:
             messages: Plain values, or ``Message`` objects for records with keys, headers, timestamps or delays.
-            partition: The partition for the records that do not specify one.
+            partition: The partition for the records that specify neither a partition nor a priority.
+            priority: The priority for those records.
 
         The other arguments and the exceptions are those of ``send``. To have batches formed automatically, use ``producer``.
 
@@ -124,6 +134,10 @@ class Topic(Resource[W]):
         if isinstance(messages, str | bytes | bytearray | Mapping | Message):
             raise TypeError(f"send_batch() takes a list of values, not one {type(messages).__name__}: use send(), or a list")
         records = [message if isinstance(message, Message) else Message(message) for message in messages]
+        if priority is not None:
+            if partition is not None:
+                raise ValueError("priority cannot be combined with partition, because a record's priority is its partition")
+            records = [_with_default_priority(record, priority) for record in records]
         lines = b"\n".join([record.line() for record in records])
         request_key = idempotency_key or self._session.new_key()
         batch = batch_call(self._path, lines, request_key, _receipts, partition=partition, ack=ack, timeout=timeout)
@@ -176,6 +190,7 @@ class Topic(Resource[W]):
         self,
         partitions: int | None = None,
         *,
+        priorities: int | None = None,
         retention: Mapping[str, int] | None = None,
         storage: str | None = None,
         write_mode: str | None = None,
@@ -185,6 +200,7 @@ class Topic(Resource[W]):
 
         Args:
             partitions: The number of partitions.
+            priorities: The number of priorities, from 2 to 16, instead of ``partitions``. It cannot be changed later.
             retention: The retention limits. An existing topic keeps its own, and a warning is logged if they differ from
                 those given here. Use ``set_retention`` to change them.
             storage: The storage type.
@@ -197,10 +213,17 @@ class Topic(Resource[W]):
             ``True`` if the topic was created, ``False`` if it already existed.
 
         Raises:
-            Conflict: The topic exists with another number of partitions or storage type.
+            Conflict: The topic exists with another number of partitions or priorities, or another storage type.
         """
-        settings = {"retention": retention, "storage": storage, "write_mode": write_mode, "schema": schema}
-        given = {name: value for name, value in {"partitions": partitions, **settings}.items() if value is not None}
+        settings = {
+            "partitions": partitions,
+            "priorities": priorities,
+            "retention": retention,
+            "storage": storage,
+            "write_mode": write_mode,
+            "schema": schema,
+        }
+        given = {name: value for name, value in settings.items() if value is not None}
         body = as_bytes({"name": self.name, **given})
         request = Call("POST", "/broker/topics", lambda reply: bool(json_of(reply)["created"]), body=body)
         created = yield from self._session.policy.execute(request)
@@ -254,6 +277,12 @@ class Topic(Resource[W]):
     def delete(self) -> Plan[None]:
         """Delete the topic and all its records."""
         return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
+
+
+def _with_default_priority(message: Message, priority: int) -> Message:
+    if message.partition is None and message.priority is None:
+        return replace(message, priority=priority)
+    return message
 
 
 def _retention_of(info: Mapping[str, Any]) -> dict[str, int]:

@@ -15,6 +15,7 @@ Examples:
   ayder produce sales --csv < sales.csv             send each row as a JSON object
   ayder produce sales --csv --key-field customer    take each key from a column or JSON field
   ayder produce photos --file *.jpg                 send each file as a record
+  ayder produce customers -k ann --tombstone        delete the key ann from tables of each key's latest record
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import JSON, RECORDS, STANDARD_INPUT, Call, json_call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.client import AyderError, Forbidden, NotFound, Refused
+from ayder.client.records import TOMBSTONE_HEADERS
 from ayder.formats.record_files import InvalidFile
 
 _MAX_BODY_BYTES: Final = 8 << 20
@@ -83,6 +85,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "-p", "--partition", metavar="N", type=int, help="partition to write to (default: chosen by key, or round-robin)"
+    )
+    parser.add_argument(
+        "--tombstone",
+        action="store_true",
+        help="delete each record's key from tables of each key's latest record; with --key, the value defaults to empty",
     )
     parser.add_argument(
         "--json", action="store_true", help='each line is an object: {"value":…,"key":…,"headers":…,"partition":…}'
@@ -123,6 +130,8 @@ def run(options: Options) -> None:
         raise UsageError("--batch must be between 1 and 10000")
     form = _form(options)
     sender = _Sender(options, form)
+    if options.tombstone and options.key and not (options.values or options.file or options.csv):
+        options.values = [""]  # one tombstone deletes the key, so do not wait for standard input
     if options.curl and not options.values and not options.file:
         sender.send(_whole_input(options, form))
         return
@@ -347,12 +356,11 @@ def _form(options: Options) -> RecordForm:
         raise UsageError("--decimal requires --csv")
     if options.missing and not options.csv:
         raise UsageError("--missing requires --csv")
-    headers = dict[str, str]()
-    for text in options.header:
-        name, equals, value = text.partition("=")
-        if not name or not equals:
-            raise UsageError(f"--header {text}: expected NAME=VALUE")
-        headers[name] = value
+    if options.tombstone and options.json:
+        raise UsageError('with --json, mark a tombstone in its input line: "headers":{"ayder-tombstone":"1"}')
+    if options.tombstone and not (options.key or options.key_separator or options.key_field):
+        raise UsageError("--tombstone needs the key to delete; pass --key, --key-separator or --key-field")
+    headers = _headers(options)
     separator = options.key_separator.replace("\\t", "\t").replace("\\0", "\0").encode()
     if options.json and (options.key or separator or headers):
         raise UsageError('with --json, set "key" and "headers" in each input line instead of passing them as flags')
@@ -367,6 +375,18 @@ def _form(options: Options) -> RecordForm:
     return RecordForm(
         options.key, separator, headers, options.json, options.key_field, options.partition, None, options.repartition
     )
+
+
+def _headers(options: Options) -> dict[str, str]:
+    headers = {}
+    for text in options.header:
+        name, equals, value = text.partition("=")
+        if not name or not equals:
+            raise UsageError(f"--header {text}: expected NAME=VALUE")
+        headers[name] = value
+    if options.tombstone:
+        headers.update(TOMBSTONE_HEADERS)
+    return headers
 
 
 def _parameters(options: Options) -> dict[str, Any]:
