@@ -2,6 +2,9 @@
 
 A query keeps its working state, such as aggregates, in the KV store. After an erasure in a topic that it has read, it removes
 the erased keys from that state (``streams/continuous/erasure.py``), and stores the erasure's log index as a *marker*.
+
+If a query cannot tell whether some rows of its table hold an erased key, it stores an ``UncheckedRows`` report before the marker.
+The report outlives the query, and the erasure is never reported as done.
 """
 
 from __future__ import annotations
@@ -9,15 +12,41 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+import msgspec
+
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
-from ayder.kv.commands import STREAM_STATE, namespace_prefix
+from ayder.kv.commands import STREAM_STATE, UNCHECKED_ROWS, namespace_prefix
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Erasure
 
 STATE_KEY_BYTES: Final = 8
 """Size of the big-endian number that follows ``state_prefix`` in each key."""
 _MARK: Final = b"\xff" * STATE_KEY_BYTES
+
+
+class UncheckedRows(msgspec.Struct, frozen=True):
+    """The number of rows in a query's table that may hold an erased key, but could not be checked. It is stored as JSON."""
+
+    stream: str
+    namespace: str
+    rows: int
+
+
+def report_prefix(erasure_index: LogIndex) -> bytes:
+    """Return the KV key prefix of an erasure's ``UncheckedRows`` reports. The query's name completes the key."""
+    return namespace_prefix(UNCHECKED_ROWS) + erasure_index.to_bytes(8, "big")
+
+
+def unchecked_rows(state: StateMachine, erasure_index: LogIndex) -> list[UncheckedRows]:
+    """Return the reports that queries have stored for an erasure so far. Raises ``KvDamaged``."""
+    reports = []
+    after: bytes | None = b""
+    while after is not None:
+        page = state.kv.page(report_prefix(erasure_index), after, 100, 1 << 20)
+        reports += [msgspec.json.decode(entry.value, type=UncheckedRows) for entry in page.entries]
+        after = page.next_after
+    return reports
 
 
 def state_prefix(incarnation: int) -> bytes:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from ayder.client.following import Following
 from ayder.client.plans import Pause, Plan, W, call
+from ayder.client.queries import Incomplete
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session
 
@@ -57,16 +58,20 @@ class Erasure(Resource[W]):
             ``True`` if the erasure is complete, ``False`` if the timeout expired first.
 
         Raises:
+            Incomplete: The erasure will never be done, because it could not check some rows of a continuous query's table.
             Unavailable: A timeout was given and no node responded within it.
         """
         policy = self._session.policy
         deadline = math.inf if timeout is None else policy.now() + timeout
-        while not self.done and (left := deadline - policy.now()) > 0:
+        while not self.done and "incomplete" not in self.info and (left := deadline - policy.now()) > 0:
             yield Pause(min(POLL_INTERVAL_S, left))
             if timeout is None:
                 self.info = yield from Following(policy, None, follow=True).execute(progress_call(self.id))
             else:
                 self.info = yield from policy.execute(progress_call(self.id, max(left, POLL_INTERVAL_S)))
+        if "incomplete" in self.info:
+            message = f"erasure {self.id} is incomplete: {self.info['incomplete']}"
+            raise Incomplete(message, status=200, details=self.info)
         return self.done
 
 

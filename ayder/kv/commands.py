@@ -30,6 +30,7 @@ MAX_STORED_KEY_BYTES: Final = 511
 """LMDB's maximum key length."""
 FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
+UNCHECKED_ROWS: Final = "_unchecked"
 """Internal namespaces for continuous queries. Clients cannot use them: a client's namespace may not start with "_"."""
 
 _PUT: Final = struct.Struct("<qQH6x")

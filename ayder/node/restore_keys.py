@@ -21,7 +21,7 @@ import attrs
 
 from ayder.broker.state.checkpoint import StateImage
 from ayder.kv.backend import HASH_BYTES
-from ayder.kv.commands import FENCES, STREAM_STATE, fence_key, namespace_prefix
+from ayder.kv.commands import FENCES, STREAM_STATE, UNCHECKED_ROWS, fence_key, namespace_prefix
 from ayder.kv.copies import EMPTY, KvCopy, export_copy, lmdb_copy, newest_readable, replayed
 from ayder.kv.exports import KvExports
 from ayder.kv.items import encode_item
@@ -34,7 +34,7 @@ from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint, write_checkpoint
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS
 
-_RESET_NAMESPACES: Final = tuple(map(namespace_prefix, (FENCES, STREAM_STATE, "_retries")))
+_RESET_NAMESPACES: Final = tuple(map(namespace_prefix, (FENCES, STREAM_STATE, UNCHECKED_ROWS, "_retries")))
 _LOST_KEYS: Final = "lost: KV changes"
 
 

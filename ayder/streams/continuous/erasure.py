@@ -6,6 +6,9 @@ the log index of the last erasure processed (``broker/erasure_streams.py``).
 
 A group is deleted if one of its key fields equals an erased key. An event is deleted if its record key or a part of its join key
 does. Other groups lose only the values that equal the key, because the origin of the remaining values is not tracked.
+
+Before version 6 of the rules, a long table key with several fields is cut off. The fields that were cut are then taken from the
+row. If it lacks them, the row may belong to anyone, so it is kept and reported, and the erasure never counts as done.
 """
 
 from __future__ import annotations
@@ -23,11 +26,11 @@ import trio
 
 from ayder.broker.entry_size import encoded_size
 from ayder.broker.erasure_mask import ErasedRecords
-from ayder.broker.erasure_streams import STATE_KEY_BYTES, mark_key, pending_erasures, state_prefix
+from ayder.broker.erasure_streams import STATE_KEY_BYTES, UncheckedRows, mark_key, pending_erasures, report_prefix, state_prefix
 from ayder.broker.proposer import Proposer
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
-from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
+from ayder.kv.commands import ANY_VERSION, UNCHECKED_ROWS, encode_delete, encode_put, namespace_prefix
 from ayder.kv.state_machine import KvEntry, KvStateMachine
 from ayder.model.commands import KV_DELETE, KV_PUT, ErasingStep
 from ayder.model.erasure import Erasure, digest_of
@@ -36,8 +39,8 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.group_state import FIRST_SPILL, owners_of
 from ayder.streams.continuous.join import ContinuousJoin, keys_of_event
 from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
-from ayder.streams.continuous.steps import MAX_STEP_CHANGES, may_be_truncated
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, cuts_off_key_fields, is_grouped, key_paths, table_of
+from ayder.streams.continuous.steps import MAX_STEP_CHANGES, key_of, may_be_truncated, truncate_key
 from ayder.streams.expressions import MISSING, getter
 from ayder.streams.json_rows import stored_text_of, text_of
 from ayder.streams.rules import NEWEST, Rules
@@ -132,41 +135,58 @@ class StateEraser:
             return
         self._seq, self._metadata = stream.seq, stream.metadata
         if stream.metadata:  # otherwise the query has no state yet
-            topic_ids = {topic_id for erasure in erasures for topic_id in erasure.topic_ids}
-            await self._search(decode_spec(stream.spec), _ErasedKeys(erasures), topic_ids)
+            await self._search(decode_spec(stream.spec), erasures)
         self._commands.append(kv_command(mark_key(stream.incarnation), erasures[-1].index.to_bytes(8, "big")))
         await self._step()
 
-    async def _search(self, spec: StreamQuery | StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
+    async def _search(self, spec: StreamQuery | StreamJoin, erasures: Sequence[Erasure]) -> None:
+        erased = _ErasedKeys(erasures)
         if isinstance(spec, StreamJoin):
+            topic_ids = {topic_id for erasure in erasures for topic_id in erasure.topic_ids}
             await self._search_events(spec, erased, topic_ids)
         elif is_grouped(spec):
             await self._search_groups([measure.op for measure in spec.aggregate.measures], erased)
         table = table_of(spec)
         if table is not None:
-            await self._search_table(spec, namespace_prefix(table.namespace), erased)
+            unchecked = await self._search_table(spec, namespace_prefix(table.namespace), erased)
+            if unchecked:
+                await self._report(UncheckedRows(self.stream.name, table.namespace, unchecked), erasures)
 
-    async def _search_table(self, spec: StreamQuery | StreamJoin, prefix: bytes, erased: _ErasedKeys) -> None:
+    async def _search_table(self, spec: StreamQuery | StreamJoin, prefix: bytes, erased: _ErasedKeys) -> int:
+        """Delete the table rows of erased keys. Return the number of remaining rows that could not be checked."""
         paths = key_paths(spec)
-        has_truncated_fields = len(paths) > 1 and not spec.rules.shortens_key_fields_separately
-        unidentified = 0
+        has_cut_keys = cuts_off_key_fields(spec)
+        unchecked = 0
         for entries in state_pages(self.store, prefix):
             for entry in entries:
                 key = entry.key.removeprefix(prefix)
                 is_erased = _is_row_of(erased, key, entry.value, len(paths))
-                if not is_erased and has_truncated_fields and may_be_truncated(key):
-                    fields = _key_fields_in(entry.value, paths, spec.rules)
-                    is_erased = erased.matches_any(fields)
-                    unidentified += not is_erased and len(fields) < len(paths)
+                if not is_erased and has_cut_keys and may_be_truncated(key):
+                    fields = _fields_of_cut_key(key, entry.value, paths, spec.rules)
+                    is_erased = any(erased.matches(field.encode()) for field in fields if field)
+                    is_whole_key = truncate_key(key_of(fields).encode()) == key
+                    if not is_erased and not is_whole_key:
+                        unchecked += 1
                 if is_erased:
                     await self._add((KV_DELETE, encode_delete(entry.key, entry.version)))
             await trio.lowlevel.checkpoint()
+        return unchecked
 
-        if unidentified:
-            logger.warning(
-                "an erasure could not check table rows whose keys are shortened; delete the table and recreate the query",
-                extra={"stream": self.stream.name, "rows": unidentified},
-            )
+    async def _report(self, report: UncheckedRows, erasures: Sequence[Erasure]) -> None:
+        """Store a report for each of ``erasures``, and delete the reports of erasures that are no longer tracked."""
+        logger.warning(
+            "an erasure could not check table rows whose keys are shortened; delete the table and recreate the query",
+            extra={"stream": report.stream, "rows": report.rows},
+        )
+        oldest_tracked = report_prefix(self.state.erasures.known[0].index)
+        for entries in state_pages(self.store, namespace_prefix(UNCHECKED_ROWS)):
+            for entry in entries:
+                if entry.key < oldest_tracked:
+                    await self._add(kv_command(entry.key, None))
+            await trio.lowlevel.checkpoint()
+
+        for erasure in erasures:
+            await self._add(kv_command(report_prefix(erasure.index) + report.stream.encode(), msgspec.json.encode(report)))
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
         """Delete or rewrite the stored groups that hold an erased key. ``ops`` names the query's aggregate functions."""
@@ -247,7 +267,7 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
     if fields == 1:
         return erased.matches(key)
     if fields:
-        return any(erased.matches(_ESCAPED.sub(rb"\1", part)) for part in _PART.findall(key) if part)
+        return any(erased.matches(part) for part in _key_parts(key) if part)
     try:
         row = _decode_row(value)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
@@ -255,16 +275,29 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
     return erased.matches_any((*row.group.values(), *row.key_parts))
 
 
-def _key_fields_in(row: bytes, paths: Sequence[str], rules: Rules) -> list[Any]:
-    """Return the values of the key fields that a row has. A query that selects fields may have left them out."""
+def _key_parts(key: bytes) -> list[bytes]:
+    """Split a row's key into its fields. The last one is incomplete if the key was cut off."""
+    return [_ESCAPED.sub(rb"\1", part) for part in _PART.findall(key)[:-1]]  # the pattern also matches at the very end
+
+
+def _fields_of_cut_key(key: bytes, row: bytes, paths: Sequence[str], rules: Rules) -> list[str]:
+    """Recover the fields of a key that was cut off: those before the cut from the key, and the others from the row.
+
+    A field that the row lacks is empty, as in the key of a record that lacked it. The query may also have left the field out of
+    the row, so the caller must check the result against the key's digest.
+    """
+    fields = [part.decode(errors="replace") for part in _key_parts(key)[:-1]]
     try:
         record = JsonCodec(Decode()).decode(row)
     except Undecodable:
-        return []
+        record = None
     if not isinstance(record, dict):  # not written by a query
-        return []
-    values = [record.get(path, getter(path, rules)(record)) for path in paths]  # a selected field is named by its path
-    return [value for value in values if value is not MISSING]
+        record = {}
+
+    for path in paths[len(fields) :]:
+        value = record.get(path, getter(path, rules)(record))  # a selected field is named by its path
+        fields.append("" if value is MISSING else stored_text_of(value, rules))
+    return fields
 
 
 def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:

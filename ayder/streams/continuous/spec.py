@@ -105,6 +105,11 @@ def table_of(spec: StreamQuery | StreamJoin) -> IntoKv | None:
     return IntoKv(spec.into.kv) if isinstance(spec.into.kv, str) else spec.into.kv
 
 
+def cuts_off_key_fields(spec: StreamQuery | StreamJoin) -> bool:
+    """Return whether a long key in the query's table loses its last fields, which an erasure then cannot see in the key."""
+    return spec.into.kv is not None and len(key_paths(spec)) > 1 and not spec.rules.shortens_key_fields_separately
+
+
 def _into_violations(spec: StreamQuery | StreamJoin) -> list[Violation]:
     into, violations = spec.into, []
     if into.topic is None and into.kv is None:

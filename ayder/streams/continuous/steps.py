@@ -9,6 +9,7 @@ Invariant: between steps, an operator holds exactly the state that it has saved.
 from __future__ import annotations
 
 import hashlib
+import re
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
@@ -26,12 +27,13 @@ MAX_STEP_BYTES: Final = 1 << 20
 """Soft limit on the size of a step's rows. The step ends after the record that exceeds it."""
 MAX_RECORD_KEY_BYTES: Final = 1000
 """Maximum size of a record key that a query builds for the output topic."""
-_MAX_KEY_BYTES: Final = 380
+MAX_TABLE_KEY_BYTES: Final = 380
 _WHOLE_TABLE: Final = b"all"
 """Table key of the single row of a query without key fields."""
 _EMPTY_TEXT: Final = b'""'
 """Table key of a row whose key field is an empty string."""
 _DIGEST_BYTES: Final = 16
+_DIGEST_SUFFIX: Final = re.compile(rb"~[0-9a-f]{32}\Z")
 _MAX_TIMESTAMP_MS: Final = (1 << 53) - 1
 
 
@@ -237,7 +239,7 @@ def table_key_of_fields(fields: Sequence[str]) -> bytes:
     Unlike in a key that is cut off, an erasure can then recognise every field.
     """
     parts = list(fields)
-    while len(key := key_of(parts).encode()) > _MAX_KEY_BYTES:
+    while len(key := key_of(parts).encode()) > MAX_TABLE_KEY_BYTES:
         longest = max(parts, key=lambda part: len(key_of([part, ""]).encode()))  # with its escapes
         parts[parts.index(longest)] = field_digest(longest.encode()).decode()
     return key
@@ -249,10 +251,10 @@ def field_digest(field: bytes) -> bytes:
 
 
 def may_be_truncated(table_key: bytes) -> bool:
-    return len(table_key) == _MAX_KEY_BYTES
+    return len(table_key) == MAX_TABLE_KEY_BYTES and _DIGEST_SUFFIX.search(table_key) is not None
 
 
-def truncate_key(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:
+def truncate_key(key: bytes, limit: int = MAX_TABLE_KEY_BYTES) -> bytes:
     """Return a key of at most ``limit`` bytes. A longer key is cut and ends in ``~`` and a digest. An empty one is ``all``."""
     if len(key) <= limit:
         return key or _WHOLE_TABLE

@@ -14,9 +14,9 @@ import time
 from base64 import b64encode
 from typing import Any, Final
 
-from ayder.cli.exit_codes import UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.parsing.keys import split_key
-from ayder.cli.remote.listing import report_result
+from ayder.cli.remote.listing import print_json, report_result, report_warnings
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options
@@ -39,9 +39,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> None:
     node = Node(options)
     response = node.json(_request(options))
-    while options.wait and not response["done"]:
+    report_warnings(response)
+    while options.wait and not response["done"] and "incomplete" not in response:
         time.sleep(_POLL_S)
         response = node.get("broker", "erase", response["id"])
+    if "incomplete" in response:
+        if options.output == "json":
+            print_json([response])
+        raise CommandExit(REFUSED, f"erasure {response['id']} is incomplete: {response['incomplete']}")
     report_result(options, response, _summary(response))
 
 
