@@ -9,7 +9,8 @@ A node may have many thousands of partitions with a limit, so all of them are ex
 policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between
 examine only those. A write that takes a partition over its size limit has that partition checked at once.
 
-In a topic with ``keep_unfinished``, the time limit stops at the first record that some queue has not finished.
+In a topic with ``keep_unfinished``, the time limit stops at the first record that some queue has not finished. A table of
+each key's latest record counts as a queue.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from ayder.broker.size_limits import SizeLimits
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import merge_retention
+from ayder.broker.table_positions import table_positions
 from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.commands import Retention, TrimPartition, TrimPartitions
@@ -172,7 +174,7 @@ class RetentionEnforcer:
                 await self._proposer.execute(TrimPartitions(current))
 
     def _is_current(self, excess: _Excess) -> bool:
-        """Return whether a plan still holds. A new or reset queue, or a new policy, may since have claimed its records."""
+        """Return whether a plan still holds. A new table or policy, or a new or reset queue, may claim its records."""
         partition = self._state.catalogue.partition(excess.uid)
         return partition is None or self._keep_from(partition) >= excess.keep_from
 
@@ -181,7 +183,8 @@ class RetentionEnforcer:
         topic = self._state.catalogue.by_id.get(topic_of(partition.uid))
         if topic is None or not topic.keep_unfinished:
             return partition.next_offset
-        floors = (queue.in_flight[partition.uid].floor for queue in consuming_queues(self._state.queues, topic))
+        floors = [queue.in_flight[partition.uid].floor for queue in consuming_queues(self._state.queues, topic)]
+        floors += table_positions(self._state.streams, topic, partition)
         return min(floors, default=partition.log_start_offset)
 
     async def _find_near_limit(self) -> None:

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from ayder.client.plans import Reply
@@ -31,15 +31,25 @@ class Entry(JsonValue):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A change to a key, as reported by ``Keys.watch``."""
+    """A change to a key, as reported by ``Keys.watch`` and ``Keys.follow``."""
 
     revision: int
     """The position of this change. Pass it as ``watch(since=...)`` to resume without missing any change."""
     type: str
-    """``put``, ``delete`` or ``expire``."""
+    """``put``, ``delete`` or ``expire``. ``Keys.follow`` adds ``reset`` and ``listed``, which have an empty key."""
     key: str
     entry: Entry | None
     """The entry that a put stored; otherwise ``None``."""
+
+
+class Listing(NamedTuple):
+    """A page of entries."""
+
+    entries: list[Entry]
+    next_after: bytes | None
+    """The key after which the next page starts, or ``None`` on the last page."""
+    revision: int
+    """The store's revision when the page was read."""
 
 
 def key_path(path: str, key: str) -> str:
@@ -69,14 +79,14 @@ def get_call(path: str, key: str) -> Call[Entry | None]:
     """Return the request that reads a key. It uses the list endpoint, because only that reports the expiry time."""
 
     def entry_of(reply: Reply) -> Entry | None:
-        entries, _ = _listed(reply)
+        entries = _listed(reply).entries
         return entries[0] if entries and entries[0].key == key else None
 
     return Call("GET", path, entry_of, {"prefix": _bytes(key), "limit": 1, "values": 1}, changes=False)
 
 
-def list_call(path: str, prefix: str, after: bytes) -> Call[tuple[list[Entry], bytes | None]]:
-    """Return the request that lists keys. Its result is a page and the next ``after``, which is ``None`` on the last page."""
+def list_call(path: str, prefix: str, after: bytes) -> Call[Listing]:
+    """Return the request that lists a page of the keys after ``after``."""
     position = {"after_b64": base64.b64encode(after).decode()} if after else {}
     parameters = {"prefix": _bytes(prefix) or None, "limit": PAGE, "values": 1, **position}
     return Call("GET", path, _listed, parameters, changes=False)
@@ -88,9 +98,9 @@ def watch_call(path: str, since: int | None, wait_s: float, prefix: str = "") ->
     return Call("GET", path, _changed, parameters, changes=False, wait_s=wait_s)
 
 
-def _listed(reply: Reply) -> tuple[list[Entry], bytes | None]:
+def _listed(reply: Reply) -> Listing:
     fields = json_of(reply)
-    return [_entry(item) for item in fields["items"]], _name(fields, "next_after")
+    return Listing([_entry(item) for item in fields["items"]], _name(fields, "next_after"), fields["revision"])
 
 
 def _entry(fields: Mapping[str, Any]) -> Entry:

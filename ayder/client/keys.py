@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
 from ayder.client.entries import Change, Entry, delete_call, get_call, list_call, put_call, watch_call
+from ayder.client.errors import NotFound
 from ayder.client.following import Following
 from ayder.client.locks import Lock
 from ayder.client.plans import Blocks, Follower, Pages, Plan, W, call, pages
-from ayder.client.records import Data
-from ayder.client.retry_policy import RetryPolicy
+from ayder.client.records import Data, as_bytes
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import Resource, Session, path_segment
+
+logger = logging.getLogger("ayder.client")
 
 
 class Keys(Resource[W]):
@@ -100,6 +104,43 @@ class Keys(Resource[W]):
         """
         return _Changes(Following(self._session.policy, idle_timeout, follow=True), self._path, prefix, since)
 
+    @pages
+    def follow(self, prefix: str = "", *, idle_timeout: float | None = None) -> Pages[Change]:
+        """Iterate over the changes that build a copy of the namespace and keep it up to date.
+
+        A ``reset`` change comes first, and means that the copy must be emptied. Next come a ``put`` for each key, ``listed``,
+        and then the changes of ``watch``. It starts again with ``reset`` if changes are no longer retained, as after an erasure.
+
+        Args:
+            prefix: Copy only keys that start with this prefix.
+            idle_timeout: End the iteration after this many seconds without a change. Default: never.
+        """
+        return _Copy(Following(self._session.policy, idle_timeout, follow=True), self._path, prefix)
+
+    @call
+    def keep_latest(self, topic: str, *, name: str | None = None) -> Plan[bool]:
+        """Make this namespace a table of the latest record of each key in ``topic``. A tombstone deletes its key.
+
+        The cluster keeps the table up to date with a continuous query. Repeating the call changes nothing, so a service can make
+        it at every start. The response's warnings are logged.
+
+        Args:
+            topic: The topic, which must exist.
+            name: The name of the continuous query. Default: that of the namespace.
+
+        Returns:
+            Whether the query was created by this call.
+
+        Raises:
+            Conflict: A different continuous query has that name.
+        """
+        definition = {"source": {"topic": topic}, "into": {"kv": self.namespace, "by_record_key": True}}
+        path = f"/streams/{path_segment(name or self.namespace)}"
+        response = yield from self._session.policy.execute(Call("PUT", path, json_of, body=as_bytes(definition)))
+        for warning in response.get("warnings", ()):
+            logger.warning("%s", warning)
+        return bool(response["created"])
+
     def lock(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> Lock[W]:
         """Return a distributed lock, which a ``with`` block acquires, renews and releases.
 
@@ -147,8 +188,9 @@ class _Items:
     def next_page(self) -> Plan[Sequence[Entry] | None]:
         if self._after is None:
             return None
-        page, self._after = yield from self._policy.execute(list_call(self._path, self._prefix, self._after))
-        return page
+        listing = yield from self._policy.execute(list_call(self._path, self._prefix, self._after))
+        self._after = listing.next_after
+        return listing.entries
 
 
 class _Changes(Follower):
@@ -169,3 +211,46 @@ class _Changes(Follower):
         if page:
             following.received()
         return None if following.is_over else page
+
+
+class _Copy(Follower):
+    """Lists a namespace and then watches it, and starts again if the watch has missed changes.
+
+    The watch starts at the revision of the listing's first page, so it repairs whatever changed while the pages were read.
+    """
+
+    follows = True
+
+    def __init__(self, following: Following, path: str, prefix: str) -> None:
+        self._following = following
+        self._path = path
+        self._prefix = prefix
+        self._after = b""
+        self._revision = 0
+        self._changes: _Changes | None = None
+        """The watch, or ``None`` while listing."""
+
+    def next_page(self) -> Plan[Sequence[Change] | None]:
+        if self._changes is not None:
+            try:
+                return (yield from self._changes.next_page())
+            except NotFound as error:
+                if error.code != "revision_compacted":
+                    raise
+                self._changes = None
+        return (yield from self._next_entries())
+
+    def _next_entries(self) -> Plan[Sequence[Change]]:
+        listing = yield from self._following.execute(list_call(self._path, self._prefix, self._after))
+        self._following.received()
+        page = []
+        if not self._after:
+            self._revision = listing.revision
+            page.append(Change(self._revision, "reset", "", None))
+        page += [Change(self._revision, "put", entry.key, entry) for entry in listing.entries]
+
+        self._after = listing.next_after or b""
+        if listing.next_after is None:
+            page.append(Change(self._revision, "listed", "", None))
+            self._changes = _Changes(self._following, self._path, self._prefix, self._revision)
+        return page

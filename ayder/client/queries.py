@@ -22,6 +22,8 @@ logger = logging.getLogger("ayder.client")
 class Incomplete(AyderError):
     """A query or join did not cover its whole topics, because a limit stopped it or because retention deleted unread records.
 
+    ``Erasure.wait`` also raises it, if the erasure can never be done.
+
     ``details`` is the partial response.
     """
 

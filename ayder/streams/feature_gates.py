@@ -60,6 +60,7 @@ def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
 def features_of_level_5(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.5.0 rejects, possibly repeated."""
     yield from _rules_needing(LEVEL_5, definition)
+    yield from definition.get("into", {}).keys() & {"by_record_key"}
     for name in ("source", "left", "right"):
         if "follow" in definition.get(name, {}).get("decode", ()):
             yield "follow"

@@ -10,22 +10,27 @@ from ayder.broker.state.partition import Partition
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.origin import Origin, origins_of_copies
 from ayder.model.redriven import redriven_indexes
-from ayder.model.runs import HEADERS
-from ayder.streams.machine import ERASED
+from ayder.model.runs import HEADERS, decode_headers
+from ayder.streams.machine import ERASED, TOMBSTONE
 from ayder.streams.merge import ColumnPage, Cursor, Merge
 
 _FEW_PARTITIONS: Final = 16
 """With at most this many partitions, a merge reads from all at the start. That is cheaper than finding out which come first."""
+_TOMBSTONE_HEADER: Final = "ayder-tombstone"
+_ENCODED_TOMBSTONE_HEADER: Final = _TOMBSTONE_HEADER.encode()
 
 
 class PartitionReader:
     """A ``RecordSource`` that reads one partition up to an end offset, from memory if possible."""
 
-    def __init__(self, fetcher: Fetcher, partition: Partition, end_offset: int, *, with_keys: bool = False) -> None:
+    def __init__(
+        self, fetcher: Fetcher, partition: Partition, end_offset: int, *, with_keys: bool = False, with_tombstones: bool = False
+    ) -> None:
         self.fetcher = fetcher
         self.partition = partition
         self._end_offset = end_offset
         self._with_keys = with_keys
+        self._with_tombstones = with_tombstones
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> ColumnPage:
         """Read records starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
@@ -37,7 +42,7 @@ class PartitionReader:
             page = fetcher.from_memory(partition, offset, min(limit, cached.end_offset - offset), max_bytes)
         if page is None:
             page = await fetcher.fetch(partition, offset, limit, max_bytes)
-        return chunk_of(page, self._end_offset, with_keys=self._with_keys)
+        return chunk_of(page, self._end_offset, with_keys=self._with_keys, with_tombstones=self._with_tombstones)
 
 
 async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
@@ -53,11 +58,11 @@ async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
     return Merge(cursors, scale=scale, not_before=await readers[0].fetcher.earliest_log_times(places))
 
 
-def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> ColumnPage:
+def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False, with_tombstones: bool = False) -> ColumnPage:
     """Convert the records of a page below ``end_offset`` to parallel lists of values, times and keys.
 
     An erased record gets the value ``ERASED``, which queries skip. So does a record that was moved back from a dead-letter
-    topic, because queries already count the original.
+    topic, because queries already count the original. With ``with_tombstones``, a tombstone gets the value ``TOMBSTONE``.
     """
     values: list[bytes] = []
     times: list[int] = []
@@ -70,8 +75,12 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> ColumnP
             break
         run_values = cached.run.values(first, last)
         if cached.run.flags & HEADERS:
-            pairs = zip(run_values, cached.run.headers(first, last), strict=True)
+            run_headers = cached.run.headers(first, last)
+            pairs = zip(run_values, run_headers, strict=True)
             run_values = [ERASED if headers == ERASED_HEADERS and not value else value for value, headers in pairs]
+            if with_tombstones:
+                pairs = zip(run_values, run_headers, strict=True)
+                run_values = [TOMBSTONE if _is_tombstone(headers) else value for value, headers in pairs]
             for index in redriven_indexes(cached.run, first, last):
                 run_values[index - first] = ERASED
         values += run_values
@@ -84,3 +93,10 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> ColumnP
     return ColumnPage(
         page.start_offset, values, times, arrivals, page.next_offset, keys=keys, origins=origins if any(origins) else ()
     )
+
+
+def _is_tombstone(headers: bytes) -> bool:
+    """Return whether a record's encoded headers include the tombstone header, in any case and with any value."""
+    if _ENCODED_TOMBSTONE_HEADER not in headers.lower():
+        return False
+    return any(name.lower() == _TOMBSTONE_HEADER for name, _ in decode_headers(headers))

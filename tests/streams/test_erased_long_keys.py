@@ -12,8 +12,8 @@ from ayder.kv.commands import namespace_prefix
 from ayder.streams.continuous.steps import table_key_of_fields
 from tests.streams.erased_keys import frequent_polling  # noqa: F401  (a fixture)
 from tests.streams.stream_requests import put, until_read
-from tests.support.in_process import running
 from tests.support.lives import living
+from tests.support.soak import in_soak
 from tests.support.waiting import until
 
 LONG = "https://shop.example/" + "b" * 1000
@@ -59,6 +59,10 @@ LAYOUTS = [["id"]] + [
     for count, other in product((2, 3, 16), ("short", "page"))
     for position in sorted({0, count // 2, count - 1})
 ]
+SELECTIONS = {"record": None, "every field": ["id", "short", "page", "email"], "id": ["id", "email"], "no key field": ["email"]}
+"""What the query stores in its rows."""
+CELLS = list(product(range(1, 7), SELECTIONS))
+SAMPLE = [(1, "record"), (3, "id"), (5, "no key field"), (6, "no key field")]
 
 
 async def erase_and_wait(client, keys):
@@ -80,15 +84,17 @@ async def produce_users(client, lengths):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rules", [1, 2, 3, 4, 5, 6])
-@pytest.mark.parametrize("selected", [None, ["id", "short", "page", "email"], ["id", "email"], ["email"]], ids=str)
-async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selected, tmp_path):
+@pytest.mark.parametrize(("rules", "selection"), [cell if cell in SAMPLE else in_soak(*cell) for cell in CELLS])
+async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selection, tmp_path):
+    selected = SELECTIONS[selection]
     async with living(tmp_path) as client:
         keys = await produce_users(client, KEY_LENGTHS)
         tables = {f"q{number}": layout for number, layout in enumerate(LAYOUTS)}
         for name, layout in tables.items():
             into = {"kv": name, "partition_by": layout}
-            await put(client, name, {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules})
+            await put(
+                client, name, {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
+            )
         for name in tables:
             await until_read(client, name)
             assert len(emails(client, name)) == 2 * len(keys)
@@ -103,7 +109,8 @@ async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selec
             is_reported = f"table {name!r}" in status.get("incomplete", "")
             assert emails(client, name).count("bob@") == len(keys), layout
             assert "ann@" not in emails(client, name) or is_reported, layout
-            assert is_reported == (name in may_be_unchecked), layout  # every such table has a cut key
+            only_id_is_cut = layout[-1] == "id" and "page" not in layout
+            assert is_reported == (name in may_be_unchecked and not (only_id_is_cut and "id" in selected)), layout
             if selected is None or "id" in selected:
                 assert "ann@" not in emails(client, name), layout
         assert status["done"] == (not may_be_unchecked)
@@ -141,8 +148,8 @@ async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advi
         assert emails(client) == ["bob@"]
 
 
-async def test_a_query_that_is_deleted_just_after_an_erasure_first_removes_the_row():
-    async with running() as client:
+async def test_a_query_that_is_deleted_just_after_an_erasure_first_removes_the_row(tmp_path):
+    async with living(tmp_path) as client:
         keys = await produce_users(client, [3])
         await put(client, "q", {"source": {"topic": "t"}, "into": {"kv": "users", "partition_by": "id"}})
         await until_read(client, "q")

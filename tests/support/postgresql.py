@@ -30,11 +30,12 @@ def programs() -> Path | None:
 class PostgreSQL:
     """A server that can be started repeatedly on the data in ``directory``."""
 
-    def __init__(self, programs: Path, directory: Path) -> None:
+    def __init__(self, programs: Path, directory: Path, **settings: str) -> None:
         self.environment = {"PGHOST": str(directory), "PGPORT": "5432", "PGUSER": "example", "PGDATABASE": "postgres"}
         """The variables with which a client reaches the server."""
         self._programs = programs
         self._directory = directory
+        self._settings = [f"--{name}={value}" for name, value in settings.items()]
         self._options = {"cwd": directory, "env": os.environ | self.environment}
         self._process: subprocess.Popen[bytes] | None = None
         if os.geteuid() == 0:  # initdb refuses to run as root
@@ -53,7 +54,7 @@ class PostgreSQL:
         command = [self._programs / "postgres", "-D", "data", "-k", self._directory, "-c", "listen_addresses=", "-c", "fsync=off"]
         log = self._directory / "log"
         with log.open("ab") as output:
-            self._process = subprocess.Popen(command, stdout=output, stderr=output, **self._options)
+            self._process = subprocess.Popen(command + self._settings, stdout=output, stderr=output, **self._options)
 
         def is_ready() -> bool:
             assert self._process.poll() is None, log.read_text()
@@ -68,10 +69,10 @@ class PostgreSQL:
 
 
 @contextlib.contextmanager
-def postgresql(programs: Path) -> Iterator[PostgreSQL]:
+def postgresql(programs: Path, **settings: str) -> Iterator[PostgreSQL]:
     """Run a server in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="pg-", dir="/tmp") as name:  # a socket path is limited to 107 bytes
-        server = PostgreSQL(programs, Path(name))
+        server = PostgreSQL(programs, Path(name), **settings)
         try:
             server.start()
             yield server

@@ -2,7 +2,7 @@
 
 import { call, get, poll } from "./api.js";
 import { count, dateTime, h, plural, show } from "./dom.js";
-import { action, askToConfirm, notify, properties, Table } from "./parts.js";
+import { action, askToConfirm, field, form, notify, properties, Table } from "./parts.js";
 import { valueView } from "./values.js";
 
 export const streamsView = (route) => (route.path.length ? streamView(route) : listView(route));
@@ -24,9 +24,27 @@ async function listView({ page, signal }) {
   );
   page.append(
     h("div.title", {}, h("h1", {}, "Continuous queries"), h("a.button", { href: "#/query" }, "New query")),
+    newTable(),
     table.element,
   );
   await poll(2000, signal, async () => table.update((await get(["streams"], { signal })).streams));
+}
+
+/** Create the form that starts a table of each key's latest record. The query is named after its namespace. */
+function newTable() {
+  const topic = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
+  const namespace = h("input", { autocomplete: "off", spellcheck: "false" });
+  const fields = h("div.fields", {}, field("Topic", topic), field("KV namespace", namespace, "By default, the topic's name"));
+  const hint = h("p.quiet", {}, "The table holds the latest value of each record key. A tombstone deletes its key.");
+  const sheet = form([hint, fields], "Create", async () => {
+    const name = namespace.value || topic.value;
+    const body = { source: { topic: topic.value }, into: { kv: name, by_record_key: true } };
+    const response = await call("PUT", ["streams", name], { body });
+    for (const warning of response.warnings ?? []) notify(warning);
+    notify(response.created ? `${name} was started.` : `${name} already exists.`);
+    location.hash = `#/streams/${encodeURIComponent(name)}`;
+  });
+  return h("details.sheet", {}, h("summary.button", {}, "New table"), sheet);
 }
 
 async function streamView({ page, path: [name], signal }) {
@@ -85,9 +103,11 @@ async function streamView({ page, path: [name], signal }) {
 function progress(info) {
   const into = info.definition.into ?? {};
   const table = typeof into.kv === "string" ? into.kv : into.kv?.namespace;
+  const dropped = into.by_record_key ? { without_key: "Key missing or too long" } : DROPPED;
   return [
     properties([
       ["State", badge(info.state)],
+      into.by_record_key && ["Keeps", "The latest record of each key"],
       ["Lag", plural(info.lag, "record")],
       ["Records in", plural(info.records_in, "record")],
       ["Rows out", plural(info.rows_out, "row")],
@@ -95,7 +115,7 @@ function progress(info) {
       table && ["Output KV namespace", h("a", { href: `#/keys/${encodeURIComponent(table)}` }, table)],
       info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms, { exact: true })],
       info.stepped_at_ms > 0 && ["Last step", dateTime(info.stepped_at_ms)],
-      ...Object.entries(DROPPED)
+      ...Object.entries(dropped)
         .filter(([kind]) => info[kind])
         .map(([kind, name]) => [name, count(info[kind])]),
     ]),

@@ -155,12 +155,13 @@ class StateEraser:
     async def _search_table(self, spec: StreamQuery | StreamJoin, prefix: bytes, erased: _ErasedKeys) -> int:
         """Delete the table rows of erased keys. Return the number of remaining rows that could not be checked."""
         paths = key_paths(spec)
+        field_count = 1 if spec.into.by_record_key else len(paths)
         has_cut_keys = cuts_off_key_fields(spec)
         unchecked = 0
         for entries in state_pages(self.store, prefix):
             for entry in entries:
                 key = entry.key.removeprefix(prefix)
-                is_erased = _is_row_of(erased, key, entry.value, len(paths))
+                is_erased = _is_row_of(erased, key, entry.value, field_count)
                 if not is_erased and has_cut_keys and may_be_truncated(key):
                     fields = _fields_of_cut_key(key, entry.value, paths, spec.rules)
                     is_erased = any(erased.matches(field.encode()) for field in fields if field)

@@ -106,6 +106,7 @@ class ContinuousJoin:
     """The operator of a continuous join. It holds the buffered records and the changes that have not been committed yet."""
 
     takes_keys = True
+    takes_tombstones = False
 
     def __init__(self, spec: StreamJoin, left: Codec, right: Codec, limits: StateLimits | None = None) -> None:
         self.stopped_by: str | None = None

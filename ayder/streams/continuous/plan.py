@@ -19,6 +19,7 @@ from ayder.model.records import whole_topic
 from ayder.schemas.decoding import INT64_MAX, Codec
 from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.continuous.join import ContinuousJoin
+from ayder.streams.continuous.latest import LatestRecords
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of
 from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
@@ -49,6 +50,8 @@ async def build_machine(
     spec: StreamQuery | StreamJoin, schemas: SchemaRegistry, limits: StateLimits | None = None, accepted_id: int = INT64_MAX
 ) -> ContinuousMachine:
     """Build a query's executor with empty state. It may stop for schemas above ``accepted_id``. May raise ``SpecRefused``."""
+    if spec.into.by_record_key:
+        return LatestRecords(spec.rules)
     options = read_options(spec, spec.rules)
 
     async def codec(source: Source, name: str) -> Codec:

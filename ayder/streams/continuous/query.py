@@ -80,6 +80,7 @@ class ContinuousQuery(QueryTally):
         self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
         self._is_grouped = spec.is_grouped
         self.takes_keys = spec.rules.keeps_record_keys and not self._is_grouped and not self._key_getters
+        self.takes_tombstones = False
         self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=spilling_accumulator_factory)
         self._grouping.on_no_number = self._count_non_numeric
         self._limits = limits or StateLimits()

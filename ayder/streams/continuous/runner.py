@@ -126,7 +126,9 @@ async def read_round(
     cursors = []
     for input_ in inputs:
         end = input_.partition.next_offset
-        reader = PartitionReader(fetcher, input_.partition, end, with_keys=machine.takes_keys)
+        reader = PartitionReader(
+            fetcher, input_.partition, end, with_keys=machine.takes_keys, with_tombstones=machine.takes_tombstones
+        )
         end = max(end, input_.next_offset)
         # If retention deletes unread records meanwhile, the cursor stops there, and the next round reports the loss.
         cursors.append(Cursor(input_.source, input_.number, reader, input_.next_offset, end, budget, stops_at_gap=True))

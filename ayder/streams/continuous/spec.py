@@ -13,13 +13,16 @@ from ayder.schemas.decoding import Name
 from ayder.schemas.errors import Violation
 from ayder.streams.rules import NEWEST, Rules, RulesVersion
 from ayder.streams.spec import (
+    DEFAULT_DECODE,
     MAX_DURATION_MS,
     MAX_PAGE_MS,
+    Aggregate,
     JoinRequest,
     Path,
     QueryRequest,
     Source,
     TopicName,
+    Transform,
     join_violations,
     query_violations,
     raise_violations,
@@ -38,11 +41,15 @@ class IntoKv(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Into(Struct, frozen=True, forbid_unknown_fields=True):
-    """The destination of the rows: a topic, a table in the KV store, or both."""
+    """The destination of the rows: a topic, a table in the KV store, or both.
+
+    With ``by_record_key``, the table holds the latest value of each record key, and a tombstone deletes its key.
+    """
 
     topic: TopicName | None = None
     partition_by: Path | Annotated[list[Path], Meta(min_length=1, max_length=16)] | None = None
     kv: Name | IntoKv | None = None
+    by_record_key: bool = False
 
 
 class StreamQuery(QueryRequest, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -112,17 +119,45 @@ def cuts_off_key_fields(spec: StreamQuery | StreamJoin) -> bool:
 
 def _into_violations(spec: StreamQuery | StreamJoin) -> list[Violation]:
     into, violations = spec.into, []
+    if into.by_record_key:
+        return _by_record_key_violations(spec)
     if into.topic is None and into.kv is None:
         violations.append(Violation("into", "must specify a topic, a KV namespace (kv), or both", missing=True))
     rows_have_key = is_grouped(spec) or isinstance(spec, StreamJoin)
     if into.partition_by is not None and rows_have_key:
         violations.append(Violation("into.partition_by", "cannot be used with groups or joins, whose rows already have a key"))
     if into.kv is not None and into.partition_by is None and not rows_have_key:
-        violations.append(Violation("into.partition_by", "is required with into.kv, to determine each row's key", missing=True))
+        violations.append(
+            Violation(
+                "into.partition_by",
+                "is required with into.kv, to determine each row's key; or set into.by_record_key",
+                missing=True,
+            )
+        )
     names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
     for name, source in zip(names, sources_of(spec), strict=True):
         if source.topic == into.topic:
             violations.append(
                 Violation("into.topic", f"must differ from {name}.topic, or the query would read its own output forever")
             )
+    return violations
+
+
+def _by_record_key_violations(spec: StreamQuery | StreamJoin) -> list[Violation]:
+    """Reject everything that would select or change records. A filter, for example, would leave outdated rows in the table."""
+    if isinstance(spec, StreamJoin):
+        return [Violation("into.by_record_key", "cannot be used with a join")]
+    is_used = {
+        "filter": bool(spec.conditions),
+        "transform": spec.transform != Transform(),
+        "window": spec.window is not None,
+        "aggregate": spec.aggregate != Aggregate(),
+        "source.decode": spec.source.decode is not DEFAULT_DECODE,
+        "into.partition_by": spec.into.partition_by is not None,
+        "into.topic": spec.into.topic is not None,
+    }
+    message = "cannot be used with into.by_record_key, which stores every record's value unchanged under its key"
+    violations = [Violation(path, message) for path, used in is_used.items() if used]
+    if spec.into.kv is None:
+        violations.append(Violation("into.kv", "is required with into.by_record_key", missing=True))
     return violations

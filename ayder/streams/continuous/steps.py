@@ -170,6 +170,8 @@ class ContinuousMachine(Protocol):
     """Maximum number of rows, and of state changes, in a step. The runner lowers it if a step does not fit in a log entry."""
     takes_keys: bool
     """Whether batches must include record keys."""
+    takes_tombstones: bool
+    """Whether a tombstone must have the value ``TOMBSTONE``, instead of looking like any other record."""
     merges_by_timestamp: bool
     """Whether the input partitions must be merged by timestamp, so that the output stays in time order."""
     late: int

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from ayder.broker.state.topics import TopicCatalogue
 from ayder.streams.continuous.join import ContinuousJoin
+from ayder.streams.continuous.latest import LatestRecords
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
-from ayder.streams.continuous.steps import ContinuousMachine
+from ayder.streams.continuous.steps import MAX_TABLE_KEY_BYTES, ContinuousMachine
 from ayder.streams.query_warnings import input_warnings, join_warnings
 
 _MAX_PARTITIONS: Final = 20
@@ -15,6 +17,8 @@ _MAX_PARTITIONS: Final = 20
 
 def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> list[str]:
     """Return the warnings about the records that a continuous query has read since it was last loaded on this node."""
+    if isinstance(run, LatestRecords):
+        return _key_warnings(run)
     if isinstance(spec, StreamQuery):
         assert isinstance(run, ContinuousQuery)
         warnings = list(input_warnings(spec, run, has_all_rows=True))
@@ -24,6 +28,31 @@ def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> l
     if run.late:
         warnings.append(f"window.allowed_lateness_ms: {run.late} late records were dropped; raise it to include such records")
     return warnings
+
+
+def _key_warnings(run: LatestRecords) -> list[str]:
+    if not run.without_key.count:
+        return []
+    first = run.without_key.examples[0]
+    warning = (
+        f"into.by_record_key: {run.without_key.count:,} records were skipped, because a row needs a key of 1 to "
+        f"{MAX_TABLE_KEY_BYTES} bytes; the first has {first['reason']} (partition {first['partition']}, offset {first['offset']})"
+    )
+    return [warning]
+
+
+def retention_warnings(spec: StreamQuery | StreamJoin, catalogue: TopicCatalogue) -> list[str]:
+    """Return a warning if a topic's time limit can delete records before a table of each key's latest record reads them."""
+    topic = catalogue.by_name.get(sources_of(spec)[0].topic)
+    if not spec.into.by_record_key or topic is None:
+        return []
+    if not any(catalogue.job_ttl_ms(topic, number) for number in range(len(topic.partitions))):
+        return []
+    warning = (
+        f"topic {topic.name!r} has a time limit, which can delete records before the table has them, for example while the query "
+        "is paused; set keep_unfinished on the topic"
+    )
+    return [warning]
 
 
 def silent_partitions(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> str:

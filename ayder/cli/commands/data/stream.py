@@ -1,4 +1,9 @@
-"""``ayder stream``: manage continuous queries, defined by a one-line query or a JSON file."""
+"""``ayder stream``: manage continuous queries, defined by a one-line query or a JSON file.
+
+Examples:
+  ayder stream put totals 'orders group by customer select sum(amount)' --table totals
+  ayder stream put customers customers --by-record-key      keep each key's latest record in the KV namespace customers
+"""
 
 from __future__ import annotations
 
@@ -57,12 +62,18 @@ def _put(options: Options) -> None:
 
 
 def _try(options: Options) -> None:
-    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
+    definition = _definition(options)
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), definition, {"dry_run": 1}))
+    is_by_record_key = definition["into"].get("by_record_key", False)
     rows = response["rows"] or response.get("table", [])
-    print_json([response] if options.output == "json" else [row["value"] for row in rows])
+    if options.output == "json":
+        print_json([response])
+    else:
+        print_json(rows if is_by_record_key else [row["value"] for row in rows])
     report_warnings(response)
     if not rows:
-        say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
+        hint = "" if is_by_record_key else "; a window emits its rows only when it closes"
+        say(f"{records_text(response['records_in'])} read, but no rows produced{hint}")
     if response["truncated"]:
         say("the result is incomplete: a dry run reads up to 10,000 records and shows up to 1,000 rows")
 
@@ -70,6 +81,8 @@ def _try(options: Options) -> None:
 def _definition(options: Options) -> Any:
     """Return the query's definition for the API. By default, a one-line query writes to a topic with the query's name."""
     text = " ".join(options.query)
+    if options.by_record_key:
+        return _table_definition(options, text)
     is_file = os.path.exists(text) or " " not in text.strip()  # a query has several words
     if is_file:
         if options.into or options.table:
@@ -88,6 +101,15 @@ def _definition(options: Options) -> Any:
         body["idle_ms"] = options.idle
     into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
     return {**body, "into": {name: value for name, value in into.items() if value}}
+
+
+def _table_definition(options: Options, topic: str) -> Any:
+    """Return the definition of a table of each key's latest record. By default, its namespace has the query's name."""
+    if " " in topic:
+        raise UsageError("--by-record-key stores every record unchanged, so give only a topic's name instead of a query")
+    if options.into or options.idle is not None:
+        raise UsageError("--into and --idle do not apply to --by-record-key; name the table with --table")
+    return {"source": {"topic": topic}, "into": {"kv": options.table or options.name, "by_record_key": True}}
 
 
 def _control(summary: str, method: str, *names: str) -> Action:
@@ -121,7 +143,12 @@ _IDLE = argument(
     type=value_of(duration_ms),
     help="stop waiting for a partition that gets no records for this long (default: 10s; 0: never)",
 )
-_DEFINITION = [_NAME, _QUERY, _INTO, _TABLE, _IDLE]
+_BY_RECORD_KEY = argument(
+    "--by-record-key",
+    action="store_true",
+    help="keep each key's latest record in a table (default: the query's name); QUERY is then the name of a topic",
+)
+_DEFINITION = [_NAME, _QUERY, _INTO, _TABLE, _BY_RECORD_KEY, _IDLE]
 _SKIP_LOST = argument("--skip-lost", action="store_true", help="skip records that were deleted before the query read them")
 
 ACTIONS = {

@@ -1,0 +1,96 @@
+"""The operator of a query with ``into.by_record_key``, which keeps each key's latest record in a table.
+
+A record's value is stored under its key, byte for byte, and a *tombstone* deletes the key. Records arrive in the order of their
+offsets, and across partitions in the order of their log times, so the last one that the operator sees wins.
+
+The table is the only state. A key that does not fit in it is skipped rather than shortened, so that a row's key is always its
+record's key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from ayder.schemas.decoding import Codec
+from ayder.streams.continuous.steps import MAX_STEP_BYTES, MAX_STEP_CHANGES, MAX_TABLE_KEY_BYTES, Counters, Effects
+from ayder.streams.continuous.watermark import PartitionRead, input_watermark
+from ayder.streams.machine import ERASED, TOMBSTONE, Batch
+from ayder.streams.omissions import Omissions
+from ayder.streams.rules import Rules
+
+
+class LatestRecords:
+    """A ``ContinuousMachine`` that decodes nothing and has no event time."""
+
+    takes_keys = True
+    takes_tombstones = True
+    merges_by_timestamp = False
+    waits_for_time = False
+    watermark_ms = None
+    late = 0
+
+    def __init__(self, rules: Rules) -> None:
+        self.stopped_by: str | None = None
+        self.counters = Counters()
+        self.max_changes = MAX_STEP_CHANGES
+        self.codecs: Sequence[Codec] = ()
+        self.watermark = input_watermark(rules, sources=1, lateness_ms=0, idle_ms=0)
+        """Required by the interface. It never advances."""
+        self.without_key = Omissions(explain=False)
+        """The records that were skipped for their key since the operator was built."""
+        self._rules = rules
+        self._rows: dict[bytes, bytes | None] = {}
+        """The changes since the last step. ``None`` deletes the row."""
+        self._size_bytes = 0
+
+    def feed(self, batch: Batch) -> int:
+        assert batch.keys is not None
+        taken = 0
+        for key, value in zip(batch.keys, batch.values, strict=True):
+            if len(self._rows) >= self.max_changes or self._size_bytes >= MAX_STEP_BYTES:
+                self.stopped_by = "step"
+                break
+            if value is not ERASED:
+                self._apply(key, value, batch.partition, batch.first_offset + taken)
+            taken += 1
+
+        self.counters.records_in += taken
+        return taken
+
+    def _apply(self, key: bytes, value: bytes, partition: int, offset: int) -> None:
+        if not 0 < len(key) <= MAX_TABLE_KEY_BYTES:
+            self.without_key.add(partition, offset, f"a key of {len(key):,} bytes" if key else "no key")
+            self.counters.without_key += 1
+            return
+
+        replaced = self._rows.get(key) or b""
+        self._size_bytes += len(value) - len(replaced)
+        self._rows[key] = None if value is TOMBSTONE else value
+
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
+        self.counters.update_drop_time(now_ms)
+
+    @property
+    def has_effects(self) -> bool:
+        return bool(self._rows)
+
+    def take(self) -> Effects:
+        effects = Effects(table=self._rows)
+        self._rows = {}
+        self._size_bytes = 0
+        self.counters.rows_out += len(effects.table)
+        return effects
+
+    def step_metadata(self) -> Any:
+        no_watermark = (None, None, None)  # the shape of ``InputWatermark.dump``, which ``health.py`` reads
+        return (self.counters.dump(self._rules), no_watermark)
+
+    def load(self, number: int, state: bytes) -> None:
+        raise AssertionError("this operator saves no state")
+
+    def resume(self, metadata: Any) -> None:
+        self.counters = Counters(*metadata[0])
+
+    def release(self) -> Iterator[None]:
+        return iter(())

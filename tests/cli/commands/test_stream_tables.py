@@ -1,0 +1,35 @@
+"""``ayder stream put --by-record-key``, and ``ayder erase`` with a table that cannot be checked."""
+
+import json
+
+import pytest
+
+from tests.cli.conftest import Cli
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_a_table_of_each_keys_latest_record(cli: Cli) -> None:
+    cli("produce", "members", "-k", "ann", "first", "second")
+    cli("produce", "members", "-k", "bob", "first")
+    cli("produce", "members", "-k", "bob", "--tombstone")
+    assert cli("stream", "try", "members", "members", "--by-record-key").documents == [{"key": "ann", "value": "second"}]
+    assert cli("stream", "put", "members", "members", "--by-record-key", "--table", "roster").code == 0
+    wait_for(lambda: cli("kv", "ls", "roster").lines == ["roster/ann"], "the table has other rows", 20)
+    for words in (["members where a > 1"], ["members", "--into", "t"], ["members", "--idle", "1s"]):
+        assert cli("stream", "put", "wrong", *words, "--by-record-key").code == 2
+
+
+@pytest.mark.slow
+def test_waiting_for_an_incomplete_erasure_fails(cli: Cli) -> None:
+    cli("produce", "views", "-k", "ann", json.dumps({"page": "p" * 400, "user": "ann", "n": 1}))
+    into = {"kv": "views", "partition_by": ["page", "user"]}
+    definition = {"source": {"topic": "views"}, "transform": {"left_fields": ["n"]}, "into": into, "rules": 5}
+    cli("stream", "put", "views", "-", stdin=json.dumps(definition).encode())
+    wait_for(lambda: cli("kv", "ls", "views").lines, "the table has no row", 20)
+
+    result = cli("erase", "ann", "-t", "views", "--wait")
+    assert result.code == 1
+    assert "is incomplete" in result.err
+    assert "1 in the table 'views'" in result.err

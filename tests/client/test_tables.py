@@ -1,0 +1,42 @@
+"""Creating a table of each key's latest record, and keeping a copy of a namespace."""
+
+import pytest
+
+from ayder.client import Client, Conflict, Incomplete, entries
+from ayder.client.erasures import Erasure
+
+
+def test_a_copy_follows_the_table_and_starts_again_after_an_erasure(ayder: Client, monkeypatch, caplog):
+    monkeypatch.setattr(entries, "PAGE", 1)
+    topic, table = ayder.topic("followed"), ayder.kv("followed")
+    topic.create(1, retention={"ttl_ms": 3_600_000})
+    assert table.keep_latest("followed")
+    assert "keep_unfinished" in caplog.text
+    assert not table.keep_latest("followed")
+    with pytest.raises(Conflict):
+        ayder.kv("other").keep_latest("followed", name="followed")
+
+    def wait_for_change(value, key, **options):
+        since = ayder.api("GET", "/kv/followed").json()["revision"]
+        topic.send(value, key=key, **options)
+        next(iter(table.watch(since=since, idle_timeout=20)))
+
+    def take(count):
+        return [(change.type, change.key) for change in (next(changes) for _ in range(count))]
+
+    wait_for_change("1", "ann")
+    wait_for_change("1", "bob")
+    changes = iter(table.follow(idle_timeout=20))
+    assert take(2) == [("reset", ""), ("put", "ann")]
+    wait_for_change(b"", "ann", tombstone=True)  # between two pages
+    assert take(3) == [("put", "bob"), ("listed", ""), ("delete", "ann")]
+
+    wait_for_change("1", "cyd")
+    assert ayder.erase("bob", "followed").wait(60)
+    assert take(3) == [("reset", ""), ("put", "cyd"), ("listed", "")]
+
+
+def test_waiting_for_an_incomplete_erasure_raises(ayder: Client):
+    status = {"id": 7, "done": False, "members": {"n": True}, "incomplete": "rows could not be checked"}
+    with pytest.raises(Incomplete, match="could not be checked"):
+        Erasure(ayder._session, status).wait()

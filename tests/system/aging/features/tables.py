@@ -1,0 +1,66 @@
+"""A table of each key's latest record, on a topic whose time limit waits for it."""
+
+from ayder.client import Message
+from tests.system.aging.application import HALF_HOUR_MS, Feature
+
+NAME = "accounts"
+KEYS = [f"account-{number}" for number in range(20)]
+MAX_PARTITIONS = 5
+
+
+class Tables(Feature):
+    async def start(self):
+        self.rows = {}
+        self.secrets = {key: self.new_secret() for key in KEYS}
+        self.partitions = 2
+        await self.client.topic(NAME).create(self.partitions, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
+        await self.client.kv(NAME).keep_latest(NAME)
+        await self.write()
+
+    def steps(self):
+        return {self.write: 5, self.fall_behind: 1, self.add_partition: 0.3, self.erase: 0.7, self.check: 2}
+
+    def new_secret(self):
+        return f"balance-{next(self.app.numbers)}-"
+
+    async def write(self):
+        messages = []
+        for key in self.random.choices(KEYS, k=self.random.randint(1, 10)):
+            if self.random.random() < 0.3:
+                messages.append(Message(b"", key, tombstone=True))
+                self.rows.pop(key, None)
+            else:
+                self.rows[key] = f"{self.secrets[key]}{next(self.app.numbers)}" + "x" * self.random.choice([0, 0, 3000])
+                messages.append(Message(self.rows[key], key))
+        await self.client.topic(NAME).send_batch(messages)
+
+    async def fall_behind(self):
+        """Let records expire before the query has read them."""
+        await self.api("POST", f"/streams/{NAME}/pause")
+        await self.write()
+        await self.app.pass_time(1)
+        if self.random.random() < 0.3:
+            await self.app.restart()
+        await self.api("POST", f"/streams/{NAME}/resume")
+        await self.check()
+
+    async def add_partition(self):
+        """Move keys to other partitions. The order between partitions is by log time, so that must advance."""
+        self.partitions = min(self.partitions + 1, MAX_PARTITIONS)
+        await self.api("PUT", f"/broker/topics/{NAME}", {"partitions": self.partitions})
+        await self.app.pass_time(1)
+        await self.write()
+
+    async def erase(self):
+        key = self.random.choice(KEYS)
+        erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": [NAME]})
+        self.app.erasure_began()
+        self.rows.pop(key, None)
+        secret, self.secrets[key] = self.secrets[key], self.new_secret()
+        await self.app.wait_until_erased(erasure["id"], [secret.encode()])
+        await self.check()
+
+    async def check(self):
+        status = await self.app.wait_for(f"/streams/{NAME}", lambda status: status["state"] == "failed" or not status["lag"])
+        assert status["state"] == "running", f"the table's query failed: {status}"
+        assert {entry.key: entry.text async for entry in self.client.kv(NAME).items()} == self.rows
