@@ -236,3 +236,18 @@ async def test_retention_that_can_overtake_the_table_or_has_deleted_records_caus
         await client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 1})
         assert "have been deleted" in (await put(client, "second", TABLE))["warnings"][0]
         assert "warnings" not in await put(client, "q", TABLE)
+
+
+async def test_a_query_writes_to_a_topic_with_priorities_at_the_lowest_and_a_table_reads_all_of_them():
+    async with running() as client:
+        for topic in ("t", "out"):
+            await client.post("/broker/topics", {"name": topic, "priorities": 3})
+        await put(client, "q", TABLE)
+        await put(client, "copy", {"source": {"topic": "t"}, "into": {"topic": "out"}})
+        await send(client, record(b"", b"{}", partition=1), *(record(b"%d" % key, b"{}", partition=2) for key in range(9)))
+        await trio.sleep(0.002)
+
+        assert len(await rows_after(client, record(b"0", b"{}", partition=0, headers=TOMBSTONE))) == 8
+        await until_read(client, "copy")
+        partitions = (await client.get("/broker/topics/out"))["partitions"]
+        assert [partition["high_watermark"] for partition in partitions] == [11, 0, 0]

@@ -49,7 +49,7 @@ from ayder.broker.proposer import Proposer
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
-from ayder.broker.state.topics import Topic, partition_for_key
+from ayder.broker.state.topics import Topic
 from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import namespace_prefix
@@ -406,12 +406,11 @@ class StreamRunner:
 
 def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
     """Encode rows as log commands that each append one batch of records to a partition, preserving the rows' order."""
-    count = len(topic.partitions)
     by_partition: dict[int, list[Record]] = {}
     for row in rows:
         key = row.key
         if key and not row.has_record_key:
             key = truncate_key(key, MAX_RECORD_KEY_BYTES)
-        partition = partition_for_key(key, count) if key else row.source_partition % count
+        partition = topic.default_partition(key, row.source_partition)
         by_partition.setdefault(partition, []).append(Record(row.value, key, timestamp_ms=row.timestamp_ms))
     return [(RUN, encode_records(topic.topic_id, number, records)) for number, records in by_partition.items()]
