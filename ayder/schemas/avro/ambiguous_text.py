@@ -32,9 +32,11 @@ _CERTAINLY_TEXT: Final = re.compile(r"[0-9][.,][0-9]|\A[-+]?[0-9]{3,}\Z|\A-[0-9]
 _SHORT_NUMBER: Final = re.compile(r"[-1-9]?[0-9]")
 _PRINTABLE: Final = re.compile(r"[ -~]*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
+_ESCAPED_BYTE: Final = re.compile(r"\\x[0-9A-F]{2}")
+"""How DuckDB writes a ``BLOB`` in JSON."""
 _TAKEN_AS_BYTES: Final = "a string was stored as the bytes of a decimal, as in Avro JSON; if it is a number, omit the quotes"
 _TAKEN_AS_NUMBER: Final = "a short string was stored as the number that it spells, although in Avro JSON it would be bytes"
-_TAKEN_AS_LATIN_1: Final = "a string was stored with one byte for each character, as in Avro JSON, although it may be Base64"
+_TAKEN_AS_LATIN_1: Final = "a string was stored with one byte for each character, as in Avro JSON, although it looks encoded"
 
 
 class _String(NamedTuple):
@@ -101,7 +103,8 @@ class AmbiguousText:
         if string.is_decimal:
             return _TAKEN_AS_BYTES if _PRINTABLE.fullmatch(string.text) else None
         may_be_base64 = len(string.text) % 4 == 0 and _BASE64.fullmatch(string.text)
-        return _TAKEN_AS_LATIN_1 if may_be_base64 and not self._expects_avro_json else None
+        looks_encoded = may_be_base64 or _ESCAPED_BYTE.search(string.text)
+        return _TAKEN_AS_LATIN_1 if looks_encoded and not self._expects_avro_json else None
 
 
 def _wrapped(schema: Any, text: str, path: Path) -> _String:

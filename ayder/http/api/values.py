@@ -1,0 +1,21 @@
+"""The responses that decode and encode values with a topic's schema."""
+
+from __future__ import annotations
+
+from typing import Annotated, NotRequired, TypedDict
+
+from ayder.http.api.common import Ok
+
+
+class DecodedValue(TypedDict, total=False):
+    json: Annotated[str, "The decoded value, as JSON text"]
+    error: Annotated[str, "Why the value cannot be decoded"]
+
+
+class DecodedValues(Ok):
+    values: list[DecodedValue]
+
+
+class EncodedValue(Ok):
+    value_b64: Annotated[str, "The value to produce, in Base64"]
+    warnings: NotRequired[Annotated[list[str], "Parts of the value that may not be stored as they were meant"]]
