@@ -40,8 +40,9 @@ from ayder.client.retry_policy import RETRY_INTERVAL_S, Call, RetryPolicy, json_
 from ayder.client.session import path_segment
 from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
 from ayder.client.sql.pipeline_source import Batch, Overtaken, SchemaChanged, Source
-from ayder.client.sql.pipeline_statement import MAY_BE_BINARY, Row, Statement
+from ayder.client.sql.pipeline_statement import MAY_BE_BINARY, Statement
 from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
+from ayder.client.sql.pipeline_values import Row
 from ayder.client.sql.value_types import sql_type
 
 NAMESPACE: Final = "ayder.sql"
@@ -53,7 +54,13 @@ _FIRST_STEP_RECORDS: Final = 256
 _MAX_REASON_CHARACTERS: Final = 500
 _WARNING_INTERVAL_S: Final = 10.0
 _UPGRADE_CHECK_INTERVAL_S: Final = 10.0
-_UNKNOWN_TO_OLD_NODE: Final = re.compile(r"\b(check|encode|value_from|pipeline): unknown field")
+_UNKNOWN_TO_OLD_NODE: Final = re.compile(r"\b(check|convert|encode|value_from|pipeline): unknown field")
+_DROPS_FIELDS: Final = (
+    "records of topic %r have fields that schema %r lacks, and their rows omit these; register the producers' version of it"
+)
+_CANNOT_CONVERT: Final = (
+    "the leader is older than release 0.6.0, so it takes text for an Avro decimal in %r as the decimal's bytes"
+)
 
 logger = logging.getLogger("ayder.client")
 
@@ -69,10 +76,11 @@ class _Produce(msgspec.Struct, omit_defaults=True, gc=False):
     headers: dict[str, str] | None = None
     value_from: dict[str, object] | None = None
     encode: bool = False
+    convert: bool = False
 
 
 class _OldNode(Exception):
-    """The leader runs release 0.4.0 or earlier, and rejected a transaction for its newer fields."""
+    """The leader runs an earlier release, and rejected a transaction for its newer fields."""
 
 
 class Pipeline:
@@ -94,6 +102,11 @@ class Pipeline:
         self._is_node_old = False
         """Whether transactions omit the fields that release 0.4.0 rejects."""
         self._upgrade_check_at: float | None = None
+        self._convert_check_at: float | None = None
+        """When to send ``convert`` again, after a leader of release 0.5.0 or earlier has rejected it."""
+        self._converts = False
+        """Whether transactions ask the node to convert rows that do not come from a decoder."""
+        self._output_schema: dict[str, Any] = {}
         self._needs_encoding = False
         """Whether the output topic rejects JSON."""
         self._interval = (policy.now(), self._totals)
@@ -227,6 +240,7 @@ class Pipeline:
             info = yield from self._policy.execute(describe)
         schema = info.get("schema", {})
         if topic == self._options.into:
+            self._output_schema = schema
             self._needs_encoding = schema.get("encoding") == "binary" or schema.get("framing") == "confluent"
         if self._needs_encoding and schema["name"] != self._source.opened_as.get("schema", {}).get("name"):
             text = f"a pipeline writes JSON unless the source has the same schema, but {topic!r} accepts only encoded values"
@@ -239,6 +253,8 @@ class Pipeline:
             if self._policy.now() >= self._interval[0] + _WARNING_INTERVAL_S:
                 self._warn_of_dead_letters()
             self._is_node_old = self._upgrade_check_at is not None and self._policy.now() < self._upgrade_check_at
+            lacks_convert = self._convert_check_at is not None and self._policy.now() < self._convert_check_at
+            self._converts = not (self._source.has_schema or self._is_node_old or lacks_convert)
             has_rows = self._reads_undecodable and any(batch.errors)
             if not self._is_bound and (self._learn(batch) or has_rows):
                 yield from self._bind()
@@ -275,10 +291,13 @@ class Pipeline:
         operations: list[Any] = []
         if indexes:
             records = [batch.records[index] for index in indexes]
-            rows = yield from self._statement.apply(records, [batch.values[index] for index in indexes], _MAX_ROWS - len(misfits))
+            values = [batch.values[index] for index in indexes]
+            # An Avro record needs all its fields, and only ``convert`` fills in the missing ones.
+            keeps_nulls = bool(self._output_schema) and not self._converts
+            rows = yield from self._statement.apply(records, values, _MAX_ROWS - len(misfits), keeps_nulls=keeps_nulls)
             if rows.covered < len(indexes):  # the row limit was reached, so the remaining records wait for the next step
                 count = indexes[rows.covered]
-            operations = self._produce(records, rows.rows)
+            operations = self._produce(records, [batch.unknown_to_schema[index] for index in indexes], rows.rows)
             misfits |= {indexes[at]: misfit for at, misfit in rows.misfits.items()}
         failed = sorted(index for index in misfits if index < count)
         if failed and (len(batch.records) == 1 or not self._options.dead_letter):
@@ -322,12 +341,14 @@ class Pipeline:
             count = min(count, max(1, min(misfits)))  # write what precedes the first misfit, and stop at the next step
         return count, {index: misfits[index] for index in sorted(misfits) if index < count}
 
-    def _produce(self, records: Sequence[Record], rows: list[Row]) -> list[_Produce]:
+    def _produce(self, records: Sequence[Record], unknown_to_schema: list[str], rows: list[Row]) -> list[_Produce]:
         operations, are_decoded = [], self._source.has_schema and not self._is_node_old
         for row in rows:
             record = records[row.record]
             time_ms = record.timestamp_ms if row.time_ms is None else row.time_ms
-            produce = _Produce(self._options.into, row.value, time_ms, encode=are_decoded)
+            produce = _Produce(self._options.into, row.value, time_ms, encode=are_decoded, convert=self._converts)
+            if schema_name := unknown_to_schema[row.record]:
+                self._keep_unknown_fields(produce, record, schema_name)
             key = record.key if row.key is None else row.key
             if not key:  # the node would spread such rows over the partitions, and lose their order
                 produce.partition = record.partition % self._partitions
@@ -337,6 +358,22 @@ class Pipeline:
                 produce.key_b64 = key
             operations.append(produce)
         return operations
+
+    def _keep_unknown_fields(self, produce: _Produce, record: Record, schema_name: str) -> None:
+        """Write the stored value of a Protobuf record whose schema lacks some of its fields, if possible, or else warn."""
+        output = self._output_schema
+        is_framed = output.get("framing") == "confluent"
+        accepts_stored_value = (
+            output == self._source.opened_as.get("schema")
+            and (output["name"], output["encoding"]) == (schema_name, "binary")
+            and record.value.startswith(b"\0") == is_framed  # the record may predate the source's setting
+            and not (is_framed and output["version"])  # its header may name another version
+        )
+        if self._statement.copies_record and accepts_stored_value:
+            produce.value_b64 = record.value
+            produce.encode = False
+        elif self._statement.passes_on_objects:
+            self._statement.warn_once(_DROPS_FIELDS, self._statement.source, schema_name)
 
     def _dead_letter(self, record: Record, misfit: Misfit) -> _Produce:
         """Return the operation that stores a record in the dead-letter topic. Raises ``Invalid`` if there is no such topic."""
@@ -377,6 +414,8 @@ class Pipeline:
         if len(body) > _MAX_BYTES and len(records) > 1:
             raise Misfit("the transaction is too large")
         reply = yield from self._send(body)
+        if b'"warning"' in reply.body:
+            self._log_warning(reply.json().get("warning", ""))
         if stores_types:
             self._stored, self._stored_version = fields, reply.json()["results"][-1]["cas"]
         self._source.advance(records)
@@ -387,12 +426,25 @@ class Pipeline:
         if self._progress is not None:
             self._progress(self._totals)
 
+    def _log_warning(self, warning: str) -> None:
+        """Log the first of the node's warnings with each reason. The text before the reason names a record or a field."""
+        reason = warning.rpartition(": ")[2]
+        if reason and reason not in self._statement.warned:
+            self._statement.warned.add(reason)
+            logger.warning("%s", warning)
+
     def _send(self, body: bytes) -> Plan[Reply]:
         try:
             return (yield from self._policy.execute(Call("POST", "/broker/transaction", lambda reply: reply, body=body)))
         except Invalid as error:
-            if "operation" in error.details or not _UNKNOWN_TO_OLD_NODE.search(error.message):
+            unknown = _UNKNOWN_TO_OLD_NODE.search(error.message)
+            if "operation" in error.details or not unknown:
                 raise
+        if unknown[1] == "convert":
+            if self._output_schema:
+                self._statement.warn_once(_CANNOT_CONVERT, self._options.into)
+            self._convert_check_at = self._policy.now() + _UPGRADE_CHECK_INTERVAL_S
+            raise _OldNode
         if self._needs_encoding:
             raise Refused("writing encoded values needs a leader of release 0.5.0 or later", code="not_supported")
         if self._upgrade_check_at is None:

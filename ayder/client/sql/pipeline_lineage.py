@@ -29,8 +29,17 @@ class Lineage:
     """The origin of a query's output ``columns``, given the source's ``fields`` and the names of the user's ``macros``."""
 
     def __init__(
-        self, query: Node, source: str, fields: Collection[str], columns: Sequence[str], macros: Collection[str]
+        self,
+        query: Node,
+        source: str,
+        fields: Collection[str],
+        columns: Sequence[str],
+        macros: Collection[str],
+        *,
+        through_casts: bool = False,
     ) -> None:
+        """With ``through_casts``, a field that is cast counts as passed on, as an object is by ``::json``."""
+        self._through_casts = through_casts
         self.copied: dict[str, str] = {}
         """The source field of each output column that is a copy."""
         self._macros = macros
@@ -111,6 +120,8 @@ class Lineage:
         if node.get("class") == "FUNCTION":
             name = node["function_name"].lower()
             return name not in self._macros and not _MAY_RETURN_ARGUMENT.fullmatch(name)
+        if node.get("class") == "CAST" and self._through_casts:
+            return False
         return node.get("class") in _COMPUTES or node.get("type") in _COMPUTES
 
 

@@ -50,9 +50,12 @@ class Batch(NamedTuple):
     """Each record's value as a JSON object, or empty."""
     errors: list[str]
     """Why each record's value cannot be decoded, or empty."""
+    unknown_to_schema: list[str]
+    """For each Protobuf value with fields that its schema lacks, the name of that schema. Otherwise empty."""
 
     def part(self, start: int, stop: int | None) -> Batch:
-        return Batch(self.records[start:stop], self.values[start:stop], self.errors[start:stop])
+        part = slice(start, stop)
+        return Batch(self.records[part], self.values[part], self.errors[part], self.unknown_to_schema[part])
 
 
 class Source:
@@ -217,7 +220,7 @@ class Source:
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
         """Return the records with their values as JSON objects. Values in other formats are decoded by a topic export."""
-        batch = Batch(records, [b""] * len(records), [""] * len(records))
+        batch = Batch(records, [b""] * len(records), [""] * len(records), [""] * len(records))
         undecoded: dict[int, dict[int, int]] = {}
         """For each partition, the index of each record by its offset."""
         has_schema = self.has_schema or self._info.get("had_schema")
@@ -241,6 +244,7 @@ class Source:
             for line in lines:
                 if line.offset in indexes and _is_object(value := bytes(line.value)):
                     batch.values[indexes[line.offset]] = value
+                    batch.unknown_to_schema[indexes[line.offset]] = line.unknown_to_schema
                 elif line.offset in indexes:
                     batch.errors[indexes[line.offset]] = line.error or "the value is not an object"
         return batch

@@ -14,10 +14,10 @@ from __future__ import annotations
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -33,11 +33,13 @@ from ayder.client.records import Record
 from ayder.client.sql.conversions import FOR_JSON, converted, struct_of
 from ayder.client.sql.database import Database
 from ayder.client.sql.pipeline_lineage import Lineage, assigned_names
+from ayder.client.sql.pipeline_numbers import QuotedNumbers, rounded_to_double
+from ayder.client.sql.pipeline_objects import AddedNulls
 from ayder.client.sql.pipeline_rules import Rules, all_tables_of, name_of, tables_of
 from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, undeclared
-from ayder.client.sql.pipeline_values import Inexact, Inspection, Loss, encode_exactly, field_of, to_inspect
+from ayder.client.sql.pipeline_values import Inexact, Inspection, Loss, Row, encode_exactly, field_of, to_inspect
 from ayder.client.sql.query_names import field_names, metadata_names
-from ayder.client.sql.syntax import Node, query_of
+from ayder.client.sql.syntax import Node, nodes, query_of
 from ayder.client.sql.topic_copy import METADATA, TopicCopy
 from ayder.client.sql.topic_view import select_from
 from ayder.client.sql.value_types import quoted, without_repeated_fields
@@ -57,18 +59,16 @@ _ATTRIBUTES: Final = {
     "_value": ("value", pa.binary()),
 }
 _LOST: Final = {Loss.LAST_DIGITS: "last digits", Loss.NANOSECONDS: "nanoseconds"}
+_VALUE_ROUNDS: Final = (
+    "JSON functions round the long numbers in _value of topic %r; select the field and declare its type instead"
+)
+_SHARES_DOUBLE: Final = "field %r of topic %r is rounded where it shares a column with a DOUBLE; cast both to DECIMAL or VARCHAR"
+_RENAMES_FIELD: Final = "field %r of topic %r is renamed, because a column needs a name that is unique regardless of case"
+_ADDS_NULLS: Final = (
+    "objects in column %r may gain a null for each field that they lack; to avoid that, declare their type as JSON"
+)
 
 logger = logging.getLogger("ayder.client")
-
-
-class Row(msgspec.Struct, gc=False):
-    """An output row. Its key (which may be empty) and its time are ``None`` unless the statement sets them."""
-
-    record: int
-    """The index of its record."""
-    value: bytes
-    key: bytes | None
-    time_ms: int | None
 
 
 class Rows(NamedTuple):
@@ -90,8 +90,12 @@ class Statement:
         self.always_binary: Sequence[str] = ()
         """The metadata columns that the user has declared as ``BLOB``."""
         self.needed = field_names(tree)
-        self.warned = set[tuple[str, str, Loss]]()
-        """The topic, field and loss of each warning so far."""
+        self.warned = set[Hashable]()
+        """The subject of each warning so far."""
+        self.copies_record = False
+        """Whether the value of each row is that of its record, as with ``select *``."""
+        self.passes_on_objects = False
+        """Whether the rows may contain a nested object of a record, or all its fields."""
         self._database = database
         self._connection = database.connection
         self._tree = tree
@@ -101,6 +105,7 @@ class Statement:
         self._inexact_references = {copy.name: self._inexact_in(copy) for copy in self.references}
         self._types = ColumnTypes({}, None)
         self._lineage: Lineage
+        self._added_nulls: AddedNulls
         self._queries: dict[tuple[str, ...], str] = {}
         """The compiled statement, by the metadata columns that are not UTF-8."""
 
@@ -125,12 +130,45 @@ class Statement:
 
     def _bind(self, types: ColumnTypes) -> None:
         query, columns = self._compile(types, ())
-        lineage = Lineage(query_of(self._tree), self.source, types.fields, columns, self._database.parser.own_macros)
+        root = query_of(self._tree)
+        trace = partial(Lineage, root, self.source, types.fields, columns, self._database.parser.own_macros)
+        lineage = trace()
         for copy in self.references:
             if changed := self._check_passed_on(self._inexact_references[copy.name], lineage, copy.name, copy.known_fields):
                 text = f"in topic {copy.name!r}, {_would_change(changed)}; omit the field, or cast it to accept that"
                 raise Invalid(text, code="invalid_sql")
         self._types, self._lineage, self._queries = types, lineage, {(): query}
+
+        uses_value = "_value" in self.metadata
+        with_casts = trace(through_casts=True)
+        references = [copy.known_fields for copy in self.references]
+        self._added_nulls = AddedNulls(root, with_casts, types.fields, references, uses_value=uses_value)
+
+        has_star = any(node.get("class") == "STAR" for node in nodes(root))
+        value_columns = {name for name in columns if name in types.fields or name.lower() not in _SETTABLE}
+        copies = {column for column, field in lineage.copied.items() if column == field}
+        self.copies_record = has_star and value_columns == copies == types.fields.keys()
+        self.passes_on_objects = has_star or uses_value or self._added_nulls.has_objects
+
+        for name in types.fields:
+            is_renamed = name not in columns and (f"{name}_1" if name else "_") in columns
+            if has_star and is_renamed:
+                self.warn_once(_RENAMES_FIELD, name, self.source)
+        for copy in self.references:
+            if "_value" in copy.metadata and self._has_long_fractions(copy):
+                self.warn_once(_VALUE_ROUNDS, copy.name)
+
+    def _has_long_fractions(self, copy: TopicCopy) -> bool:
+        rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
+        found = False
+        while values := rows.fetchmany(10_000):
+            found = found or any(QuotedNumbers(value).numbers for (value,) in values)
+        return found
+
+    def warn_once(self, message: str, *arguments: Hashable) -> None:
+        if (message, arguments) not in self.warned:
+            self.warned.add((message, arguments))
+            logger.warning(message, *arguments)
 
     def _compile(self, types: ColumnTypes, binary: Sequence[str]) -> tuple[str, list[str]]:
         """Return a query that gives one list of output rows for each record in ``_BATCH``, and the statement's column names."""
@@ -178,16 +216,17 @@ class Statement:
             columns[name] = pa.array(values if name == "_value" else map(attrgetter(attribute), records), arrow_type)
         self._connection.register(_BATCH.strip('"'), pa.table(columns))
 
-    def apply(self, records: Sequence[Record], values: list[bytes], max_rows: int) -> Plan[Rows]:
+    def apply(self, records: Sequence[Record], values: list[bytes], max_rows: int, *, keeps_nulls: bool) -> Plan[Rows]:
         """Run the statement, and return the rows of the longest prefix of ``records`` that has at most ``max_rows`` rows.
 
         The first record is always included, however many rows it has.
 
         ``values`` are the records' JSON objects, or empty for undecodable ones. Raises ``Misfit`` if any record causes an error.
+        With ``keeps_nulls``, nested objects have every field of their type.
         """
-        return self._database.run(partial(self._apply, records, values, max_rows))
+        return self._database.run(partial(self._apply, records, values, max_rows, keeps_nulls=keeps_nulls))
 
-    def _apply(self, records: Sequence[Record], values: list[bytes], max_rows: int) -> Rows:
+    def _apply(self, records: Sequence[Record], values: list[bytes], max_rows: int, *, keeps_nulls: bool) -> Rows:
         values = without_repeated_fields(values)
         readable, inspections, misfits = [value or b"{}" for value in values], {}, {}
         for index in to_inspect(self._types, readable):
@@ -196,29 +235,77 @@ class Statement:
                 readable[index] = inspections[index].for_duckdb
             except Misfit as misfit:
                 misfits[index] = misfit
+        raw_values = [value or record.value for value, record in zip(values, records, strict=True)]
+        lists = self._execute(records, raw_values, readable)
+        totals = pc.cumulative_sum(pc.fill_null(pc.list_value_length(lists), 0).cast(pa.int64()))
+        covered = max(1, pc.sum(pc.less_equal(totals, max_rows)).as_py())
+        rows = _rows_in(lists.slice(0, covered))
+
+        if "_value" in self.metadata:
+            self._restore_from_value(rows, records, values, readable)
+        if not keeps_nulls:
+            self._remove_added_nulls(rows, values)
+        for index, its_rows in _by_record([row for row in rows if row.record in inspections]).items():
+            self._warn_of_shared_columns(its_rows, inspections[index])
+            try:
+                for row in its_rows if inspections[index].inexact else ():
+                    self._restore(row, inspections[index])
+            except Misfit as misfit:
+                misfits[index] = misfit
+        return Rows(covered, [row for row in rows if row.record not in misfits], misfits)
+
+    def _restore_from_value(self, rows: list[Row], records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> None:
+        """Put back the digits that JSON functions have dropped from ``_value``. See ``pipeline_numbers.py``."""
+        by_record = _by_record(rows)
+        quoted_values = {index: numbers for index in by_record if (numbers := QuotedNumbers(values[index])).numbers}
+        if not quoted_values:
+            return
         try:
             lists = self._execute(
-                records, [value or record.value for value, record in zip(values, records, strict=True)], readable
+                [records[index] for index in quoted_values],
+                [numbers.value for numbers in quoted_values.values()],
+                [readable[index] for index in quoted_values],
             )
+        except Misfit:  # the statement depends on the type of such a number
+            self.warn_once(_VALUE_ROUNDS, self.source)
+            return
+
+        second_run = _by_record(_rows_in(lists))
+        for position, (index, numbers) in enumerate(quoted_values.items()):
+            if not numbers.restore(by_record[index], second_run.get(position, [])):
+                self.warn_once(_VALUE_ROUNDS, self.source)
+
+    def _remove_added_nulls(self, rows: list[Row], values: list[bytes]) -> None:
+        if not self._added_nulls.has_objects:
+            return
+        for index, its_rows in _by_record([row for row in rows if self._added_nulls.may_be_in(row.value)]).items():
+            cleaned, uncertain_columns = self._added_nulls.remove([row.value for row in its_rows], values[index] or b"{}")
+            for row, value in zip(its_rows, cleaned, strict=True):
+                row.value = value
+            for column in uncertain_columns:
+                self.warn_once(_ADDS_NULLS, column)
+
+    def _warn_of_shared_columns(self, rows: list[Row], record: Inspection) -> None:
+        """Warn if ``union all``, ``coalesce`` or the like has turned an exact number into a ``DOUBLE``."""
+        paths = {number: path for path, number in record.long_numbers if self._lineage.passes_on(path)}
+        if paths:
+            for number in rounded_to_double(b"".join(row.value for row in rows), paths):
+                self.warn_once(_SHARES_DOUBLE, field_of(paths[number], self._types.fields), self.source)
+
+    def _execute(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> pa.Array:
+        """Return the list of rows of each record. ``values`` is the column ``_value``, and ``readable`` has the fields.
+
+        Raises ``Misfit`` if any record causes an error.
+        """
+        try:
+            return self._execute_in_groups(records, values, readable)
         except _ENVIRONMENT_ERRORS:
             raise
         except (duckdb.Error, pa.ArrowException, UnicodeError, MemoryError) as error:
             raise Misfit(str(error).partition("\n")[0]) from None
-        totals = pc.cumulative_sum(pc.fill_null(pc.list_value_length(lists), 0).cast(pa.int64()))
-        covered = max(1, pc.sum(pc.less_equal(totals, max_rows)).as_py())
-        lists = lists.slice(0, covered)
-        columns = [pc.list_parent_indices(lists), *lists.flatten().flatten()]
-        rows = list(map(Row, *(column.to_pylist() for column in columns)))
-        for row in rows:
-            if row.record in inspections and inspections[row.record].inexact:
-                try:
-                    self._restore(row, inspections[row.record])
-                except Misfit as misfit:
-                    misfits[row.record] = misfit
-        return Rows(covered, [row for row in rows if row.record not in misfits], misfits)
 
-    def _execute(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> pa.Array:
-        """Return the list of rows of each record. ``values`` is the column ``_value``, and ``readable`` has the fields."""
+    def _execute_in_groups(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> pa.Array:
+        """Run one query for each combination of binary metadata columns."""
         groups = defaultdict[tuple[str, ...], list[int]](list)
         names = [name for name in MAY_BE_BINARY if name in self.metadata]
         for index, record in enumerate(records):
@@ -255,14 +342,20 @@ class Statement:
                 return value
 
         for value in passed:
-            field = field_of(value.path, fields)
-            if value.loss in _LOST and (topic, field, value.loss) not in self.warned:
-                self.warned.add((topic, field, value.loss))
+            if value.loss in _LOST:
                 advice = "; to keep them, declare its type as VARCHAR" if topic == self.source else ""
-                logger.warning(
-                    "field %r of topic %r loses its %s as %s%s", field, topic, _LOST[value.loss], value.sql_type, advice
-                )
+                message = f"field %r of topic %r loses its {_LOST[value.loss]} as %s{advice}"
+                self.warn_once(message, field_of(value.path, fields), topic, value.sql_type)
         return None
+
+
+def _rows_in(lists: pa.Array) -> list[Row]:
+    columns = [pc.list_parent_indices(lists), *lists.flatten().flatten()]
+    return list(map(Row, *(column.to_pylist() for column in columns)))
+
+
+def _by_record(rows: list[Row]) -> dict[int, list[Row]]:
+    return {index: list(group) for index, group in groupby(rows, attrgetter("record"))}
 
 
 def _would_change(value: Inexact) -> str:

@@ -34,6 +34,16 @@ _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
 
 
+class Row(msgspec.Struct, gc=False):
+    """An output row. Its key (which may be empty) and its time are ``None`` unless the statement sets them."""
+
+    record: int
+    """The index of its record."""
+    value: bytes
+    key: bytes | None
+    time_ms: int | None
+
+
 class Loss(IntEnum):
     """What a value loses when it is converted to its SQL type, from the least serious to the most."""
 
@@ -83,6 +93,8 @@ class Inspection:
 
     def __init__(self, fields: Fields, value: bytes) -> None:
         self.inexact = set[Inexact]()
+        self.long_numbers: list[tuple[tuple[str, ...], Decimal]] = []
+        """The path and value of each number that its own type holds exactly, but that a ``DOUBLE`` may not."""
         try:
             self.document: dict[str, Any] = _decode(value)
             readable = {
@@ -103,12 +115,14 @@ class Inspection:
             return {name: self._readable(fields.get(name, other), inner, (*path, name)) for name, inner in item.items()}
         if item is None:
             return None
+        if not isinstance(item, str) and _is_long(kind, item):
+            self.long_numbers.append((path, Decimal(item)))
         if not isinstance(item, str) and (size := decimal_size(kind)):
             if not _fits_decimal(Decimal(item), *size):
                 raise Misfit(f"field {'.'.join(path)!r} has a number that is not {sql_type(kind)}")
             return f"{Decimal(item):.{size[1]}f}"
 
-        loss = _loss_of_text(kind, item) if isinstance(item, str) else _loss_of_number(kind, item)
+        loss = _loss_of_text(kind, item) if isinstance(item, str) else loss_of_number(kind, item)
         if loss and kind == "mixed":
             return str(item)
         if loss:
@@ -132,7 +146,13 @@ def _loss_of_text(kind: ValueType, text: str) -> Loss | None:
     return Loss.NANOSECONDS if _NANOSECONDS.search(text) else loss
 
 
-def _loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
+def _is_long(kind: ValueType, number: int | Decimal) -> bool:
+    is_exact_type = kind in ("int64", "uint64", "int128") or decimal_size(kind) is not None
+    return is_exact_type and len(Decimal(number).as_tuple().digits) > sys.float_info.dig
+
+
+def loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
+    """Return what a number or boolean loses in a field of the type ``kind``, if anything."""
     if kind == "string":
         return Loss.VALUE
     if isinstance(item, int) and sql_type(kind) != "DOUBLE":

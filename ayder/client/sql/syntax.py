@@ -110,6 +110,18 @@ def nodes(tree: Any, stop_at: str = "") -> Iterator[Node]:
             pending += reversed(node)
 
 
+def arguments_of(call: Node) -> list[Node]:
+    """Return the arguments of a function call. DuckDB 1.5 calls them its children."""
+    return list(call["children"]) if "children" in call else [argument["expression"] for argument in call["arguments"]]
+
+
+def text_of_constant(node: Node) -> str:
+    """Return the value of a string constant, or an empty string for any other expression."""
+    if node["class"] != "CONSTANT":
+        return ""
+    return str(node["literal"].get("text", "") if "literal" in node else node["value"].get("value", ""))
+
+
 def words(query: str) -> set[str]:
     """Return the identifiers and keywords of any statements, without their quotes. Strings and comments are omitted."""
     encoded = query.encode()

@@ -71,6 +71,7 @@ class _ExportLine(msgspec.Struct, gc=False):
     offset: int
     value: msgspec.Raw = msgspec.Raw()
     error: str = ""
+    unknown_to_schema: str = ""
 
 
 decode_export = msgspec.json.Decoder(_ExportLine).decode_lines

@@ -1,0 +1,205 @@
+"""Removes the nulls that SQL adds to the objects that a pipeline passes on.
+
+A nested object becomes a struct with the fields of *all* records. If one record has ``{"name": "Ann"}`` and another
+``{"mail": null}``, SQL writes the first as ``{"name": "Ann", "mail": null}``, which in a merge patch means "clear the address".
+
+In a column that is *copied* (see ``pipeline_lineage.py``), each object is compared with the one at the same place in the record.
+Elsewhere its origin is unknown, so it is compared with the record's *passed on* objects that have values in the same fields. A
+null is removed if all of those lack the field. If they disagree, or there are none, or the object has become text, the null
+stays and the caller warns. Nulls that the statement itself writes, as in ``{'name': name, 'mail': null}``, always stay.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ayder.client.sql.pipeline_lineage import Lineage
+from ayder.client.sql.pipeline_types import Fields
+from ayder.client.sql.syntax import Node, arguments_of, nodes, text_of_constant
+from ayder.client.sql.value_types import REJECTED, ValueType
+
+_Names = frozenset[str]
+_Object = dict[str, Any]
+_CHANGES_STRUCT: Final = ("struct_insert", "struct_update")
+_NULL_IN_TEXT: Final = re.compile(r"""["']([^"']*)(?:":null|': NULL)""")
+"""Matches a null field of a struct that has become JSON text, or has been cast to ``VARCHAR``."""
+_decode = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+_encode = msgspec.json.Encoder().encode
+
+
+class _Original(NamedTuple):
+    value: _Object
+    struct_fields: _Names
+    """The fields that it has in SQL."""
+
+
+class AddedNulls:
+    """Finds the added nulls in the rows of one statement, for one set of column types."""
+
+    def __init__(self, query: Node, lineage: Lineage, fields: Fields, references: Iterable[Fields], *, uses_value: bool) -> None:
+        """``references`` are the fields of the other topics. ``uses_value`` says whether the statement reads ``_value``."""
+        self._lineage = lineage
+        self._fields = fields
+        self._uses_value = uses_value
+        self._copied = {column: name for column, name in lineage.copied.items() if any(_structs_in(fields[name], (name,)))}
+
+        self._passed_fields = set[str]()
+        """The names of the fields of every struct that may be passed on."""
+        for topic_fields in [fields, *references]:
+            for path, names in _structs_in({"struct": topic_fields}, ()):
+                if lineage.passes_on(path, is_source=topic_fields is fields):
+                    self._passed_fields |= names
+
+        self._built = set[_Names]()
+        """The lower-case field names of each object that the statement builds."""
+        self._assigned = set[str]()
+        """The lower-case names of the fields that it sets in existing structs."""
+        for node in nodes(query):
+            self._note_call(node)
+
+    def _note_call(self, node: Node) -> None:
+        function = node.get("function_name", "").lower()
+        if function == "struct_pack":
+            self._built.add(frozenset(map(_field_name, arguments_of(node))))
+        elif function == "json_object":
+            self._built.add(frozenset(text_of_constant(key).lower() for key in arguments_of(node)[::2]))
+        elif function in _CHANGES_STRUCT:
+            self._assigned.update(map(_field_name, arguments_of(node)[1:]))
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether any struct is copied or passed on."""
+        return bool(self._copied or self._passed_fields)
+
+    def may_be_in(self, row: bytes) -> bool:
+        return b":null" in row or b": NULL" in row
+
+    def remove(self, rows: list[bytes], record: bytes) -> tuple[list[bytes], list[str]]:
+        """Return the rows of one record without the added nulls, and the names of the columns in which some may remain."""
+        try:
+            document = _decode(record)
+            decoded_rows = list(map(_decode, rows))
+        except REJECTED:  # a row is too deep, or has a number that JSON lacks
+            return rows, ["*"]
+
+        originals = _Originals(self._passed_objects(document) if self._passed_fields else (), self._assigned)
+        uncertain = []
+        for columns in decoded_rows:
+            for column, value in columns.items():
+                if column in self._copied:
+                    _remove_from_copy(value, document.get(self._copied[column]))
+                elif self._passed_fields and column not in self._lineage.copied and not self._remove_by_match(value, originals):
+                    uncertain.append(column)
+        return list(map(_encode, decoded_rows)), uncertain
+
+    def _passed_objects(self, document: _Object) -> Iterator[_Original]:
+        for path, original in _objects_in(document, {"struct": self._fields}, ()):
+            if self._uses_value or self._lineage.passes_on(path):
+                yield original
+
+    def _remove_by_match(self, value: Any, originals: _Originals) -> bool:
+        """Remove the added nulls from a value of unknown origin, in place. Return whether none can remain."""
+        texts = [item for item in _nested_values(value) if isinstance(item, str)]
+        is_certain = all(originals.missing.isdisjoint(_NULL_IN_TEXT.findall(text)) for text in texts)
+        for item in _nested_objects(value):
+            nulls = {name for name, inner in item.items() if inner is None and name.lower() not in self._assigned}
+            if nulls.isdisjoint(self._passed_fields) or frozenset(map(str.lower, item)) in self._built:
+                continue
+            variants = originals.fields_of_matches(item)
+            for name in nulls:
+                is_present = {name in names for names in variants}
+                if is_present == {False}:
+                    del item[name]
+                elif is_present != {True}:
+                    is_certain = False
+        return is_certain
+
+
+class _Originals:
+    """The passed on objects of one record, indexed so that unnesting a long list does not take quadratic time."""
+
+    def __init__(self, originals: Iterable[_Original], assigned: set[str]) -> None:
+        self._assigned = assigned
+        self._index = defaultdict[object, set[tuple[_Names, _Names]]](set)
+        self.missing = set[str]()
+        """The names of the fields that SQL adds to any of them."""
+        for value, struct_fields in originals:
+            self.missing |= struct_fields - value.keys()
+            for key in self._keys(value):
+                self._index[key].add((frozenset(value), struct_fields))
+
+    def _keys(self, value: _Object) -> tuple[object, object]:
+        """Return an object's index keys: one with its strings and integers, and one without, because SQL respells times."""
+        filled = {name: item for name, item in value.items() if item is not None and name.lower() not in self._assigned}
+        scalars = frozenset((name, item) for name, item in filled.items() if isinstance(item, str | int))
+        return (frozenset(filled), scalars), frozenset(filled)
+
+    def fields_of_matches(self, item: _Object) -> list[_Names]:
+        """Return the field names of the originals that ``item`` may have come from."""
+        for key in self._keys(item):
+            if matches := [names for names, struct_fields in self._index.get(key, ()) if struct_fields <= item.keys()]:
+                return matches
+        return []
+
+
+def _field_name(argument: Node) -> str:
+    return str(argument["alias"] or argument.get("column_names", [""])[-1]).lower()
+
+
+def _remove_from_copy(copy: Any, original: Any) -> None:
+    if isinstance(copy, dict) and isinstance(original, dict):
+        for name, item in list(copy.items()):
+            if name in original:
+                _remove_from_copy(item, original[name])
+            elif item is None:
+                del copy[name]
+    elif isinstance(copy, list) and isinstance(original, list):
+        for item, original_item in zip(copy, original, strict=False):
+            _remove_from_copy(item, original_item)
+
+
+def _nested_values(value: Any) -> list[Any]:
+    """Return a value and everything in it."""
+    values = [value]
+    for item in values:  # the list grows during the iteration
+        if isinstance(item, dict):
+            values += item.values()
+        elif isinstance(item, list):
+            values += item
+    return values
+
+
+def _nested_objects(value: Any) -> list[_Object]:
+    return [item for item in _nested_values(value) if isinstance(item, dict)]
+
+
+def _structs_in(kind: ValueType, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], _Names]]:
+    """Yield the path and the field names of each struct in a type."""
+    if isinstance(kind, str):
+        return
+    ((container, inner),) = kind.items()
+    if container != "struct":
+        yield from _structs_in(inner, path)
+        return
+    yield path, frozenset(inner)
+    for name, field in inner.items():
+        yield from _structs_in(field, (*path, name))
+
+
+def _objects_in(value: Any, kind: ValueType, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], _Original]]:
+    """Yield each object in a value of the type ``kind``, with its path."""
+    if isinstance(kind, str):  # JSON, to which SQL adds nothing
+        yield from ((path, _Original(item, frozenset(item))) for item in _nested_objects(value))
+    elif isinstance(value, list):
+        for item in value:
+            yield from _objects_in(item, kind.get("list", "json"), path)
+    elif isinstance(value, dict):
+        fields = kind.get("struct", {})
+        yield path, _Original(value, frozenset(fields or value))
+        for name, item in value.items():
+            yield from _objects_in(item, fields.get(name, kind.get("map", "json")), (*path, name))
