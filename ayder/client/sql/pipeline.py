@@ -245,6 +245,8 @@ class Pipeline:
         if self._needs_encoding and schema["name"] != self._source.opened_as.get("schema", {}).get("name"):
             text = f"a pipeline writes JSON unless the source has the same schema, but {topic!r} accepts only encoded values"
             raise Invalid(text, code="schema_mismatch")
+        if info.get("priorities"):  # a partition is a priority there, and the source's partition must not choose one
+            return 1
         return len(info["partitions"])
 
     # -- running --------------------------------------------------------------------------------------------------
