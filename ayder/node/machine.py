@@ -10,7 +10,9 @@ import resource
 import tempfile
 import time
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Annotated, Final, Literal, NotRequired, TypedDict
+
+from msgspec import Meta
 
 from ayder.config.loading import DEV_TOKEN, token_hash
 from ayder.config.settings import Config, is_loopback
@@ -26,16 +28,63 @@ _PROCESS_BYTES: Final = 96 << 20
 """Approximate memory use of a node that holds no data."""
 _FRONTEND_BYTES: Final = 64 << 20
 
+_Count = Annotated[int, Meta(ge=0)]
+_DevTokenUsers = Literal["nobody", "this machine", "everybody"]
+_Transport = Literal["https", "loopback", "http"]
 
-def machine_info(config: Config) -> dict[str, Any]:
-    """Return the part of the ``GET /admin/checkup`` response that describes the host and the settings."""
+
+class ResourceLimit(TypedDict):
+    limit: Annotated[int | None, "Null means unlimited"]
+    wanted: Annotated[int, "Peak amount that the current settings may require"]
+
+
+class Cpu(TypedDict):
+    count: Annotated[int, Meta(ge=1)]
+    workers: Annotated[_Count, "The number of frontend processes"]
+    busiest_share: Annotated[float, "The event loop's highest share of a CPU in the last hour"]
+
+
+class Disk(TypedDict):
+    free_bytes: _Count
+    total_bytes: _Count
+    reserve_bytes: _Count
+    segment_bytes: _Count
+
+
+Certificate = TypedDict(
+    "Certificate",
+    {
+        "for": Literal["clients", "nodes"],
+        "file": str,
+        "ends_s": Annotated[int | None, "Expiry time in Unix seconds; null if the file is unreadable"],
+        "error": NotRequired[str],
+    },
+)
+
+
+class MachineInfo(TypedDict):
+    """The part of the ``GET /admin/checkup`` response that describes the host and the settings."""
+
+    clock_synchronised: Annotated[bool | None, "Whether the kernel reports a synchronised clock; null if unknown"]
+    open_files: ResourceLimit
+    memory_bytes: ResourceLimit
+    address_space_bytes: ResourceLimit
+    cpu: Cpu
+    disk: Disk | None
+    certificates: list[Certificate]
+    dev_token: Annotated[_DevTokenUsers, "Who may use the token `dev`"]
+    clients: Annotated[_Transport, "How clients reach the node"]
+
+
+def machine_info(config: Config, busiest_share: float = 0.0) -> MachineInfo:
+    """Describe the host. ``busiest_share`` is measured by a running node."""
     files = _limit(resource.RLIMIT_NOFILE, hard=True)
     return {
         "clock_synchronised": platform.clock_is_synchronised(),
         "open_files": {"limit": files, "wanted": config.http.max_connections + RESERVED_FILES},
         "memory_bytes": {"limit": memory_limit(), "wanted": _wanted_memory(config)},
         "address_space_bytes": {"limit": _limit(resource.RLIMIT_AS), "wanted": config.kv.map_bytes * 5 // 4},
-        "cpu": {"count": platform.cpu_count(), "workers": config.http.workers},
+        "cpu": {"count": platform.cpu_count(), "workers": config.http.workers, "busiest_share": busiest_share},
         "disk": _disk(config),
         "certificates": list(_certificates(config)),
         "dev_token": _who_may_use_dev(config),
@@ -79,19 +128,27 @@ def _wanted_memory(config: Config) -> int:
     return processes + caches + waiting + kv.max_overlay_bytes + config.topics.rocket_memory_bytes
 
 
-def _disk(config: Config) -> dict[str, int] | None:
+def _disk(config: Config) -> Disk | None:
     """Return the size and free space of the data directory's file system, or ``None`` if they cannot be read."""
     try:
         stats = os.statvfs(config.storage.data_dir)
     except OSError:
         return None
-    sizes = {"free_bytes": stats.f_bavail * stats.f_frsize, "total_bytes": stats.f_blocks * stats.f_frsize}
-    return {**sizes, "reserve_bytes": config.storage.reserve_bytes, "segment_bytes": config.storage.segment_bytes}
+    return Disk(
+        free_bytes=stats.f_bavail * stats.f_frsize,
+        total_bytes=stats.f_blocks * stats.f_frsize,
+        reserve_bytes=config.storage.reserve_bytes,
+        segment_bytes=config.storage.segment_bytes,
+    )
 
 
-def _certificates(config: Config) -> Iterable[dict[str, Any]]:
+def _certificates(config: Config) -> Iterable[Certificate]:
     """Yield each configured certificate file with its expiry time, or with the error that prevented reading it."""
-    for used_for, path in (("clients", config.http.tls_certificate), ("nodes", config.cluster.tls_certificate)):
+    paths: dict[Literal["clients", "nodes"], str] = {
+        "clients": config.http.tls_certificate,
+        "nodes": config.cluster.tls_certificate,
+    }
+    for used_for, path in paths.items():
         if path:
             try:
                 with open(path, encoding="ascii", errors="replace") as file:
@@ -100,13 +157,13 @@ def _certificates(config: Config) -> Iterable[dict[str, Any]]:
                 yield {"for": used_for, "file": path, "ends_s": None, "error": str(error)}
 
 
-def _client_transport(config: Config) -> str:
+def _client_transport(config: Config) -> _Transport:
     if config.http.tls_certificate:
         return "https"
     return "loopback" if is_loopback(config.http.host) else "http"
 
 
-def _who_may_use_dev(config: Config) -> str:
+def _who_may_use_dev(config: Config) -> _DevTokenUsers:
     """Return which clients can use the documented development token: ``nobody``, ``this machine`` or ``everybody``."""
     if all(token.sha256 != token_hash(DEV_TOKEN) for token in config.auth.tokens):
         return "nobody"

@@ -8,19 +8,34 @@ console show that message and do not decide for themselves.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, NotRequired, TypedDict
+
+from msgspec import Meta
 
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.spec import MAX_ROWS, MAX_SCAN_MS, JoinRequest, QueryRequest
 
+_StopReason = Annotated[
+    str | None, Meta(extra_json_schema={"enum": ["limit", "emit_rows", "max_rows", "max_bytes", "max_ms", "memory", None]})
+]
 
-def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | None, deleted: Mapping[str, int]) -> dict[str, Any]:
+
+class Completeness(TypedDict):
+    truncated: Annotated[bool, "Whether a limit ended the query early; continue from the next offsets"]
+    stopped_by: _StopReason
+    deleted: NotRequired[Annotated[int, Meta(ge=1), "Number of records that were deleted before the query or join had read them"]]
+    incomplete: NotRequired[
+        Annotated[str, "Why the result lacks input, such as a limit or retention, and how to get the complete result"]
+    ]
+
+
+def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | None, deleted: Mapping[str, int]) -> Completeness:
     """Return the response fields that describe completeness.
 
     ``has_more`` is whether a limit stopped the query, and ``stopped_by`` names that limit. ``shortfall`` is a message about it,
     or ``None`` if the client can fetch the rest as pages. ``deleted`` counts, by source, the unread records lost to retention.
     """
-    fields: dict[str, Any] = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
+    fields: Completeness = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
     reasons = []
     if has_more and shortfall:
         reasons.append(shortfall)

@@ -9,9 +9,10 @@ from typing import Final
 import attrs
 
 from ayder.http.parsing.params import Query
+from ayder.http.parsing.shared_parameters import AFTER, NAME_LIMIT
 
 DEFAULT_LIMIT: Final = 100
-MAX_LIMIT: Final = 1000
+MAX_LIMIT: Final = NAME_LIMIT.most
 
 
 @attrs.frozen(slots=True)
@@ -29,4 +30,4 @@ class NamePage:
 
 def name_page(query: Query) -> NamePage:
     """Parse ``limit`` and ``after``. Raise ``AyderError`` (invalid_request) if either is invalid."""
-    return NamePage(query.limit(DEFAULT_LIMIT, MAX_LIMIT), query.text("after"))
+    return NamePage(NAME_LIMIT.read(query, DEFAULT_LIMIT), AFTER.read(query))

@@ -85,6 +85,7 @@ class ResponseSchemas:
             elif isinstance(item, Meta):
                 keywords = {"minimum": item.ge, "maximum": item.le, "description": item.description}
                 schema |= {keyword: value for keyword, value in keywords.items() if value is not None}
+                schema |= item.extra_json_schema or {}
             elif isinstance(item, Named):
                 schema = self._add_component(item.name, schema)
         return schema

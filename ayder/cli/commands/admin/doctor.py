@@ -75,7 +75,7 @@ def _inspect_machine(options: Options) -> dict[str, Any]:
         config = config_from_process(flags, config_path=options.config)
     except ConfigError as error:
         raise UsageError(str(error)) from None
-    data = machine_info(config)
+    data: dict[str, Any] = dict(machine_info(config))
     data["anonymous_scopes"] = config.auth.anonymous_scopes
     data["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
     if data["disk"] is not None:

@@ -11,10 +11,13 @@ import attrs
 import trio
 
 from ayder import __version__
+from ayder.http.api import admin as api
+from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.router import Route, Scope
 from ayder.model.commands import NEWEST_LEVEL
+from ayder.model.errors import ErrorCode
 from ayder.node.machine import machine_info
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerClocks, PeerStatus
@@ -25,17 +28,22 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     async def run() -> Response:
         config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
-        machine = await trio.to_thread.run_sync(machine_info, config)
-        machine["cpu"]["busiest_share"] = context.node.traffic.busiest_loop_share
+        machine = await trio.to_thread.run_sync(machine_info, config, context.node.traffic.busiest_loop_share)
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
-        identity = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
-        access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
-        level = {
-            "current": context.broker.state.level,
-            "newest": NEWEST_LEVEL,
-            "raised_in_ms": context.node.level_raiser.remaining_ms,
+        level = api.FeatureLevel(
+            current=context.broker.state.level, newest=NEWEST_LEVEL, raised_in_ms=context.node.level_raiser.remaining_ms
+        )
+        body: api.Checkup = {
+            "ok": True,
+            "node_id": config.raft.node_id,
+            "release": __version__,
+            **machine,
+            "anonymous_scopes": context.authenticator.anonymous_scopes,
+            "prefix_warnings": context.prefix_warnings,
+            "members": members,
+            "feature_level": level,
         }
-        return json_response({**identity, **machine, **access, "members": members, "feature_level": level}, headers=NO_STORE)
+        return json_response(body, headers=NO_STORE)
 
     return Work(run)
 
@@ -47,12 +55,14 @@ def raise_feature_level(context: Context, _request: Request, _parameters: tuple[
     async def run() -> Response:
         previous = context.broker.state.level
         await context.node.levels.raise_to(NEWEST_LEVEL)
-        return json_response({"ok": True, "feature_level": NEWEST_LEVEL, "previous_level": previous}, headers=NO_STORE)
+        return json_response(
+            api.FeatureLevelRaised(ok=True, feature_level=NEWEST_LEVEL, previous_level=previous), headers=NO_STORE
+        )
 
     return Work(run)
 
 
-def _member(name: str, peer: PeerStatus) -> dict[str, object]:
+def _member(name: str, peer: PeerStatus) -> api.Peer:
     return {
         "node_id": name,
         "connected": peer.connected,
@@ -70,6 +80,14 @@ def _ahead_ms(clocks: PeerClocks) -> int:
 
 _ADMIN: Final = Scope("admin")
 ROUTES = (
-    Route("GET", "/admin/checkup", checkup, _ADMIN, summary="Get diagnostic data for `ayder doctor`"),
-    Route("POST", "/admin/feature-level/raise", raise_feature_level, _ADMIN, summary="Raise the feature level after an upgrade"),
+    Route("GET", "/admin/checkup", checkup, _ADMIN, summary="Get diagnostic data for `ayder doctor`", response=api.Checkup),
+    Route(
+        "POST",
+        "/admin/feature-level/raise",
+        raise_feature_level,
+        _ADMIN,
+        summary="Raise the feature level after an upgrade",
+        response=api.FeatureLevelRaised,
+        errors=(*WRITE_ERRORS, ErrorCode.NOT_SUPPORTED),
+    ),
 )

@@ -6,11 +6,13 @@ Membership changes are handled in ``membership.py``.
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 import trio
 
+from ayder.http.api import cluster as api
+from ayder.http.api.annotations import LOGGED
 from ayder.http.context import Context
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct, invalid
@@ -26,7 +28,7 @@ DEFAULT_PRIORITY: Final = 10
 class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /ha/transfer``. Without ``node_id``, the voter with the longest log becomes the leader."""
 
-    node_id: str | msgspec.UnsetType = msgspec.UNSET
+    node_id: Annotated[str, LOGGED] | msgspec.UnsetType = msgspec.UNSET
 
 
 # -- describe -----------------------------------------------------------------------------------------------------
@@ -36,7 +38,7 @@ def membership(context: Context, _request: Request, _parameters: tuple[bytes, ..
     names = known_nodes(context)
     members = consensus.membership
     state = context.broker.state
-    details = {
+    details: api.MembershipDetails = {
         "epoch": context.broker.membership_epoch,
         "joint_active": members.is_joint,
         "voters_old_mask": _mask(names, members.outgoing or members.voters),
@@ -47,7 +49,7 @@ def membership(context: Context, _request: Request, _parameters: tuple[bytes, ..
         "state_hash": state.state_hash.hex(),
         "nodes": [_node_details(context, index, name) for index, name in enumerate(names)],
     }
-    return json_response({"ok": True, "membership": details}, headers=NO_STORE)
+    return json_response(api.Membership(ok=True, membership=details), headers=NO_STORE)
 
 
 def known_nodes(context: Context) -> list[NodeId]:
@@ -60,7 +62,7 @@ def _mask(names: list[NodeId], chosen: tuple[NodeId, ...]) -> int:
     return sum(1 << index for index, name in enumerate(names) if name in chosen)
 
 
-def _node_details(context: Context, index: int, name: NodeId) -> dict[str, object]:
+def _node_details(context: Context, index: int, name: NodeId) -> api.Member:
     consensus, http = context.broker.driver.consensus, context.config.http
     member = context.config.cluster.member(name)
     added = next((address for address in consensus.membership.addresses if address.node_id == name), None)
@@ -97,16 +99,23 @@ def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -
     require_leader(context)
     consensus = context.broker.driver.consensus
     statuses = [_node_status(context, index, name) for index, name in enumerate(known_nodes(context))]
-    return json_response({"ok": True, "leader": consensus.node_id, "nodes": statuses}, headers=NO_STORE)
+    return json_response(api.Nodes(ok=True, leader=consensus.node_id, nodes=statuses), headers=NO_STORE)
 
 
-def _node_status(context: Context, index: int, name: NodeId) -> dict[str, object]:
+def _node_status(context: Context, index: int, name: NodeId) -> api.NodeStatus:
     details = _node_details(context, index, name)
-    role = next((role for role in ("leader", "voter", "learner") if details[f"is_{role}"]), "none")
-    return {"node_id": name, "http_url": details["http_url"], "role": role, **_replication_status(context, name)}
+    return {"node_id": name, "http_url": details["http_url"], "role": _role(details), **_replication_status(context, name)}
 
 
-def _replication_status(context: Context, name: NodeId) -> dict[str, object]:
+def _role(member: api.Member) -> api.NodeRole:
+    if member["is_leader"]:
+        return "leader"
+    if member["is_voter"]:
+        return "voter"
+    return "learner" if member["is_learner"] else "none"
+
+
+def _replication_status(context: Context, name: NodeId) -> api.Replication:
     """Return whether the leader can reach a node, and by how many log entries the node lags."""
     consensus = context.broker.driver.consensus
     if name == consensus.node_id:
@@ -117,6 +126,7 @@ def _replication_status(context: Context, name: NodeId) -> dict[str, object]:
     if progress and progress.match_index:
         lag = consensus.last_index - progress.match_index
     needs_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
+    state: api.NodeState
     if peer is None or not peer.connected or _is_silent(context, name):
         state = "unreachable"
     elif progress and progress.damaged:
@@ -171,11 +181,31 @@ async def _transfer(context: Context, requested: NodeId | None) -> Response:
             raise AyderError(
                 ErrorCode.COMMIT_TIMEOUT, f"{target} did not become the leader in time; the transfer may still complete"
             )
-    return json_response({"ok": True, "node_id": consensus.leader_id, "term": consensus.current_term})
+    if consensus.leader_id is None:  # the requested node is this one, and it has just stepped down
+        raise context.broker.not_ready()
+    return json_response(api.Transferred(ok=True, node_id=consensus.leader_id, term=consensus.current_term))
 
 
 ROUTES = (
-    Route("GET", "/ha/membership", membership, Scope("admin"), summary="Get the cluster membership"),
-    Route("GET", "/ha/nodes", nodes, Scope("admin"), summary="Get the reachability and replication lag of each node"),
-    Route("POST", "/ha/transfer", transfer, Scope("admin"), summary="Transfer leadership to another node"),
+    Route("GET", "/ha/membership", membership, Scope("admin"), summary="Get the cluster membership", response=api.Membership),
+    Route(
+        "GET",
+        "/ha/nodes",
+        nodes,
+        Scope("admin"),
+        summary="Get the reachability and replication lag of each node",
+        response=api.Nodes,
+        errors=(ErrorCode.NO_QUORUM, ErrorCode.SHUTTING_DOWN),
+    ),
+    Route(
+        "POST",
+        "/ha/transfer",
+        transfer,
+        Scope("admin"),
+        summary="Transfer leadership to another node",
+        request=TransferBody,
+        optional_body=True,
+        response=api.Transferred,
+        errors=(ErrorCode.NO_QUORUM, ErrorCode.COMMIT_TIMEOUT),
+    ),
 )

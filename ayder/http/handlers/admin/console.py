@@ -88,6 +88,23 @@ def browser_redirect(request: Request) -> Response | None:
 
 
 ROUTES = (
-    Route("GET", "/console", console_page, None, summary="Open the web console"),
-    Route("GET", "/console/{file}", console_file, None, summary="Get a static file of the web console"),
+    Route(
+        "GET",
+        "/console",
+        console_page,
+        None,
+        summary="Open the web console",
+        response_media_types=("text/html",),
+        not_modified=True,
+    ),
+    Route(
+        "GET",
+        "/console/{file}",
+        console_file,
+        None,
+        summary="Get a static file of the web console",
+        response_media_types=("text/javascript", "text/css", "text/html", "image/svg+xml"),
+        not_modified=True,
+        errors=(ErrorCode.ROUTE_NOT_FOUND,),
+    ),
 )

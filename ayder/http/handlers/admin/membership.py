@@ -19,12 +19,14 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any, Final
+from typing import Annotated, Final
 
 import msgspec
 import trio
 
 from ayder.config.settings import MemberConfig, is_loopback
+from ayder.http.api import cluster as api
+from ayder.http.api.annotations import LOGGED
 from ayder.http.context import Context
 from ayder.http.handlers.admin.cluster import DEFAULT_PRIORITY, format_address, known_nodes, require_leader
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
@@ -59,16 +61,16 @@ class ThisNode(msgspec.Struct, forbid_unknown_fields=True):
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
     """A membership change. ``advertise_addr`` is required to add a node that is not listed in ``cluster.nodes``."""
 
-    node_id: str | None = None
+    node_id: Annotated[str, LOGGED] | None = None
     advertise_addr: str | None = None
     http_addr: str | None = None
     priority: int | None = None
-    node_ids: list[str] | None = None
+    node_ids: list[Annotated[str, LOGGED]] | None = None
     """Several nodes to promote or remove in one change, given instead of ``node_id``."""
     this_node: ThisNode | None = None
 
 
-_Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[dict[str, Any]]]
+_Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[api.ChangeResult]]
 
 
 def change_membership(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -97,13 +99,14 @@ def _names(body: MemberBody) -> tuple[NodeId, ...]:
 async def _run_with_timeout(context: Context, change: _Change, body: MemberBody, names: tuple[NodeId, ...]) -> Response:
     with trio.move_on_after(context.config.http.default_produce_timeout_ms / 1000):
         result = await change(context, body, names)
-        named = {"node_id": body.node_id} if body.node_ids is None else {"node_ids": list(names)}
-        return json_response({"ok": True, **named, **result})
+        if body.node_id is not None:
+            return json_response(api.MembershipChanged(ok=True, node_id=body.node_id, **result))
+        return json_response(api.MembershipChanged(ok=True, node_ids=list(names), **result))
     raise AyderError(ErrorCode.COMMIT_TIMEOUT, "the membership change was not committed in time; it may still be committed")
 
 
 # -- add ----------------------------------------------------------------------------------------------------------
-async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) -> dict[str, Any]:
+async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) -> api.ChangeResult:
     driver, conversion = context.broker.driver, context.node.conversion
     (name,), consensus = names, driver.consensus
     member = context.config.cluster.member(name)
@@ -123,8 +126,7 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
         if conversion.address is not None:
             addresses.append(conversion.address)
         await settle(driver, lambda: consensus.add_learner(name, _NO_TIME_MS, addresses))
-    role = "voter" if consensus.membership.is_voter(name) else "learner"
-    return {"index": known_nodes(context).index(name), "role": role}
+    return {"index": known_nodes(context).index(name), "role": "voter" if consensus.membership.is_voter(name) else "learner"}
 
 
 def _address(context: Context, body: MemberBody, name: NodeId, endpoint: PeerEndpoint) -> MemberAddress:
@@ -221,7 +223,7 @@ def _require_same_endpoint(given: ThisNode, endpoint: PeerEndpoint) -> None:
 
 
 # -- promote and remove -------------------------------------------------------------------------------------------
-async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...]) -> dict[str, Any]:
+async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...]) -> api.ChangeResult:
     driver = context.broker.driver
     consensus = driver.consensus
     if set(names) <= set(consensus.voters):
@@ -245,7 +247,7 @@ async def _wait_for_catch_up(context: Context, consensus: Consensus, names: Coll
             await context.broker.driver.wait_moved()
 
 
-async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]) -> dict[str, Any]:
+async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]) -> api.ChangeResult:
     driver = context.broker.driver
     consensus = driver.consensus
     if not set(names) & set(consensus.membership.members):
@@ -259,4 +261,22 @@ async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]
 
 _CHANGES: Final[dict[bytes, _Change]] = {b"add": _add, b"promote": _promote, b"remove": _remove}
 
-ROUTES = (Route("POST", "/ha/membership/{change}", change_membership, Scope("admin"), summary="Add, promote or remove a node"),)
+ROUTES = (
+    Route(
+        "POST",
+        "/ha/membership/{change}",
+        change_membership,
+        Scope("admin"),
+        summary="Add, promote or remove a node",
+        request=MemberBody,
+        response=api.MembershipChanged,
+        errors=(
+            ErrorCode.NOT_SUPPORTED,
+            ErrorCode.ROUTE_NOT_FOUND,
+            ErrorCode.CHANGE_IN_PROGRESS,
+            ErrorCode.STORAGE_FULL,
+            ErrorCode.NO_QUORUM,
+            ErrorCode.COMMIT_TIMEOUT,
+        ),
+    ),
+)

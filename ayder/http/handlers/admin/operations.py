@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from operator import attrgetter
 from typing import Annotated, Final
 
@@ -26,12 +25,14 @@ from ayder.broker.group_lag import Lag
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
+from ayder.http.api import admin as api
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope
 from ayder.kv.backend import KvDamaged
+from ayder.model.errors import ErrorCode
 from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, Series, TopicTraffic
 from ayder.node.traffic_history import INTERVAL_S
 from ayder.raft.consensus import Consensus, Role
@@ -48,7 +49,7 @@ _ITEMS_PER_SLICE: Final = 2000
 """Number of topics or partitions that a scrape processes before it lets other tasks run."""
 _KV_ITEMS_AT_ONCE: Final = 100
 _KV_COUNT_S: Final = 0.5
-_HEALTHY: Final = b'{"ok":1}'
+_HEALTHY: Final = msgspec.json.encode(api.Health(ok=1))
 
 
 class CollectBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -83,7 +84,7 @@ def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 def _readiness(context: Context) -> Response:
     reasons, warnings = context.node.starting_reasons, context.node.warnings
     consensus = context.broker.driver.consensus
-    body = {
+    body: api.Readiness = {
         "ready": not reasons,
         "reasons": reasons,
         "warnings": warnings + context.leader_probe.warnings(warnings),
@@ -133,7 +134,7 @@ def metrics_history(context: Context, _request: Request, _parameters: tuple[byte
     """Handle ``GET /metrics/history``: return this node's traffic over the last hour, in ten-second intervals."""
     now_ms = wall_clock_ms()
     figures = context.node.traffic.history.columns(trio.current_time(), now_ms)
-    body = {"ok": True, "now_ms": now_ms, "interval_ms": round(INTERVAL_S * 1000), "figures": figures}
+    body = api.TrafficHistory(ok=True, now_ms=now_ms, interval_ms=round(INTERVAL_S * 1000), figures=figures)
     return json_response(body, headers=NO_STORE)
 
 
@@ -328,7 +329,7 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
         payload_bytes = await _sum_over_partitions(context, attrgetter("retained_bytes"))
         consensus = context.broker.driver.consensus
         segments = context.broker.store.segments()
-        body = {
+        body: api.SealedStatus = {
             "ok": True,
             "last_synced_batch_id": consensus.persisted_index,
             "commit_index": consensus.commit_index,
@@ -352,7 +353,7 @@ def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]
         freed = await context.cleaner.compact()
         size = _size_bytes(context)
         met = _targets_met(context, body, size)
-        return json_response({"ok": True, "sealed_bytes_after": size, "freed_bytes": freed, "targets_met": met})
+        return json_response(api.Collected(ok=True, sealed_bytes_after=size, freed_bytes=freed, targets_met=met))
 
     return Work(run)
 
@@ -368,22 +369,27 @@ def _targets_met(context: Context, body: CollectBody, size_bytes: int) -> bool:
 
 def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/compact``. The response is sent after garbage collection finishes, so ``async`` is false."""
-    return Work(partial(_collect, context, {"result": "compaction_started", "async": False}))
+
+    async def run() -> Response:
+        freed = await context.cleaner.compact()
+        return json_response(api.Compacted({"ok": True, "result": "compaction_started", "async": False, "freed_bytes": freed}))
+
+    return Work(run)
 
 
 def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/sealed/release``: reclaim the disk space of deleted records."""
-    return Work(partial(_collect, context, {"released": 1}))
 
+    async def run() -> Response:
+        return json_response(api.Released(ok=True, released=1, freed_bytes=await context.cleaner.compact()))
 
-async def _collect(context: Context, fields: dict[str, object]) -> Response:
-    return json_response({"ok": True, **fields, "freed_bytes": await context.cleaner.compact()})
+    return Work(run)
 
 
 def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/clock/confirm``: accept the wall clock as correct, and count the machine's downtime as elapsed."""
     require_ready(context)
-    return json_response({"ok": True, "counted_ms": context.node.clocks.count_downtime()}, headers=NO_STORE)
+    return json_response(api.ClockConfirmed(ok=True, counted_ms=context.node.clocks.count_downtime()), headers=NO_STORE)
 
 
 def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -391,8 +397,10 @@ def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes,
 
     async def run() -> Response:
         snapshot = await context.backups.snapshot()
-        fields = {"index": snapshot.index, "bytes": snapshot.size_bytes, "ms": snapshot.milliseconds}
-        return json_response({"ok": True, **fields, "kv_index": snapshot.kv_index}, headers=NO_STORE)
+        body = api.SnapshotTaken(
+            ok=True, index=snapshot.index, bytes=snapshot.size_bytes, ms=snapshot.milliseconds, kv_index=snapshot.kv_index
+        )
+        return json_response(body, headers=NO_STORE)
 
     return Work(run)
 
@@ -435,17 +443,75 @@ def _size_bytes(context: Context) -> int:
 
 
 _ADMIN: Final = Scope("admin")
+_SNAPSHOT_ERRORS: Final = (ErrorCode.NOT_SUPPORTED, ErrorCode.STORAGE_FULL, ErrorCode.NO_QUORUM, ErrorCode.SHUTTING_DOWN)
 ROUTES = (
-    Route("GET", "/health", health, None, summary="Check that the process is alive"),
-    Route("GET", "/ready", ready, None, summary="Check that the node is ready to serve requests"),
-    Route("GET", "/metrics", metrics, None, summary="Get Prometheus metrics"),
-    Route("GET", "/metrics_ha", metrics_ha, None, summary="Get the cluster's Prometheus metrics"),
-    Route("GET", "/metrics/history", metrics_history, None, summary="Get rates and latencies for the last hour"),
-    Route("GET", "/admin/sealed/status", sealed_status, _ADMIN, summary="Get the log's size and sync status"),
-    Route("POST", "/admin/sealed/gc", sealed_gc, _ADMIN, summary="Reclaim disk space"),
-    Route("POST", "/admin/sealed/release", sealed_release, _ADMIN, summary="Reclaim disk space (legacy name)"),
-    Route("POST", "/admin/clock/confirm", confirm_clock, _ADMIN, summary="Confirm the wall clock and count downtime as elapsed"),
-    Route("POST", "/admin/snapshot", take_snapshot, _ADMIN, summary="Write a snapshot of all state to disk"),
-    Route("GET", "/admin/backup", backup, _ADMIN, summary="Download a consistent backup", audit=Audit.ALWAYS),
-    Route("POST", "/admin/compact", compact, _ADMIN, summary="Reclaim disk space (legacy name)"),
+    Route("GET", "/health", health, None, summary="Check that the process is alive", response=api.Health),
+    Route("GET", "/ready", ready, None, summary="Check that the node is ready to serve requests", response=api.Readiness),
+    Route("GET", "/metrics", metrics, None, summary="Get Prometheus metrics", response_media_types=("text/plain",)),
+    Route(
+        "GET",
+        "/metrics_ha",
+        metrics_ha,
+        None,
+        summary="Get the cluster's Prometheus metrics",
+        response_media_types=("text/plain",),
+    ),
+    Route(
+        "GET",
+        "/metrics/history",
+        metrics_history,
+        None,
+        summary="Get rates and latencies for the last hour",
+        response=api.TrafficHistory,
+    ),
+    Route(
+        "GET",
+        "/admin/sealed/status",
+        sealed_status,
+        _ADMIN,
+        summary="Get the log's size and sync status",
+        response=api.SealedStatus,
+    ),
+    Route(
+        "POST",
+        "/admin/sealed/gc",
+        sealed_gc,
+        _ADMIN,
+        summary="Reclaim disk space",
+        request=CollectBody,
+        optional_body=True,
+        response=api.Collected,
+    ),
+    Route(
+        "POST", "/admin/sealed/release", sealed_release, _ADMIN, summary="Reclaim disk space (legacy name)", response=api.Released
+    ),
+    Route(
+        "POST",
+        "/admin/clock/confirm",
+        confirm_clock,
+        _ADMIN,
+        summary="Confirm the wall clock and count downtime as elapsed",
+        response=api.ClockConfirmed,
+        errors=(ErrorCode.NOT_SUPPORTED, ErrorCode.NO_QUORUM, ErrorCode.SHUTTING_DOWN),
+    ),
+    Route(
+        "POST",
+        "/admin/snapshot",
+        take_snapshot,
+        _ADMIN,
+        summary="Write a snapshot of all state to disk",
+        response=api.SnapshotTaken,
+        errors=_SNAPSHOT_ERRORS,
+    ),
+    Route(
+        "GET",
+        "/admin/backup",
+        backup,
+        _ADMIN,
+        summary="Download a consistent backup",
+        audit=Audit.ALWAYS,
+        response_media_types=("application/x-tar",),
+        errors=(*_SNAPSHOT_ERRORS, ErrorCode.STORAGE_DAMAGED),
+    ),
+    Route("POST", "/admin/compact", compact, _ADMIN, summary="Reclaim disk space (legacy name)", response=api.Compacted),
 )

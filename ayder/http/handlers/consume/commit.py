@@ -32,6 +32,8 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.http.access.audit import audit_request
 from ayder.http.access.webhook_queues import require_group
+from ayder.http.api import groups as api
+from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.auth import Principal
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
@@ -155,7 +157,9 @@ def _submit(context: Context, body: CommitBody | list[CommitBody], requested: li
     if is_rocket:
         group_evictions(context, commands)  # raises if there are too many groups
         ignored = _ignored(commands, context.rocket.commit(_effective(commands)))
-        return _response(body, _results(requested, ignored), batch_id=0, durable=False)
+        response = _response(body, _results(requested, ignored), batch_id=0)
+        response["durable"] = False
+        return json_response(response)
 
     async def run() -> Response:
         moved, log_index = [], context.broker.applied_index
@@ -165,22 +169,22 @@ def _submit(context: Context, body: CommitBody | list[CommitBody], requested: li
             result, log_index = await context.proposer.execute(CommitOffsets((*removed, *effective)))
             assert isinstance(result, Committed), result
             moved = list(result.moved[len(removed) :])
-        return _response(body, _results(requested, _ignored(commands, moved)), batch_id=log_index)
+        return json_response(_response(body, _results(requested, _ignored(commands, moved)), batch_id=log_index))
 
     return Work(run)
 
 
-def _response(body: CommitBody | list[CommitBody], results: list[dict[str, object]], **fields: object) -> Response:
+def _response(body: CommitBody | list[CommitBody], results: list[api.CommitResult], *, batch_id: int) -> api.Committed:
     if isinstance(body, CommitBody):
-        return json_response({**results[0], **fields})
-    return json_response({"ok": True, "results": results, **fields})
+        return {**results[0], "batch_id": batch_id}
+    return {"ok": True, "results": results, "batch_id": batch_id}
 
 
-def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, object]]:
+def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[api.CommitResult]:
     """Return one result for each commit in the request. A cursor counts as ignored only if no partition's offset moved."""
     flags, results = iter(ignored), []
     for commits in requested:
-        result: dict[str, object] = {"ok": True, "ignored": all(list(islice(flags, len(commits))))}
+        result: api.CommitResult = {"ok": True, "ignored": all(list(islice(flags, len(commits))))}
         if any(commit.adjusted for commit in commits):
             result["adjusted"] = True
         if isinstance(commits[0].partition, RocketPartition):
@@ -326,6 +330,21 @@ def last_processed(body: CommitBody) -> int:
 
 ROUTES = (
     Route(
-        "POST", "/broker/commit", commit, Scope("consume"), summary="Commit a consumer group's offsets", audit=Audit.BY_HANDLER
+        "POST",
+        "/broker/commit",
+        commit,
+        Scope("consume"),
+        summary="Commit a consumer group's offsets",
+        audit=Audit.BY_HANDLER,
+        request=CommitBody | list[CommitBody],
+        response=api.Committed,
+        errors=(
+            *WRITE_ERRORS,
+            ErrorCode.TOPIC_NOT_FOUND,
+            ErrorCode.PARTITION_NOT_FOUND,
+            ErrorCode.OFFSET_BEYOND_END,
+            ErrorCode.EPOCH_CHANGED,
+            ErrorCode.QUEUE_BUSY,
+        ),
     ),
 )

@@ -23,13 +23,21 @@ from ayder.http.fan_out.feeds import Feed, FeedChunk, event_stream
 from ayder.http.fan_out.keys import Hub, change_json
 from ayder.http.handlers.pagination import DEFAULT_LIMIT, MAX_LIMIT
 from ayder.http.messages import Request, Response, Work
+from ayder.http.parsing.parameter_types import Header, Integer, Limit
 from ayder.http.parsing.params import Query, invalid, wants_stream
+from ayder.http.parsing.shared_parameters import START_EVENT
 from ayder.kv.api import KvChanges
 
 MAX_POLL_BYTES: Final = 1 << 20
 KEY_WAIT_MS: Final = 30_000
 """Default ``wait_ms`` when watching a single key. With no wait, clients that poll in a loop would flood the node."""
 _EVENT_ID: Final = re.compile(rb"[0-9]{1,18}")
+
+SINCE: Final = Integer("since", "Return changes after this revision (default: the current revision)", needs="watch")
+WAIT: Final = Integer("wait_ms", "Maximum time to wait for the first change", needs="watch")
+LIMIT: Final = Limit("Maximum number of changes", most=MAX_LIMIT)
+LAST_EVENT_ID: Final = Header("Last-Event-ID", "Event streams only: resume after this revision")
+WATCH_START_EVENT: Final = attrs.evolve(START_EVENT, needs="watch")
 
 
 @attrs.frozen(slots=True)
@@ -48,15 +56,15 @@ def watch(context: Context, request: Request, query: Query, namespace: str, pref
 
     Raise ``AyderError`` (invalid_request, overloaded) if the watch cannot be started.
     """
-    resumed = request.headers.get(b"last-event-id", b"")
+    resumed = LAST_EVENT_ID.read(request)
     if resumed and not _EVENT_ID.fullmatch(resumed):
         raise invalid("Last-Event-ID", "must be the id of an earlier event, which is a revision number")
-    since = int(resumed) if resumed else query.integer("since")
+    since = int(resumed) if resumed else SINCE.read(query)
     selection = _Watch(namespace, prefix, context.kv.store.revision if since is None else since, one_key)
     if wants_stream(request.headers.get(b"accept", b"")):
-        return Work(lambda: _stream(context, selection, starts_now=since is None, start_event=query.flag("start_event")))
-    limit = query.limit(DEFAULT_LIMIT, MAX_LIMIT)
-    wait_ms = min(query.integer("wait_ms", KEY_WAIT_MS if one_key else 0) or 0, context.config.http.max_long_poll_ms)
+        return Work(lambda: _stream(context, selection, starts_now=since is None, start_event=WATCH_START_EVENT.read(query)))
+    limit = LIMIT.read(query, DEFAULT_LIMIT)
+    wait_ms = min(WAIT.read(query, KEY_WAIT_MS if one_key else 0), context.config.http.max_long_poll_ms)
     return Work(lambda: _poll(context, selection, limit, wait_ms / 1000))
 
 

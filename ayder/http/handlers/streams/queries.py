@@ -23,13 +23,17 @@ from msgspec import structs
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
+from ayder.http.api import queries as api
+from ayder.http.api.common import LocalRead
 from ayder.http.context import Context, read_with_consistency, wants_local
 from ayder.http.handlers.consume.group_reads import note_group_read
 from ayder.http.handlers.consume.partition import require_retained
 from ayder.http.handlers.lookups import consumer_groups, live_partition
 from ayder.http.handlers.streams.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work
+from ayder.http.parsing.parameter_types import Flag
 from ayder.http.parsing.params import Query, invalid
+from ayder.http.parsing.shared_parameters import CONSISTENCY
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Codec, Decode, ReadOptions
@@ -76,13 +80,14 @@ _SCAN_SCALE: Final = 4
 """Factor by which such a scan enlarges its reads and batches."""
 _RESPONSE_MS: Final = 30_000
 """Time that a follower allows the leader, beyond the query's time limit, to sort and send the result."""
+_DRY_RUN: Final = Flag("dry_run", "1: only translate a one-line query into JSON")
 
 
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     spec: QueryRequest | TextRequest = read_spec(request, _read_either_form)
     if isinstance(spec, TextRequest):
         return _one_line_query(context, request, OneLineQuery.parse(spec))
-    if Query(request.query).flag("dry_run"):
+    if _DRY_RUN.read(Query(request.query)):
         raise invalid("dry_run", "applies only to a one-line query")
     require_schema_access(request, spec.source.decode)
 
@@ -103,7 +108,7 @@ def _read_either_form(body: Any) -> Any:
 def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> HandlerResult:
     """Run a one-line query or join or, with ``dry_run=1``, return the JSON request that it stands for."""
     parameters, spec = Query(request.query), text.spec()
-    is_dry_run = parameters.flag("dry_run")
+    is_dry_run = _DRY_RUN.read(parameters)
     sources = (spec.left, spec.right) if isinstance(spec, JoinRequest) else (spec.source,)
 
     def read() -> Work:
@@ -116,7 +121,8 @@ def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> H
                 await text.resolve_words(sample.cursors, await sample.codec(context.schemas, "source", text.sample_options()))
             resolved = text.spec()
             if is_dry_run:
-                return Response(200, encode({"ok": True, "request": text.body, "limit": text.limit, "warnings": text.warnings}))
+                translated = api.TranslatedQuery(ok=True, request=text.body, limit=text.limit, warnings=text.warnings)
+                return Response(200, encode(translated))
             if isinstance(resolved, JoinRequest):
                 return await _run_join(context, resolved, (opened[LEFT], opened[RIGHT]), as_of, text)
             return await _run_query(context.schemas, resolved, opened[0], as_of, text)
@@ -140,7 +146,7 @@ def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> 
     return read_with_consistency(context, Query(request.query), read)
 
 
-def _as_of(context: Context, request: Request) -> dict[str, Any]:
+def _as_of(context: Context, request: Request) -> LocalRead:
     return {"as_of_index": context.broker.applied_index} if wants_local(Query(request.query)) else {}
 
 
@@ -277,9 +283,9 @@ class _ResolvedSource:
         for cursor in self.cursors:
             cursor.end_offset = max(cursor.next_offset, min(cursor.end_offset, ends.get(str(cursor.partition), 0)))
 
-    def response_fields(self, offsets: Mapping[int, int]) -> dict[str, Any]:
+    def response_fields(self, offsets: Mapping[int, int]) -> api.SourcePosition:
         """Return the response fields that identify the source and give the offsets to continue from."""
-        fields: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
+        fields: api.SourcePosition = {"topic": self.source.topic, "group": self.source.group}
         if self.source.partition is not None:
             fields |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
         else:
@@ -341,7 +347,7 @@ async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QuerySche
 
 
 async def _run_query(
-    schemas: SchemaRegistry, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any], text: OneLineQuery | None = None
+    schemas: SchemaRegistry, spec: QueryRequest, opened: _ResolvedSource, as_of: LocalRead, text: OneLineQuery | None = None
 ) -> Response:
     row_limit = None if text is None or spec.is_grouped else text.limit
     codec = await opened.codec(schemas, "source", read_options(spec, NEWEST))
@@ -359,16 +365,20 @@ async def _run_query(
             with trio.move_on_after(CLEANUP_S, shield=True):  # even if the client has disconnected
                 await drain(run.release(), scheduler)
     offsets = {cursor.partition: cursor.next_offset for cursor in opened.cursors}
-    stats = {
+    stats: api.QueryStats = {
         "scanned": run.scanned, "matched": run.matched, "undecodable": run.decoder.undecodable, "late": run.late,
         "without_time": run.without_time, "groups": groups, "watermark_ms": run.watermark_ms,
         "without_number": {field: omitted.count for field, omitted in run.without_number.items()},
     }  # fmt: skip
-    tail: dict[str, Any] = {"source": {**opened.response_fields(offsets), "consumed": run.scanned}, "stats": stats}
     has_more = opened.has_more and run.rows.count != row_limit
     deleted = {"source": opened.deleted}
     shortfall = query_shortfall(spec, run, opened.records) if spec.is_grouped or text else None
-    tail |= completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=shortfall, deleted=deleted) | as_of
+    tail: api.QuerySummary = {
+        "source": {**opened.response_fields(offsets), "consumed": run.scanned},
+        "stats": stats,
+        **completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=shortfall, deleted=deleted),
+        **as_of,
+    }
     warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more), *_deletion_warnings(deleted)]
     if warnings:
         tail["warnings"] = warnings
@@ -387,7 +397,7 @@ async def _run_join(
     context: Context,
     spec: JoinRequest,
     sides: tuple[_ResolvedSource, _ResolvedSource],
-    as_of: dict[str, Any],
+    as_of: LocalRead,
     text: OneLineQuery | None = None,
 ) -> Response:
     options, row_limit = read_options(spec, NEWEST), None if text is None else text.limit
@@ -410,28 +420,27 @@ async def _run_join(
         raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, shortfall)
     offsets = (scan.next_offsets(LEFT), scan.next_offsets(RIGHT))
     next_skip_rows = run.next_skip_rows if scan.has_more else 0
-    tail: dict[str, Any] = {
+    progress: api.JoinProgress = {
         "next_offsets": {"left": left.next_offsets(offsets[LEFT]), "right": right.next_offsets(offsets[RIGHT])},
         "next_skip_rows": next_skip_rows,
         "stats": _join_stats(spec, run),
     }
     if scan.has_more and text is None:
         if run.is_full_join:
-            ends = tail["end_offsets"] = EndOffsets(left.end_offsets, right.end_offsets)
+            ends = EndOffsets(left.end_offsets, right.end_offsets)
+            progress["end_offsets"] = {"left": ends.left, "right": ends.right}
         context.unfinished_joins.keep(_page_key(spec, sides, offsets, next_skip_rows), UnfinishedJoin(indexes, ends))
     deleted = {"left": left.deleted, "right": right.deleted}
     has_more = scan.has_more and run.rows.count != row_limit
     is_paged = text is None and run.stopped_by != "memory"
-    tail |= completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=None if is_paged else shortfall, deleted=deleted)
-    tail |= as_of
+    outcome = completeness(
+        has_more=has_more, stopped_by=run.stopped_by, shortfall=None if is_paged else shortfall, deleted=deleted
+    )
+    tail: api.JoinSummary = {**progress, **outcome, **as_of}
     if warnings := [*join_warnings(spec, run.sides, run.pairs), *_deletion_warnings(deleted)]:
         tail["warnings"] = warnings
     if spec.explain:
-        tail["explain"] = {}
-        for side in run.sides:
-            tail["explain"][f"{side.name}_undecodable"] = side.decoder.omitted.examples
-            tail["explain"][f"{side.name}_without_key"] = side.missing_key.examples
-            tail["explain"][f"{side.name}_without_time"] = side.missing_time.examples
+        tail["explain"] = _join_examples(run)
     return _response([b'{"ok":true,"rows":[', *run.rows.all(), b"],", encode(tail)[1:]])
 
 
@@ -447,16 +456,37 @@ def _page_key(
     return hashlib.blake2b(encode((sources, spec.on, spec.window, spec.join, fields, skip_rows))).digest()
 
 
-def _join_stats(spec: JoinRequest, run: JoinMachine) -> dict[str, Any]:
-    stats: dict[str, Any] = {}
-    for side, unmatched in zip(run.sides, run.unmatched, strict=True):
-        name = side.name
-        stats |= {
-            f"{name}_scanned": side.events, f"{name}_consumed": side.consumed, f"{name}_undecodable": side.decoder.undecodable,
-            f"{name}_without_key": side.missing_key.count, f"{name}_without_time": side.missing_time.count, f"{name}_late": 0,
-            f"outer_{name}": unmatched,
-        }  # fmt: skip
-    return {**stats, "rows": run.rows.count, "watermark_ms": run.watermark_ms, "dedupe_once": spec.once}
+def _join_stats(spec: JoinRequest, run: JoinMachine) -> api.JoinStats:
+    left, right = run.sides
+    return {
+        "left_scanned": left.events,
+        "left_consumed": left.consumed,
+        "left_undecodable": left.decoder.undecodable,
+        "left_without_key": left.missing_key.count,
+        "left_without_time": left.missing_time.count,
+        "left_late": 0,
+        "outer_left": run.unmatched[LEFT],
+        "right_scanned": right.events,
+        "right_consumed": right.consumed,
+        "right_undecodable": right.decoder.undecodable,
+        "right_without_key": right.missing_key.count,
+        "right_without_time": right.missing_time.count,
+        "right_late": 0,
+        "outer_right": run.unmatched[RIGHT],
+        "rows": run.rows.count,
+        "watermark_ms": run.watermark_ms,
+        "dedupe_once": spec.once,
+    }
+
+
+def _join_examples(run: JoinMachine) -> dict[str, Any]:
+    """Return examples of the records that a join has skipped."""
+    examples = {}
+    for side in run.sides:
+        examples[f"{side.name}_undecodable"] = side.decoder.omitted.examples
+        examples[f"{side.name}_without_key"] = side.missing_key.examples
+        examples[f"{side.name}_without_time"] = side.missing_time.examples
+    return examples
 
 
 def _deletion_warnings(deleted: Mapping[str, int]) -> list[str]:
@@ -477,8 +507,35 @@ def _response(pieces: list[bytes]) -> Response:
     return Response(200, stream=send)
 
 
-_query_route = partial(Route, "POST", scope=Scope("read"), read_only=True, time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS)
+_query_route = partial(
+    Route,
+    "POST",
+    scope=Scope("read"),
+    read_only=True,
+    time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,
+    errors=(
+        ErrorCode.TOPIC_NOT_FOUND,
+        ErrorCode.PARTITION_NOT_FOUND,
+        ErrorCode.OFFSET_OUT_OF_RANGE,
+        ErrorCode.NO_QUORUM,
+        ErrorCode.STORAGE_DAMAGED,
+    ),
+)
 ROUTES = (
-    _query_route("/broker/query", query, summary="Filter, group and aggregate records"),
-    _query_route("/broker/join", join, summary="Join two sources by key within a time window"),
+    _query_route(
+        "/broker/query",
+        query,
+        summary="Filter, group and aggregate records",
+        parameters=(CONSISTENCY, _DRY_RUN),
+        request=(QueryRequest, TextRequest),
+        response=api.QueryResponse,
+    ),
+    _query_route(
+        "/broker/join",
+        join,
+        summary="Join two sources by key within a time window",
+        parameters=(CONSISTENCY,),
+        request=JoinRequest,
+        response=api.JoinResult,
+    ),
 )

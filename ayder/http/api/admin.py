@@ -1,0 +1,102 @@
+"""The responses about a node's health, storage and settings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Literal, TypedDict
+
+from ayder.http.api.common import (
+    Count,
+    Ok,
+)
+from ayder.node.machine import MachineInfo
+
+_Freed = Annotated[Count, "Disk space freed, in bytes"]
+
+
+class Health(TypedDict):
+    ok: Literal[1]
+
+
+class Readiness(TypedDict):
+    ready: bool
+    reasons: list[str]
+    warnings: list[Annotated[str, "A problem that needs an operator's attention"]]
+    role: Literal["leader", "follower", "candidate"]
+    leader: str | None
+    term: int
+    commit_index: int
+    applied_index: int
+
+
+class TrafficHistory(Ok):
+    now_ms: int
+    interval_ms: int
+    figures: Annotated[
+        dict[str, list[float | None]], "Values of each metric by name, oldest first. All lists have the same length"
+    ]
+
+
+class SealedStatus(Ok):
+    last_synced_batch_id: Annotated[Count, "Highest `batch_id` that is on disk"]
+    commit_index: int
+    applied_index: int
+    first_index: int
+    segments: int
+    sealed_segments: int
+    sealed_bytes: Annotated[int, "Size of all segments"]
+    packed_bytes: Annotated[int, "Size of the packed segments"]
+    payload_bytes: Annotated[int, "Size of the retained keys and values"]
+
+
+class Collected(Ok):
+    sealed_bytes_after: Count
+    freed_bytes: _Freed
+    targets_met: bool
+
+
+Compacted = TypedDict("Compacted", {"ok": Literal[True], "result": str, "async": bool, "freed_bytes": _Freed})
+
+
+class Released(Ok):
+    released: int
+    freed_bytes: _Freed
+
+
+class ClockConfirmed(Ok):
+    counted_ms: Annotated[Count, "Time by which log time has advanced"]
+
+
+class SnapshotTaken(Ok):
+    index: int
+    bytes: int
+    ms: int
+    kv_index: int
+
+
+class FeatureLevelRaised(Ok):
+    feature_level: int
+    previous_level: int
+
+
+class Peer(TypedDict):
+    node_id: str
+    connected: bool
+    refusal: str | None
+    older_release: bool
+    clock_ahead_ms: Annotated[int | None, "How far the member's wall clock is ahead of this node's"]
+
+
+class FeatureLevel(TypedDict):
+    current: int
+    newest: Annotated[int, "The highest level that this node's release supports"]
+    raised_in_ms: Annotated[Count | None, "Time until the level rises by itself; null if no delay is running"]
+
+
+class Checkup(Ok, MachineInfo):
+    node_id: str
+    release: str
+    anonymous_scopes: Sequence[str]
+    prefix_warnings: Sequence[Annotated[str, "Endpoints exposed by `auth.skip_prefixes`"]]
+    members: list[Peer]
+    feature_level: FeatureLevel

@@ -1,0 +1,74 @@
+"""The responses about the cluster's members and its leader."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, TypedDict
+
+from ayder.http.api.common import (
+    Count,
+    Ok,
+)
+
+NodeRole = Literal["leader", "voter", "learner", "none"]
+NodeState = Literal["ready", "behind", "repairing", "unreachable"]
+
+
+class Member(TypedDict):
+    index: int
+    node_id: str
+    advertise_addr: str | None
+    http_addr: str
+    http_url: str
+    priority: int
+    is_voter: bool
+    is_learner: bool
+    is_leader: bool
+
+
+class MembershipDetails(TypedDict):
+    epoch: int
+    joint_active: bool
+    voters_old_mask: int
+    voters_new_mask: int
+    learners_mask: int
+    node_count: int
+    applied_index: int
+    state_hash: Annotated[str, "Hash of the applied state. It is equal on all nodes at the same `applied_index`"]
+    nodes: list[Member]
+
+
+class Membership(Ok):
+    membership: MembershipDetails
+
+
+class Replication(TypedDict):
+    state: NodeState
+    lag_entries: Annotated[Count | None, "Number of log entries that are not yet on the node's disk"]
+    reason: Annotated[str | None, "Why the node rejects the leader"]
+
+
+class NodeStatus(Replication):
+    node_id: str
+    http_url: str
+    role: NodeRole
+
+
+class Nodes(Ok):
+    leader: str
+    nodes: list[NodeStatus]
+
+
+class ChangeResult(TypedDict, total=False):
+    index: Annotated[int, "Index of the node in `nodes`"]
+    role: Literal["learner", "voter"]
+    removed: bool
+
+
+class MembershipChanged(Ok, ChangeResult, total=False):
+    node_id: str
+    node_ids: list[str]
+
+
+class Transferred(Ok):
+    node_id: Annotated[str, "The new leader"]
+    term: int
