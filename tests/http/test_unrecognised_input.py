@@ -16,7 +16,7 @@ from ayder.http.routes import table
 from tests.support.in_process import Client, running
 
 DOCUMENT = document(table())
-FREE_TEXT = {"after", "group", "idempotency_key", "key", "prefix", "topic", "worker", "Idempotency-Key"}
+FREE_TEXT = {"after", "group", "idempotency_key", "key", "key_prefix", "prefix", "topic", "worker", "Idempotency-Key"}
 IGNORED_BY_STANDARD = {"traceparent", "tracestate", "If-None-Match"}
 """W3C Trace Context requires invalid values to be dropped, and an unknown entity tag just does not match."""
 BODIES: dict[str, Any] = {

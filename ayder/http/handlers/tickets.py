@@ -9,9 +9,11 @@ import msgspec
 
 from ayder.http.access.route_scopes import require_scope
 from ayder.http.access.tickets import create_signing_key, issue_ticket, signing_key
+from ayder.http.api import reads as api
+from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.consume import partition, topic
-from ayder.http.handlers.consume.filters import filter_parameters
+from ayder.http.handlers.consume.filters import FILTER_PARAMETERS, filter_parameters
 from ayder.http.handlers.kv import routes as kv
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid, parse_query
@@ -22,6 +24,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
 
 _STREAMS: Final = Router(route for route in (*partition.ROUTES, *topic.ROUTES, *kv.ROUTES) if route.method == "GET")
+_FILTER_NAMES: Final = frozenset(parameter.name.encode() for parameter in FILTER_PARAMETERS)
 _URL_PUNCTUATION: Final = "%/?&=:@!$()*+,;"
 """The characters that browsers do not escape in a URL. All others are escaped before signing, as a browser would do."""
 
@@ -53,7 +56,7 @@ def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, 
         expires_at_ms = clocks.wall_clock_ms() + body.ttl_ms
         ticket = issue_ticket(key, digest, path, query, expires_at_ms)
         url = b"%b?%b%bticket=%b" % (path, query, b"&" if query else b"", ticket)
-        fields = {"ok": True, "url": url.decode(), "ticket": ticket.decode(), "expires_at_ms": expires_at_ms}
+        fields = api.Ticket(ok=True, url=url.decode(), ticket=ticket.decode(), expires_at_ms=expires_at_ms)
         return json_response(fields, headers=NO_STORE)
 
     return Work(run)
@@ -74,12 +77,12 @@ def _stream_at(path: bytes, query: Query) -> Match:
 
 
 def _reject_ignored_filters(stream: Match, query: bytes) -> None:
-    """Raise ``AyderError`` if a parameter looks like a filter but would be ignored, so that the ticket would reveal everything."""
+    """Raise ``AyderError`` if a parameter looks like a filter but would be ignored: the ticket would reveal everything."""
     for name, value in parse_query(query).items():
         if stream.route in kv.ROUTES:
-            if name in (b"key", b"key_prefix", b"header"):
+            if name in _FILTER_NAMES:
                 raise invalid("url", f"a KV watch has no parameter {name.decode()}; use prefix, or put the key in the path")
-        elif name not in (b"key", b"key_prefix", b"header") and (meant := _filter_meant_by(name, value)):
+        elif name not in _FILTER_NAMES and (meant := _filter_meant_by(name, value)):
             raise invalid("url", f"there is no parameter {name.decode('utf-8', 'replace')}; did you mean {meant}?")
 
 
@@ -100,14 +103,22 @@ async def _require_filters_on_all_nodes(context: Context) -> None:
     if context.broker.state.level >= LEVEL_5:
         return
     levels = context.node.levels
-    if not levels.members_below(LEVEL_5):
-        # Otherwise even a follower refuses below. Its leader might be the older member, and would issue the ticket.
-        require_ready(context)
+    if levels.members_below(LEVEL_5):
+        levels.require(LEVEL_5)  # raises, even on a follower: its leader may be the older member, which would issue the ticket
+    require_ready(context)
     await levels.raise_to(LEVEL_5)
 
 
 ROUTES = (
     Route(
-        "POST", "/tickets", create_ticket, Scope("subscribe"), summary="Get a URL that opens one event stream", audit=Audit.NEVER
+        "POST",
+        "/tickets",
+        create_ticket,
+        Scope("subscribe"),
+        summary="Get a URL that opens one event stream",
+        audit=Audit.NEVER,
+        request=TicketBody,
+        response=api.Ticket,
+        errors=(*WRITE_ERRORS, ErrorCode.KEYS_DAMAGED, ErrorCode.KV_FULL, ErrorCode.NOT_SUPPORTED),
     ),
 )

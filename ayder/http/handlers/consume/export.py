@@ -29,17 +29,21 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicRead, end_of
 from ayder.formats.rfc3339 import parse_time
+from ayder.http.api import reads as api
+from ayder.http.api.errors import READ_ERRORS, SCHEMA_READ_ERRORS
 from ayder.http.auth import TokenValidity
 from ayder.http.context import Context, read_with_consistency, topic_cursors
 from ayder.http.encoding.export_lines import decoded_lines, stored_lines
 from ayder.http.encoding.pages import NDJSON
-from ayder.http.handlers.consume.filters import filter_parameters
+from ayder.http.handlers.consume.filters import FILTER_PARAMETERS, filter_parameters
 from ayder.http.handlers.consume.partition import position_of, require_retained
 from ayder.http.handlers.lookups import path_name, require_topic_id
 from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.parameter_types import Bytes, Flag, Integer, Text
 from ayder.http.parsing.params import Query, invalid
+from ayder.http.parsing.shared_parameters import CONSISTENCY, EPOCH, TOPIC_ID
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition
@@ -52,6 +56,22 @@ _PAGE_BYTES: Final = 256 << 10
 _MAX_CURSOR_BYTES: Final = 1 << 20
 _MIN_EPOCH_DIGITS: Final = 12
 """Minimum length of a time in Unix milliseconds. A shorter number is probably in seconds, or a date such as 20260131."""
+
+_TIME_FORMS: Final = "an RFC 3339 time, a date (UTC) or milliseconds since the Unix epoch"
+_METADATA: Final = Flag("metadata", "1: include each record's partition, offset, timestamp, key and headers")
+_RAW: Final = Flag("raw", "1: return records as in an NDJSON page, without decoding their values")
+_END_MARKER: Final = Flag("end_marker", "1: end a complete export with the line given in the Ayder-End-Marker header")
+_SINCE: Final = Text("since", f"Earliest record timestamp, inclusive: {_TIME_FORMS}")
+_UNTIL: Final = Text("until", f"Latest record timestamp, exclusive: {_TIME_FORMS}")
+_FROM: Final = Text("from", "Start position in each partition: earliest, latest, tail:N or time:RFC3339")
+_CURSOR: Final = Bytes("cursor", "Start after this cursor, such as the Ayder-Next-Cursor header of an earlier export")
+_PARTITION: Final = Integer("partition", "Export only this partition")
+_OFFSET: Final = Integer("offset", "First offset; requires partition")
+_END_OFFSET: Final = Integer("end_offset", "Offset before which the export ends; requires partition")
+_LIMIT: Final = Integer("limit", "Maximum number of records", least=1)
+_FORMAT: Final = Text(
+    "format", "The output format", choices=("ndjson", "jsonl"), warn_unless=("csv", "records", "ndjson", "jsonl", "json")
+)
 
 
 @attrs.frozen(slots=True)
@@ -75,19 +95,19 @@ def _options(raw_query: bytes) -> _Options:
         query.refuse(name, "there is no such parameter; use since and until for a time range")
     query.refuse("group", "an export does not use consumer groups; use cursor to continue from an earlier export")
     options = _Options(
-        RecordFilter(filter_parameters(raw_query), _time(query, "since"), _time(query, "until")),
-        partition=query.integer("partition"),
-        offset=query.integer("offset"),
-        end_offset=query.integer("end_offset"),
-        start=query.text("from"),
-        cursor=query.raw("cursor", max_bytes=_MAX_CURSOR_BYTES),
-        limit=query.integer("limit", least=1),
-        metadata=query.flag("metadata"),
-        raw=query.flag("raw"),
-        end_marker=query.flag("end_marker"),
-        epoch=query.text("epoch"),
+        RecordFilter(filter_parameters(raw_query), _time(query, _SINCE), _time(query, _UNTIL)),
+        partition=_PARTITION.read(query),
+        offset=_OFFSET.read(query),
+        end_offset=_END_OFFSET.read(query),
+        start=_FROM.read(query),
+        cursor=_CURSOR.read(query, max_bytes=_MAX_CURSOR_BYTES),
+        limit=_LIMIT.read(query),
+        metadata=_METADATA.read(query),
+        raw=_RAW.read(query),
+        end_marker=_END_MARKER.read(query),
+        epoch=EPOCH.read(query),
     )
-    query.text("format", choices=("ndjson", "jsonl"))
+    _FORMAT.read(query)
     if options.partition is None and (options.offset is not None or options.end_offset is not None):
         raise invalid("partition", "is required with offset and end_offset")
     if (options.offset is not None) + bool(options.start) + bool(options.cursor) > 1:
@@ -95,9 +115,9 @@ def _options(raw_query: bytes) -> _Options:
     return options
 
 
-def _time(query: Query, name: str) -> int | None:
-    query.require_value(name, "omit it for an open-ended range")
-    text = query.text(name)
+def _time(query: Query, parameter: Text) -> int | None:
+    query.require_value(parameter.name, "omit it for an open-ended range")
+    text = parameter.read(query)
     if not text:
         return None
     try:
@@ -108,7 +128,7 @@ def _time(query: Query, name: str) -> int | None:
     except ValueError:
         pass
     forms = "a time with a zone (2026-01-31T12:00:00Z; write + as %2B), a date, or milliseconds since the Unix epoch"
-    raise invalid(name, f"must be {forms}")
+    raise invalid(parameter.name, f"must be {forms}")
 
 
 def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -117,7 +137,7 @@ def export(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 
     def read() -> Work:
         topic = context.broker.topic(name)
-        require_topic_id(context, topic, query.text("topic_id"))
+        require_topic_id(context, topic, TOPIC_ID.read(query))
         return Work(partial(_Export(context, topic, topic_cursors(context, topic), options).respond, request.principal.rights))
 
     return read_with_consistency(context, query, read)
@@ -262,7 +282,7 @@ def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]
         if schema is not None:
             content = registered_for(context.schemas, schema).content
             described = await run_schema_work(partial(type_of, content), content.text)
-        return json_response({"ok": True, "topic": name, "type": described})
+        return json_response(api.ValueType(ok=True, topic=name, type=described))
 
     return read_with_consistency(context, Query(request.query), lambda: Work(describe))
 
@@ -270,6 +290,42 @@ def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]
 _READ: Final = Scope("read", 0)
 ROUTES = (
     # A follower forwards exports to the leader, because clients such as data frame libraries and DuckDB cannot find it.
-    Route("GET", "/broker/topics/{topic}/export", export, _READ, summary="Export a topic as NDJSON", always_forward=True),
-    Route("GET", "/broker/topics/{topic}/value-type", value_type, _READ, summary="Get the type of a topic's decoded values"),
+    Route(
+        "GET",
+        "/broker/topics/{topic}/export",
+        export,
+        _READ,
+        summary="Export a topic as NDJSON",
+        always_forward=True,
+        parameters=(
+            _METADATA,
+            _RAW,
+            _END_MARKER,
+            *FILTER_PARAMETERS,
+            _SINCE,
+            _UNTIL,
+            _FROM,
+            _CURSOR,
+            _PARTITION,
+            _OFFSET,
+            _END_OFFSET,
+            _LIMIT,
+            _FORMAT,
+            EPOCH,
+            TOPIC_ID,
+            CONSISTENCY,
+        ),
+        response_media_types=(NDJSON.decode(),),
+        errors=(*READ_ERRORS, *SCHEMA_READ_ERRORS),
+    ),
+    Route(
+        "GET",
+        "/broker/topics/{topic}/value-type",
+        value_type,
+        _READ,
+        summary="Get the type of a topic's decoded values",
+        parameters=(CONSISTENCY,),
+        response=api.ValueType,
+        errors=(ErrorCode.TOPIC_NOT_FOUND, *SCHEMA_READ_ERRORS),
+    ),
 )

@@ -21,18 +21,22 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage
+from ayder.http.api import reads as api
+from ayder.http.api.errors import READ_ERRORS
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, linearizable, wants_local
 from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
 from ayder.http.encoding.pages import BINARY, NDJSON, page_fields, render
 from ayder.http.fan_out.records import PartitionHub
-from ayder.http.handlers.consume.filters import filter_parameters
+from ayder.http.handlers.consume.filters import FILTER_PARAMETERS, filter_parameters
 from ayder.http.handlers.consume.group_reads import as_group_read
-from ayder.http.handlers.consume.tail import resume_offset, tail_response
+from ayder.http.handlers.consume.tail import LAST_EVENT_ID, resume_offset, tail_response
 from ayder.http.handlers.lookups import require_topic_id
-from ayder.http.messages import JSON, HandlerResult, Headers, Request, Response, Work
+from ayder.http.messages import EVENT_STREAM, JSON, HandlerResult, Headers, Request, Response, Work
+from ayder.http.parsing.parameter_types import Integer, Limit, Text
 from ayder.http.parsing.params import Query, accepted, invalid, parse_timestamp, wants_stream
+from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, START_EVENT, TOPIC_ID
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.matching import Matcher
@@ -44,6 +48,30 @@ DEFAULT_PAGE_BYTES = 1 << 20
 MAX_PAGE_BYTES = 16 << 20
 _CACHE_ENTRIES = 1024
 _PARTITION = re.compile(rb"[0-9]{1,9}")
+
+_OFFSET = Integer("offset", "First offset to read; -1 means the log start", least=-1)
+_FROM = Text("from", "Start position in each partition: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")
+_LIMIT = Limit("Maximum number of records", most=MAX_LIMIT)
+_MAX_BYTES = Integer(
+    "max_bytes", "Maximum total size of the records; the first record may exceed it", least=1, most=MAX_PAGE_BYTES
+)
+_WAIT_MS = Integer("wait_ms", "Maximum time to wait for the first record")
+READ_PARAMETERS = (
+    _FROM,
+    _LIMIT,
+    _MAX_BYTES,
+    _WAIT_MS,
+    ENCODING,
+    CONSISTENCY,
+    EPOCH,
+    TOPIC_ID,
+    *FILTER_PARAMETERS,
+    START_EVENT,
+    LAST_EVENT_ID,
+)
+"""The parameters that partition reads and topic reads share."""
+READ_MEDIA_TYPES = (NDJSON.decode(), BINARY.decode(), EVENT_STREAM.decode())
+"""The formats of a read, other than JSON."""
 
 
 @attrs.frozen(slots=True)
@@ -75,21 +103,21 @@ def read_options(raw: bytes) -> ReadOptions:
     if options is not None:
         return options
     query = Query(raw)
-    offset = query.integer("offset", None, least=-1)
+    offset = _OFFSET.read(query)
     options = ReadOptions(
         offset=None if offset == -1 else offset,
-        start="earliest" if offset == -1 else query.text("from"),
-        limit=query.limit(DEFAULT_LIMIT, MAX_LIMIT),
-        max_bytes=query.integer("max_bytes", DEFAULT_PAGE_BYTES, least=1, most=MAX_PAGE_BYTES) or DEFAULT_PAGE_BYTES,
-        wait_ms=query.integer("wait_ms", 0) or 0,
+        start="earliest" if offset == -1 else _FROM.read(query),
+        limit=_LIMIT.read(query, DEFAULT_LIMIT),
+        max_bytes=_MAX_BYTES.read(query, DEFAULT_PAGE_BYTES),
+        wait_ms=_WAIT_MS.read(query, 0),
         b64=query.wants_base64(),
         local=wants_local(query),
-        epoch=query.text("epoch"),
-        topic_id=query.text("topic_id"),
+        epoch=EPOCH.read(query),
+        topic_id=TOPIC_ID.read(query),
         matcher=filter_parameters(raw) or None,
-        start_event=query.flag("start_event"),
+        start_event=START_EVENT.read(query),
     )
-    if offset is not None and query.text("from"):
+    if offset is not None and _FROM.read(query):
         raise invalid("from", "cannot be combined with offset")
     if options.matcher is None:  # the cache must not hold a record key, which may later have to be erased from the node
         _cached_options.add(raw, options)
@@ -406,8 +434,23 @@ def _page_headers(page: Page, committed: int | None, skipped: int | None) -> Hea
     return tuple(headers)
 
 
-_READ = Scope("read", 0)
+_RECORDS = Route(
+    "GET",
+    "/broker/topics/{topic}/{partition}/records",
+    records,
+    Scope("read", 0),
+    summary="Read a partition",
+    parameters=(_OFFSET, *READ_PARAMETERS),
+    response=api.Page,
+    response_media_types=READ_MEDIA_TYPES,
+    errors=READ_ERRORS,
+)
 ROUTES = (
-    Route("GET", "/broker/consume/{topic}/{group}/{partition}", consume, _READ, summary="Read a partition as a consumer group"),
-    Route("GET", "/broker/topics/{topic}/{partition}/records", records, _READ, summary="Read a partition"),
+    attrs.evolve(
+        _RECORDS,
+        template="/broker/consume/{topic}/{group}/{partition}",
+        handler=consume,
+        summary="Read a partition as a consumer group",
+    ),
+    _RECORDS,
 )

@@ -23,12 +23,14 @@ from ayder.http.fan_out.feeds import Feed, FeedChunk, event, event_stream
 from ayder.http.fan_out.pacing import S
 from ayder.http.fan_out.records import Hub
 from ayder.http.messages import Request, Response
+from ayder.http.parsing.parameter_types import Header
 from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError
 from ayder.model.matching import Matcher
 from ayder.model.records import topic_of
 
 MAX_PIECE_BYTES: Final = 64 << 10
+LAST_EVENT_ID: Final = Header("Last-Event-ID", "Event streams only: resume after this event")
 _EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18}|-1)")
 
 
@@ -37,12 +39,12 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
 
     The epoch is empty except for a rocket topic. Raise ``AyderError`` if the header is malformed.
     """
-    raw = request.headers.get(b"last-event-id", b"")
+    raw = LAST_EVENT_ID.read(request)
     if not raw:
         return None
     match = _EVENT_ID.fullmatch(raw)
     if match is None:
-        raise invalid("Last-Event-ID", "must be the id of an earlier event: an offset, or EPOCH:OFFSET for a rocket topic")
+        raise invalid(LAST_EVENT_ID.name, "must be the id of an earlier event: an offset, or EPOCH:OFFSET for a rocket topic")
     return int(match[2]) + 1, (match[1] or b"").decode()
 
 

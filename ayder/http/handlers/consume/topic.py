@@ -21,11 +21,15 @@ from ayder.broker.rocket import require_epoch
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
+from ayder.http.api import reads as api
+from ayder.http.api.errors import READ_ERRORS
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.fan_out.records import TopicHub
 from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.partition import (
+    READ_MEDIA_TYPES,
+    READ_PARAMETERS,
     ReadOptions,
     long_poll,
     page_response,
@@ -33,17 +37,19 @@ from ayder.http.handlers.consume.partition import (
     position_of,
     read_options,
 )
-from ayder.http.handlers.consume.tail import tail_response
+from ayder.http.handlers.consume.tail import LAST_EVENT_ID, tail_response
 from ayder.http.handlers.lookups import consumer_groups, require_topic_id
 from ayder.http.messages import JSON, HandlerResult, Headers, Request, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.parameter_types import Bytes, Text
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.matching import Matcher
 from ayder.model.records import TopicPosition, check_name
 
-_CURSOR_HEADER = "Last-Event-ID"
+_CURSOR = Bytes("cursor", "Resume after this cursor: the next_cursor of an earlier page, or an event id")
+_GROUP = Text("group", "Start after this group's committed offsets, unless cursor or from is given")
 _MAX_CURSOR_BYTES = 1 << 20
 """Upper bound on a cursor's size. In practice the lower limits on the request line and headers apply first."""
 
@@ -64,11 +70,11 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
     options, query = read_options(request.query), Query(request.query)
     query.refuse_partition("must be part of the path; to read one partition, use GET /broker/topics/{topic}/{partition}/records")
     name = check_name("topic", parameters[0].decode("utf-8", "replace"))
-    group = query.text("group")
+    group = _GROUP.read(query)
     if group:
         check_name("group", group)
-    resumed = request.header(_CURSOR_HEADER.lower().encode()) or b""
-    cursor = resumed or query.raw("cursor", max_bytes=_MAX_CURSOR_BYTES)
+    resumed = LAST_EVENT_ID.read(request) or b""
+    cursor = resumed or _CURSOR.read(query, max_bytes=_MAX_CURSOR_BYTES)
     if options.offset is not None:
         raise invalid("offset", "applies to a single partition; to read all partitions, use cursor instead")
     if options.start and cursor and not resumed:
@@ -76,13 +82,13 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
 
     def read() -> Response | Work:
         topic = context.broker.topic(name)
-        require_topic_id(context, topic, query.text("topic_id"))
+        require_topic_id(context, topic, options.topic_id)
         cursors = topic_cursors(context, topic)
         if options.epoch:
             require_epoch(options.epoch, cursors.partitions[0])
         start: TopicPosition | None = None
         if cursor:
-            start = cursors.position(cursor, _CURSOR_HEADER if resumed else "cursor", may_be_ahead=options.local)
+            start = cursors.position(cursor, LAST_EVENT_ID.name if resumed else _CURSOR.name, may_be_ahead=options.local)
         elif not options.start:
             start = _committed_position(context, topic, cursors, group)
         reader = _Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group)
@@ -184,13 +190,15 @@ def _page(reader: _Reader, page: TopicPage) -> Response | Work:
     cursors, options = reader.cursors, reader.options
     if reader.group and reader.start is not None:
         reader.context.group_turns.note_page(reader.topic.topic_id, reader.group, reader.start, page.reached)
-    metadata: dict[str, object] = {
+    metadata: api.TopicPageMetadata = {
         "count": page.count,
         "next_cursor": cursors.cursor(page.reached).decode(),
         "truncated": page.truncated,
     }
     if page.skipped:
-        metadata["skipped"] = [dict(zip(("partition", "from", "log_start_offset"), gap, strict=True)) for gap in page.skipped]
+        metadata["skipped"] = [
+            {"partition": gap.partition, "from": gap.offset, "log_start_offset": gap.log_start_offset} for gap in page.skipped
+        ]
     if options.local:
         metadata["as_of_index"] = reader.context.broker.applied_index
     if cursors.epoch:
@@ -210,5 +218,15 @@ def _header(value: object) -> bytes:
 
 
 ROUTES = (
-    Route("GET", "/broker/topics/{topic}/records", topic_records, Scope("read", 0), summary="Read all partitions of a topic"),
+    Route(
+        "GET",
+        "/broker/topics/{topic}/records",
+        topic_records,
+        Scope("read", 0),
+        summary="Read all partitions of a topic",
+        parameters=(_CURSOR, _GROUP, *READ_PARAMETERS),
+        response=api.TopicPage,
+        response_media_types=READ_MEDIA_TYPES,
+        errors=READ_ERRORS,
+    ),
 )

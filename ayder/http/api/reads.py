@@ -1,0 +1,57 @@
+"""The responses to reads, and to requests for tickets."""
+
+from __future__ import annotations
+
+from typing import Annotated, NotRequired, TypedDict
+
+from ayder.http.api.common import (
+    Count,
+    HighWatermark,
+    LocalRead,
+    LogStartOffset,
+    Message,
+    Offset,
+    Ok,
+    Partition,
+    RocketEpoch,
+)
+
+_Truncated = Annotated[bool, "Whether more records are available now"]
+
+
+class Page(LocalRead, RocketEpoch):
+    messages: list[Message]
+    count: Count
+    next_offset: Offset
+    committed_offset: int | None
+    truncated: _Truncated
+    log_start_offset: LogStartOffset
+    high_watermark: HighWatermark
+    skipped_to: NotRequired[Annotated[int, "The log start offset, if reading began there because earlier records had expired"]]
+
+
+SkippedRange = TypedDict("SkippedRange", {"partition": Partition, "from": Offset, "log_start_offset": LogStartOffset})
+
+
+class TopicPageMetadata(LocalRead, RocketEpoch):
+    """The fields that follow the records in JSON, and become headers in other formats."""
+
+    count: Count
+    next_cursor: Annotated[str, "Cursor for the next page. It never skips a record that was not sent"]
+    truncated: _Truncated
+    skipped: NotRequired[Annotated[list[SkippedRange], "Ranges that retention deleted before they were read"]]
+
+
+class TopicPage(TopicPageMetadata):
+    messages: list[Message]
+
+
+class Ticket(Ok):
+    url: Annotated[str, "The stream's URL with the ticket"]
+    ticket: str
+    expires_at_ms: int
+
+
+class ValueType(Ok):
+    topic: str
+    type: Annotated[object, "The type of the values; null without a schema"]
