@@ -11,6 +11,8 @@ order. ``Reader.next_page`` goes through these stages:
    *topic-wide cursor*, a string from the node that holds a position in every partition. A reader of one partition long-polls
    that partition. Any other reader polls the end offsets.
 
+With a filter, a page can be empty although more records follow. ``tail:N`` counts all records, whether they match or not.
+
 Responses are checked for signs that the topic was recreated, because the offsets would then refer to different records.
 """
 
@@ -28,6 +30,7 @@ from typing import Generic, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from ayder.client.errors import Invalid, NotFound
+from ayder.client.filters import Filter
 from ayder.client.following import Following
 from ayder.client.plans import Follower, Pause, Plan, Reply
 from ayder.client.records import Record, records_of
@@ -41,6 +44,8 @@ before now.
 POLL_INTERVAL_S = 0.02, 0.25
 """Minimum and maximum polling interval, in seconds, when following several partitions without a topic-wide cursor."""
 PAGE = 2_000
+_MIN_FILTERED_PAGE = 200
+"""The smallest ``limit`` that is sent with a filter. An older node counts the records that do not match as well."""
 
 MIN_PAGE_BYTES, MAX_BUFFERED_BYTES = 64 << 10, 8 << 20
 """The smallest ``max_bytes`` requested for one page, and the total bytes to buffer across all partitions."""
@@ -67,6 +72,7 @@ class Options:
     """The partitions to read; ``None`` means all."""
     group: str = ""
     idle_timeout: float | None = None
+    record_filter: Filter | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.limit, str):
@@ -137,6 +143,8 @@ class Reader(Follower, Generic[R]):
         self._options = options
         self._partitions: dict[int, _Partition[R]] = {}
         self._has_begun = False
+        self._filter: Filter | None = None
+        """The filter of the next request. It is set once the start position no longer depends on unfiltered records."""
         self._left = options.limit
         self._pause_s = POLL_INTERVAL_S[0]
         self._topic_id = self._epoch = ""
@@ -174,10 +182,12 @@ class Reader(Follower, Generic[R]):
 
     def _begin(self) -> Plan[None]:
         """Fetch the first page of each partition. After a cancellation, this continues where it stopped."""
-        yield from self._fill_all()
         _, tail, wanted = (self._options.start or "").partition("tail:")
         if not tail:
+            self._filter = self._options.record_filter
+            yield from self._fill_all()
             return
+        yield from self._fill_all()
         # The node applies the count to each partition, but it is meant for the whole topic.
         available = sum(part.end - part.waiting[0].offset for part in self._partitions.values() if part.waiting)
         surplus = available - int(wanted)
@@ -188,9 +198,16 @@ class Reader(Follower, Generic[R]):
             surplus -= len(dropped)
             yield from self._fill_all()
 
+        self._filter = self._options.record_filter
+        if self._filter is not None:  # fetch the buffered records again, with the filter
+            for partition in self._partitions.values():
+                if partition.waiting:
+                    partition.next_offset = partition.waiting[0].offset
+                    partition.waiting.clear()
+
     def _fill_all(self) -> Plan[None]:
         for partition in self._partitions.values():
-            if partition.needs_fetch:
+            while partition.needs_fetch:
                 yield from self._fill(partition)
 
     def _find_partitions(self) -> Plan[bool]:
@@ -226,6 +243,8 @@ class Reader(Follower, Generic[R]):
         limit = PAGE if self._left is None else min(PAGE, self._left)
         size = max(MIN_PAGE_BYTES, MAX_BUFFERED_BYTES // len(self._partitions))
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
+        if self._filter is not None:
+            parameters |= {**self._filter.parameters, "limit": max(limit, _MIN_FILTERED_PAGE)}
         reply = yield from self._following.execute(
             Call("GET", f"/broker/{path}", lambda reply: reply, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
         )
@@ -243,14 +262,15 @@ class Reader(Follower, Generic[R]):
             partition.waiting += records
             partition.newest = records[-1].offset
         partition.next_offset = int(reply.headers["ayder-next-offset"])
-        if not records:
+        if not records and self._filter is None:
             partition.end = partition.next_offset
-        elif self.follows or partition.end < 0:  # a finite read keeps the end offset that it saw first
+        elif partition.end < 0 or end < partition.end or wait_s or (records and self.follows):
+            # Otherwise the end stays, so that a finite read, or a search for the next match, does not chase the producers.
             partition.end = end
 
     def _records(self, reply: Reply) -> list[R]:
         factory = partial(self._factory, topic_id=self._commit_id) if self._commit_id else self._factory
-        return records_of(self._topic, reply.body, factory)
+        return records_of(self._topic, reply.body, factory, None if self._filter is None else self._filter.matches)
 
     def _require_identity(self, topic_id: str, epoch: str) -> None:
         """Raise ``NotFound`` if the topic was recreated (a new ID) or, being in memory only, lost its records (a new epoch)."""
@@ -341,7 +361,14 @@ class Reader(Follower, Generic[R]):
         """Long-poll with the topic-wide cursor, and add the new records to the buffers of their partitions."""
         group = self._options.group or None  # so that the group does not expire as idle
         wait_s = self._following.wait_s()
-        parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(wait_s * 1000), "group": group}
+        selection = {} if self._filter is None else self._filter.parameters
+        parameters = {
+            "limit": PAGE,
+            "max_bytes": MAX_BUFFERED_BYTES,
+            "wait_ms": round(wait_s * 1000),
+            "group": group,
+            **selection,
+        }
         try:
             reply = yield from self._following.execute(self._all_records(parameters, wait_s))
         except Invalid as error:

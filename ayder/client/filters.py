@@ -1,0 +1,86 @@
+"""The filter of a read.
+
+The node applies the filter, and the client applies it again, because nodes before release 0.6.0 ignore ``key_prefix`` and
+``header`` and return every record. The rules are those of ``ayder/model/matching.py``, which the client does not import.
+"""
+
+from __future__ import annotations
+
+from ayder.client.records import key_bytes, raw_headers
+
+_MAX_BYTES = 1024
+"""The maximum size of ``key_prefix`` and of ``header``."""
+_MAX_NAME_BYTES = 255
+_MAX_VALUES = 16
+_ERASED = [(b"ayder-erased", b"")]
+_ONLY_FOR = b"ayder-only-for"
+"""The header of a copy that retries a dead letter for one queue."""
+
+
+class Filter:
+    """The conditions that a record must all meet. Raises ``ValueError`` or ``TypeError`` if one is invalid."""
+
+    def __init__(self, key: str | bytes | None, key_prefix: str | bytes | None, header: str | None) -> None:
+        if key is not None and key_prefix is not None:
+            raise ValueError("key_prefix cannot be combined with key")
+        if header is not None and not isinstance(header, str):
+            raise TypeError(f'header must be a str such as "type:order.*,refund.made", not {type(header).__name__}')
+        self._key = _encoded("key", key)
+        self._key_prefix = _encoded("key_prefix", key_prefix)
+        self._header = _encoded("header", header)
+        for name, text in (("key_prefix", self._key_prefix), ("header", self._header)):
+            if len(text) > _MAX_BYTES:
+                raise ValueError(f"{name} must be at most {_MAX_BYTES} bytes, got {len(text)}")
+
+        self._name, values = _parse_header(self._header) if self._header else (b"", [])
+        self._values = {value for value in values if not value.endswith(b"*")}
+        self._prefixes = tuple([value[:-1] for value in values if value.endswith(b"*")])
+
+    @property
+    def parameters(self) -> dict[str, bytes]:
+        """The query parameters of a read."""
+        given = {"key": self._key, "key_prefix": self._key_prefix, "header": self._header}
+        if len(self._key) > _MAX_BYTES:  # it might not fit in the request line, so ``matches`` compares the rest
+            given |= {"key": b"", "key_prefix": self._key[:_MAX_BYTES]}
+        return {name: value for name, value in given.items() if value}
+
+    def matches(self, key: bytes, value: bytes, encoded_headers: bytes) -> bool:
+        if (self._key and key != self._key) or not key.startswith(self._key_prefix):
+            return False
+        headers = raw_headers(encoded_headers)
+        is_erased = headers == _ERASED and not value
+        is_redriven = any(name == _ONLY_FOR and group for name, group in headers)
+        if is_erased or is_redriven:
+            return False
+        if not self._header:
+            return True
+        named = [text for name, text in headers if name.lower() == self._name]
+        return any(text in self._values or text.startswith(self._prefixes) for text in named)
+
+
+def filter_of(key: str | bytes | None, key_prefix: str | bytes | None, header: str | None) -> Filter | None:
+    """Return the filter for the arguments of a read, or ``None`` if none is given."""
+    if key is None and key_prefix is None and header is None:
+        return None
+    return Filter(key, key_prefix, header)
+
+
+def _encoded(name: str, given: str | bytes | None) -> bytes:
+    if given is None:
+        return b""
+    if encoded := key_bytes(given):
+        return encoded
+    raise ValueError(f"{name} must not be empty; omit it to read all records")
+
+
+def _parse_header(text: bytes) -> tuple[bytes, list[bytes]]:
+    """Return the name of a header condition in lower case, and its values."""
+    name, _, listed = text.partition(b":")
+    values = listed.split(b",")
+    if not name or b"" in values:
+        raise ValueError("header must be NAME:VALUE or NAME:VALUE,VALUE, such as type:order.*,refund.made")
+    if len(name) > _MAX_NAME_BYTES:
+        raise ValueError(f"the name in header must be at most {_MAX_NAME_BYTES} bytes, got {len(name)}")
+    if len(values) > _MAX_VALUES:
+        raise ValueError(f"header must have at most {_MAX_VALUES} values, got {len(values)}")
+    return name.lower(), values
