@@ -10,7 +10,9 @@ const NDJSON_RECORDS = "application/vnd.ayder.records+ndjson";
 
 /** Show the form. `info` is the API's description of the topic. */
 export function produceForm({ page, topic, info }) {
-  const partition = h("input", { type: "number", min: 0, max: info.partition_count - 1, placeholder: "automatic" });
+  const placement = info.priorities ? "priority" : "partition";
+  const placeholder = info.priorities ? "0" : "automatic";
+  const partition = h("input", { type: "number", min: 0, max: info.partition_count - 1, placeholder });
   const key = h("input", { autocomplete: "off", spellcheck: "false", placeholder: "none" });
   const headers = h("textarea", { rows: 2, spellcheck: "false", placeholder: "source: console" });
   const value = h("textarea.code", {
@@ -30,7 +32,7 @@ export function produceForm({ page, topic, info }) {
           "div.fields",
           {},
           field("Key", key),
-          field("Partition", partition),
+          info.priorities ? field("Priority", partition, "Higher goes first") : field("Partition", partition),
           field("Headers", headers, "One per line, as name: value"),
         ),
       ],
@@ -38,7 +40,7 @@ export function produceForm({ page, topic, info }) {
       async (_form, outcome) => {
         const record = await valueField(topic, info.schema, value.value);
         if (key.value) record.key = key.value;
-        if (partition.value) record.partition = Number(partition.value);
+        if (partition.value) record[placement] = Number(partition.value);
         if (headers.value.trim()) record.headers = parseHeaders(headers.value);
         const request = ["POST", ["broker", "topics", topic, "produce-ndjson"]];
         request.push({ body: JSON.stringify(record), headers: { "Content-Type": NDJSON_RECORDS } });
@@ -52,7 +54,7 @@ export function produceForm({ page, topic, info }) {
             "Record produced (",
             durability,
             "): ",
-            h("a", { href: where }, `partition ${done.partition}, offset ${done.first_offset}`),
+            h("a", { href: where }, `${placement} ${done.partition}, offset ${done.first_offset}`),
             curlDetails(...request),
           ),
         );

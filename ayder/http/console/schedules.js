@@ -19,6 +19,7 @@ const timeText = (time) => (time ? dateTime(time) : "–");
 const ruleText = (item) => (item.cron ? `${item.cron} (${item.time_zone})` : `every ${duration(item.every_ms)}`);
 const valueText = ({ value }) => (value === undefined ? h("em", {}, "binary") : h("span.preview", {}, value.slice(0, PREVIEW)));
 const lines = (first, second) => [first, h("br"), h("small", {}, second)];
+const topicText = ({ topic, priority }) => [topicLink(topic), priority !== undefined && `, priority ${priority}`];
 const nextText = (item) => (item.paused ? "paused" : timeText(item.next_at_ms));
 const occurrences = (item) => lines(nextText(item), item.last_at_ms ? timeText(item.last_at_ms) : "not fired yet");
 const nullIfMissing = (error) => (error.status === 404 ? null : Promise.reject(error));
@@ -28,7 +29,7 @@ export async function schedulesView({ page, query, signal }) {
   const table = new Table(
     [
       { title: "Schedule", kind: "wide", of: (item) => item.schedule, by: (item) => item.schedule },
-      { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicLink(item.topic), valueText(item)) },
+      { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicText(item), valueText(item)) },
       { title: "When", kind: "long", of: (item) => (item.cron ? lines(item.cron, item.time_zone) : ruleText(item)) },
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },
       { title: "Fired", kind: "number", of: (item) => count(item.occurrences), by: (item) => item.occurrences },
@@ -80,9 +81,10 @@ function newSchedule(load) {
   const text = (attributes) => h("input", { autocomplete: "off", spellcheck: "false", ...attributes });
   const [name, topic, key] = [text({ required: true }), text({ required: true }), text({ placeholder: "none" })];
   const value = h("textarea.code", { rows: 3, spellcheck: "false" });
+  const priority = h("input", { type: "number", min: 0, max: 15, placeholder: "none" });
   const timing = timingFields();
   const parts = [
-    h("div.fields", {}, field("Name", name), field("Topic", topic), field("Key", key)),
+    h("div.fields", {}, field("Name", name), field("Topic", topic), field("Key", key), field("Priority", priority)),
     timing.element,
     field("Value", value, "If the topic has a schema, enter JSON."),
   ];
@@ -95,6 +97,7 @@ function newSchedule(load) {
     }
     const info = await get(["broker", "topics", topic.value]).catch(nullIfMissing);
     const record = { ...(await valueField(topic.value, info?.schema, value.value)), ...(key.value && { key: key.value }) };
+    if (priority.value) record.priority = Number(priority.value);
     const done = await call("PUT", ["schedules", name.value], { body: { topic: topic.value, ...record, ...timing.values() } });
     notify(`${done.schedule} was saved. It ${done.paused ? "is paused" : `next fires at ${timeText(done.next_at_ms)}`}.`);
     sheet.open = false;

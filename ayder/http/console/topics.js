@@ -32,9 +32,10 @@ export function topicsView(route) {
 
 const perSecond = (rate) => (rate === null ? "–" : short(rate)); // a rate needs two readings
 
-/** Link to a topic, with a badge if it is held only in memory. */
-const nameOf = ({ topic, storage }) => [
+/** Link to a topic, with a badge if it has priorities or is held only in memory. */
+const nameOf = ({ topic, storage, priorities }) => [
   h("a", { href: topicUrl(topic) }, topic),
+  priorities && [" ", h("span.badge", { title: "Queues deliver higher partitions first" }, "priorities")],
   storage === "rocket" && [" ", h("span.badge.rocket", { title: "Held only in the leader's memory, not on disk" }, "rocket")],
 ];
 
@@ -83,6 +84,7 @@ function newTopic() {
     title: "Letters, digits and . _ - :",
   });
   const partitions = h("input", { type: "number", min: 1, max: 1024, placeholder: "default" });
+  const priorities = h("input", { type: "number", min: 2, max: 16, placeholder: "none" });
   const storage = dropdown(
     [
       ["sealed", "sealed: on disk"],
@@ -96,17 +98,18 @@ function newTopic() {
     {},
     field("Name", name),
     field("Partitions", partitions),
+    field("Priorities", priorities, "Instead of partitions"),
     field("Storage", storage),
     age.field,
     size.field,
   );
   const sheet = form([parts], "Create topic", async () => {
     const body = { name: name.value, storage: storage.value, retention: { ttl_ms: age.value(), max_bytes: size.value() } };
-    const done = await call("POST", ["broker", "topics"], {
-      body: partitions.value ? { ...body, partitions: Number(partitions.value) } : body,
-    });
-    const created = `Created ${name.value} with ${plural(done.partitions, "partition")}.`;
-    notify(done.created ? created : `${name.value} already exists.`);
+    if (partitions.value) body.partitions = Number(partitions.value);
+    if (priorities.value) body.priorities = Number(priorities.value);
+    const done = await call("POST", ["broker", "topics"], { body });
+    const layout = done.priorities ? `${done.priorities} priorities` : plural(done.partitions, "partition");
+    notify(done.created ? `Created ${name.value} with ${layout}.` : `${name.value} already exists.`);
     location.hash = topicUrl(name.value);
   });
   return h("details.sheet", {}, h("summary.button", {}, "New topic"), sheet);
@@ -158,7 +161,7 @@ const bytesIn = (info) => sum(info.partitions, (item) => item.bytes);
 
 function summary(info) {
   return properties([
-    ["Partitions", count(info.partition_count)],
+    [info.priorities ? "Priorities" : "Partitions", count(info.partition_count)],
     ["Records", count(recordsIn(info))],
     ["Size", bytes(bytesIn(info))],
     ["Retention", retentionText(info.partitions[0].retention)],
@@ -173,11 +176,11 @@ function summary(info) {
   ]);
 }
 
-async function partitionsView({ page, topic, signal }) {
+async function partitionsView({ page, topic, info, signal }) {
   const table = new Table(
     [
       {
-        title: "Partition",
+        title: info.priorities ? "Priority" : "Partition",
         kind: "number",
         of: ({ partition }) => h("a", { href: `${topicUrl(topic)}?partition=${partition}` }, partition),
       },
@@ -193,15 +196,22 @@ async function partitionsView({ page, topic, signal }) {
   await poll(2000, signal, async () => table.update((await get(["broker", "topics", topic], { signal })).partitions));
 }
 
-async function settingsView({ page, topic, info, latestInfo, signal }) {
+function partitionsForm(topic, info) {
+  if (info.priorities) {
+    const fixed = `This topic has one partition for each of its ${info.priorities} priorities. Their number cannot be changed.`;
+    return h("section", {}, h("h2", {}, "Partitions"), h("p", {}, fixed));
+  }
   const minimum = info.partition_count;
   const number = h("input", { type: "number", min: minimum, max: 1024, value: minimum, required: true });
   const moves = h("p", {}, "Partitions can be added but not removed. Adding them can change which partition a key maps to.");
   const parts = [h("h2", {}, "Partitions"), moves, field("Number of partitions", number)];
-  const partitions = form(parts, "Set partitions", async () => {
+  return form(parts, "Set partitions", async () => {
     const done = await call("PUT", ["broker", "topics", topic], { body: { partitions: Number(number.value) } });
     notify(`${topic} ${done.changed ? "now" : "already"} has ${plural(done.partitions, "partition")}.`);
   });
+}
+
+async function settingsView({ page, topic, info, latestInfo, signal }) {
   const outcome = h("div.outcome");
   const remove = action(
     "Delete topic",
@@ -218,7 +228,7 @@ async function settingsView({ page, topic, info, latestInfo, signal }) {
   );
   page.append(
     retentionForm(topic, info.partitions[0].retention, signal),
-    partitions,
+    partitionsForm(topic, info),
     await topicSchema(topic, info.schema, signal).catch(errorNotice),
     h("section.danger", {}, h("h2", {}, "Delete"), h("p", {}, "Deleting a topic cannot be undone."), remove, outcome),
   );

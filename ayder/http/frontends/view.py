@@ -12,7 +12,7 @@ import attrs
 
 from ayder.broker.pending_block import AppendWaiter
 from ayder.broker.proposals import SLACK_BYTES
-from ayder.broker.state.topics import Topic, TopicCatalogue, partition_for_key
+from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.config.settings import Config
 from ayder.http.context import ProduceBroker, ProduceContext
 from ayder.http.encoding.durability import DurabilityClaims
@@ -80,8 +80,7 @@ class TopicView:
 
     def choose_partition(self, topic: Topic, key: bytes) -> int:
         """Choose as ``Broker.choose_partition`` does."""
-        count = len(topic.partitions)
-        return partition_for_key(key, count) if key else (self._shared.applied_index + topic.topic_id) % count
+        return topic.default_partition(key, self._shared.applied_index + topic.topic_id)
 
     def now_ms(self) -> int:
         """Return an arbitrary time. It is used to look up idempotency keys, of which a frontend has none."""

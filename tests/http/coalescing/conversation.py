@@ -22,7 +22,7 @@ ODD_PARAMETERS = (
     "key=", "key", "key=%4", "key=a=b?c", "key=" + "k" * 2000, "k%65y=z", "key=timing=1", "", "x=1", "partiton=1", "partition=3",
     "partition=-1", "partition=-2", "partition=x", "partition=%31", "idempotency_key=", "idempotency_key=null",
     "idempotency_key=%", "idempotency_key=" + "k" * 999, "ack=all", "ack=no", "ack=", "receipt=1", "receipt=0", "timing=1",
-    "timeout_ms=9000", "timeout_ms=x", "epoch=1", "deliver_after_ms=5", "forward=yes", "durable=1", "format=csv",
+    "timeout_ms=9000", "timeout_ms=x", "epoch=1", "deliver_after_ms=5", "forward=yes", "durable=1", "format=csv", "priority=2",
 )  # fmt: skip
 ODD_HEADERS = (f"Origin: {ORIGIN}", "Ayder-Header-A: b", "X-Force-Overload: 1", "tracestate: a=b", "Ayder-Delay-Ms: 5")
 VARYING_HEADERS = (b"date", b"x-ratelimit-reset", b"retry-after", b"server-timing", b"content-length", b"x-ratelimit-remaining")

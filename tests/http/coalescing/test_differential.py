@@ -142,6 +142,15 @@ async def replaced_topics(talk, node):
         await talk.turns(2, produce(b"NAME", "?partition=1"))
 
 
+async def a_topic_with_priorities(talk, node):
+    await talk.turns(4, PLAIN)
+    await talk.check_records()
+    await talk.client.call("DELETE", "/broker/topics/t", ok=200)
+    await talk.client.post("/broker/topics", {"name": "t", "priorities": 3})
+    for data in (PLAIN, IDEMPOTENT, produce(b"NAME", "?key=uNAME&priority=2", token="app")):
+        assert await talk.turns(3, data) == {200}
+
+
 async def added_partitions(talk, node):
     await talk.turns(4, IDEMPOTENT)
     await talk.client.call("PUT", "/broker/topics/t", {"partitions": 7}, ok=200)
@@ -171,7 +180,7 @@ async def a_shutdown_between_writes(talk, node):
 SCENARIOS = (
     short_writes, disconnects, pipelining, timeouts, one_key_on_every_connection, revoked_tokens, a_topic_outside_the_scope,
     an_exhausted_quota, overload, a_deleted_topic, replaced_topics, added_partitions, a_new_schema, a_shutdown_during_writes,
-    a_shutdown_between_writes,
+    a_topic_with_priorities, a_shutdown_between_writes,
 )  # fmt: skip
 
 

@@ -15,6 +15,7 @@ Examples:
   ayder produce sales --csv < sales.csv             send each row as a JSON object
   ayder produce sales --csv --key-field customer    take each key from a column or JSON field
   ayder produce photos --file *.jpg                 send each file as a record
+  ayder produce mails --priority 2 reset            queues deliver this record before those of priorities 0 and 1
   ayder produce customers -k ann --tombstone        delete the key ann from tables of each key's latest record
 """
 
@@ -31,7 +32,7 @@ from typing import Any, Final
 
 from ayder.cli.commands.data.produce_copy import KeyCheck, MeaningCheck, without_redriven
 from ayder.cli.commands.data.produce_once import NAMESPACE, Journal, RequestId, changed_input, complete_records
-from ayder.cli.exit_codes import CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, amount, records_text, say, warn
 from ayder.cli.output.standard_streams import discard_output
 from ayder.cli.parsing.files import read_bytes
@@ -83,9 +84,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-H", "--header", metavar="NAME=VALUE", action="append", default=[], help="header for all records (repeatable)"
     )
-    parser.add_argument(
-        "-p", "--partition", metavar="N", type=int, help="partition to write to (default: chosen by key, or round-robin)"
-    )
+    _add_placement_arguments(parser)
     parser.add_argument(
         "--tombstone",
         action="store_true",
@@ -93,9 +92,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--json", action="store_true", help='each line is an object: {"value":…,"key":…,"headers":…,"partition":…}'
-    )
-    parser.add_argument(
-        "--repartition", action="store_true", help="with --json, place consumed records by key instead of keeping their partition"
     )
     parser.add_argument("--lines", action="store_true", help="send each line byte for byte, without detecting JSON or encodings")
     parser.add_argument("--csv", action="store_true", help="read CSV and send each row as a JSON object")
@@ -125,11 +121,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _add_placement_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "-p", "--partition", metavar="N", type=int, help="partition to write to (default: chosen by key, or round-robin)"
+    )
+    parser.add_argument(
+        "--priority", metavar="N", type=int, help="priority in a topic with priorities; higher goes first (default: 0)"
+    )
+    parser.add_argument(
+        "--repartition", action="store_true", help="with --json, place consumed records by key instead of keeping their partition"
+    )
+
+
 def run(options: Options) -> None:
     if not 1 <= options.batch <= 10_000:
         raise UsageError("--batch must be between 1 and 10000")
     form = _form(options)
     sender = _Sender(options, form)
+    if options.priority is not None and not options.curl:
+        sender.require_priorities()
     if options.tombstone and options.key and not (options.values or options.file or options.csv):
         options.values = [""]  # one tombstone deletes the key, so do not wait for standard input
     if options.curl and not options.values and not options.file:
@@ -177,6 +187,18 @@ class _Sender:
         self._duplicates = 0
         self._last: dict[str, Any] = {}
         """The most recent response."""
+
+    def require_priorities(self) -> None:
+        """Raise ``CommandExit`` unless the topic has priorities. The node would store the records and only warn."""
+        topic = self._options.topic
+        with suppress(NotFound):
+            if self._node.get("broker", "topics", topic).get("priorities"):
+                return
+        raise CommandExit(
+            REFUSED,
+            f"--priority needs a topic that was created with `ayder topic new --priorities N`, and {topic} was not; "
+            "nothing was stored",
+        )
 
     def send(self, call: Call) -> None:
         """Send one record."""
@@ -300,9 +322,14 @@ class _Sender:
         if not form.is_typed or form.partition is not None or form.partition_count or not has_consumed_records(batch):
             return False
         try:
-            count = self._node.get("broker", "topics", topic)["partition_count"]
+            description = self._node.get("broker", "topics", topic)
         except NotFound:
             count = self._node.json(json_call("POST", path_of("broker", "topics"), {"name": topic}))["partitions"]
+        else:
+            count = description["partition_count"]
+            if description.get("priorities"):
+                message = f"a copied record's partition is not among the {count} priorities of {topic}; choose one with --priority"
+                raise CommandExit(REFUSED, message)
         self._form = form._replace(partition_count=count)
         if not self._options.quiet:
             say(f"{topic} has fewer partitions than the source, so records go to their partition modulo {count}")
@@ -350,8 +377,11 @@ def _form(options: Options) -> RecordForm:
     """Check that the flags are compatible, and return their description of how an input line becomes a record."""
     if options.csv and (options.values or options.file or options.json or options.key_separator or options.curl):
         raise UsageError("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
-    if options.repartition and (not options.json or options.partition is not None):
-        raise UsageError("--repartition requires --json and cannot be combined with --partition")
+    if options.priority is not None and options.partition is not None:
+        raise UsageError("--priority cannot be combined with --partition, because a record's priority is its partition")
+    partition = options.partition if options.priority is None else options.priority
+    if options.repartition and (not options.json or partition is not None):
+        raise UsageError("--repartition requires --json and cannot be combined with --partition or --priority")
     if options.decimal and not options.csv:
         raise UsageError("--decimal requires --csv")
     if options.missing and not options.csv:
@@ -373,7 +403,13 @@ def _form(options: Options) -> RecordForm:
     if options.file and (options.values or separator or options.json):
         raise UsageError("--file cannot be combined with values, --key-separator or --json")
     return RecordForm(
-        options.key, separator, headers, options.json, options.key_field, options.partition, None, options.repartition
+        key=options.key,
+        separator=separator,
+        headers=headers,
+        is_typed=options.json,
+        key_field=options.key_field,
+        partition=partition,
+        repartition=options.repartition,
     )
 
 
@@ -390,7 +426,7 @@ def _headers(options: Options) -> dict[str, str]:
 
 
 def _parameters(options: Options) -> dict[str, Any]:
-    return {"partition": options.partition, "ack": options.ack}
+    return {"partition": options.partition, "priority": options.priority, "ack": options.ack}
 
 
 def _single(options: Options, form: RecordForm, value: bytes) -> Call:

@@ -115,14 +115,18 @@ class KeyCheck:
                 return
 
     def _warn_if_misplaced(self, key: bytes, partition: int) -> bool:
+        """Return whether no further keys need to be checked."""
         from ayder.broker.state.topics import partition_for_key  # noqa: PLC0415  (slow to import, and only copies need it)
 
         if not self._partition_count:
             try:
-                self._partition_count = self._node.get("broker", "topics", self._topic)["partition_count"]
+                description = self._node.get("broker", "topics", self._topic)
             except AyderError as error:
                 warn(f"cannot check that the copied keys are in the right partitions of {self._topic}: {error}")
                 return True
+            if description.get("priorities"):  # keys do not choose partitions there
+                return True
+            self._partition_count = description["partition_count"]
         count = self._partition_count
         if partition_for_key(key, count) == partition % count:
             return False

@@ -15,6 +15,8 @@ from ayder.cli.runner import Action, Options, argument, value_of
 from ayder.client.records import text_or_base64
 from ayder.formats.printable import printable
 
+_SHOWN_UNCHANGED = ("schedule", "topic", "partition", "priority", "key", "key_b64", "value", "value_b64")
+
 
 def _put(options: Options) -> None:
     fields = {
@@ -23,6 +25,7 @@ def _put(options: Options) -> None:
         **({} if options.key is None else text_or_base64("key", os.fsencode(options.key))),
         "headers": dict(options.header) or None,
         "partition": options.partition,
+        "priority": options.priority,
         "every_ms": options.every,
         "cron": options.cron,
         "time_zone": options.time_zone,
@@ -77,7 +80,7 @@ def _show(options: Options) -> None:
         print_json([schedule])
         return
     lines = {
-        **{field: schedule.get(field) for field in ("schedule", "topic", "partition", "key", "key_b64", "value", "value_b64")},
+        **{field: schedule.get(field) for field in _SHOWN_UNCHANGED},
         "headers": ", ".join(f"{name}={text}" for name, text in schedule["headers"].items()) or None,
         "when": _timing(schedule),
         "catch up": duration_text(schedule["catch_up_ms"]) if schedule["catch_up_ms"] else "only the latest occurrence",
@@ -141,6 +144,7 @@ def _put_flags(parser: argparse.ArgumentParser) -> None:
         help="add a header; repeatable",
     )
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="partition (default: chosen by the key, or by NAME)")
+    parser.add_argument("--priority", metavar="N", type=int, help="priority in a topic with priorities (default: 0)")
 
 
 _NAME = argument("name", metavar="NAME", help="name of the schedule")

@@ -4,6 +4,6 @@
 and give the broker an object whose callbacks send the response (``responses.py``). These terms are used throughout:
 
 * A *batch of lines* has one value per line, and goes to one partition. In a *typed batch*, each line is a JSON object that
-  may also give the record's key, headers and partition.
+  may also give the record's key, headers, and partition or priority.
 * The *head* of a request is its path, query and headers.
 """

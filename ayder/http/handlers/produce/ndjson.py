@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ayder.broker.priorities import requested_partition
 from ayder.broker.queues.delays import accepted_headers
 from ayder.formats.csv_numbers import Decimals
 from ayder.formats.csv_rows import csv_objects
@@ -289,6 +290,7 @@ class JsonRecord(JsonKeyValue):
 
     headers: dict[str, str] = {}
     partition: int | None = None
+    priority: int | None = None
     timestamp_ms: int | None = None
 
 
@@ -306,6 +308,7 @@ class TypedRecord(NamedTuple):
 
     record: Record
     partition: int | None
+    """The requested partition, which is a ``Priority`` if the line has ``priority``."""
 
 
 def keyed_records(lines: Lines, field: str, max_key_bytes: int, meter: WorkMeter = UNMETERED) -> list[TypedRecord]:
@@ -363,6 +366,8 @@ def typed_record(line: JsonRecord, max_key_bytes: int, max_headers: int) -> Type
         raise AyderError(ErrorCode.INVALID_REQUEST, "timestamp_ms must be milliseconds since 1970, below 2^53")
     headers = _encoded_headers(line.headers, max_headers) if line.headers else ()
     partition = None if line.partition == NO_PARTITION else line.partition
+    if line.priority is not None:
+        partition = requested_partition(partition, line.priority)
     return TypedRecord(Record(value, key, headers, line.timestamp_ms), partition)
 
 
