@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from ayder.client import tracing
 from ayder.client.batches import batch_call
 from ayder.client.errors import AyderError
+from ayder.client.filters import filter_of
 from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
@@ -165,6 +166,9 @@ class Topic(Resource[W]):
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
         idle_timeout: float | None = None,
+        key: str | bytes | None = None,
+        key_prefix: str | bytes | None = None,
+        header: str | None = None,
     ) -> Pages[Record]:
         """Iterate over records: in offset order within a partition, and roughly in timestamp order across partitions.
 
@@ -175,13 +179,24 @@ class Topic(Resource[W]):
             limit: The maximum number of records, of all partitions together.
             partition: The partition or partitions to read. Default: all.
             idle_timeout: Wait for new records, but end the iteration after this many seconds without one.
+            key: Return only the records with this key.
+            key_prefix: Return only the records whose key starts with this.
+            header: Return only the records that have a header with one of the listed values, such as
+                ``"type:order.*,refund.made"``. A final ``*`` matches any rest.
+
+        With a filter, ``limit`` counts the matching records, but a ``start`` of ``-10`` counts all records.
 
         Raises:
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
-            ValueError: ``start`` is a time without a time zone.
+            ValueError: ``start`` is a time without a time zone, or the filter is invalid.
         """
         options = Options(
-            from_parameter(start, self._session.now()), follow, limit, partition_numbers(partition), idle_timeout=idle_timeout
+            from_parameter(start, self._session.now()),
+            follow,
+            limit,
+            partition_numbers(partition),
+            idle_timeout=idle_timeout,
+            record_filter=filter_of(key, key_prefix, header),
         )
         return Reader(self._session.policy, self.name, Record, options)
 
