@@ -127,8 +127,14 @@ async def _write_packed_segments(deployment, contents):
         await _seal(deployment, export=True)
     await _write(deployment, contents)
     await _seal(deployment)
+    # A member packs only entries that every voter has, and a follower learns that from the leader's next heartbeat.
+    assert await holds_within(60, lambda: all(map(_knows_that_all_have_its_log, deployment.nodes)))
     for node in deployment.nodes:
         await node.cleaner.packer.pack_all()
+
+
+def _knows_that_all_have_its_log(node):
+    return node.driver.alone or node.driver.consensus.confirmed_everywhere >= node.broker.applied_index
 
 
 async def _write_compacted_segment(deployment, contents):
