@@ -12,7 +12,8 @@ Invariant: rows are validated against the schema that the topic has when they ar
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -21,9 +22,10 @@ import msgspec
 from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.conversion import QUERY_ROW, ValueConverter
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.registry_codecs import Schemas
-from ayder.schemas.topic_values import plain_encoder, registered_for
+from ayder.schemas.topic_values import registered_for
 from ayder.schemas.value_check import SchemaCheck
 from ayder.schemas.worker import in_worker
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped
@@ -67,16 +69,28 @@ class RowCheck:
         if len(certain) == 1:  # a mismatch that differs between examples depends on the values after all
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
-    async def stored_form(self, spec: StreamQuery | StreamJoin, rows: list[bytes]) -> list[bytes]:
-        """Convert the decimals, times and bytes in rows to Avro's JSON encoding, if the output topic has an Avro schema."""
+    async def stored_form(self, spec: StreamQuery | StreamJoin, rows: list[bytes]) -> tuple[list[bytes], list[str]]:
+        """Convert the decimals, times and bytes in rows to Avro's JSON encoding, if the output topic has an Avro schema.
+
+        Return the rows and any warnings. Raises ``AyderError``: schema_mismatch, schema_not_found.
+        """
         topic = spec.into.topic if spec.rules.encodes_rows_for_output_schema else None
         schema = self._schema(topic) if rows and topic else None
         if schema is None or (schema.encoding, schema.framing) != ("json", "none"):
-            return rows
+            return rows, []
         writer = registered_for(self.schemas, schema)
         if writer.content.type != "avro" or not _NEEDS_CONVERSION.search(writer.content.text):
-            return rows
-        return await in_worker(lambda: list(_converted(plain_encoder(schema, writer), rows)))
+            return rows, []
+
+        given = attrs.evolve(QUERY_ROW, has_decimal_text=spec.rules.converts_decimal_text)
+        converter = await in_worker(partial(ValueConverter, schema, writer, given))
+        converted: list[bytes] = []
+        try:
+            await in_worker(lambda: converted.extend(map(converter.convert, rows)))
+        except Undecodable as error:
+            details = {"record": len(converted), "path": error.path or "$", "reason": error.reason}
+            raise _row_mismatch(topic, schema, details | {"schema": writer.name, "version": writer.version}) from None
+        return converted, [f"into.topic: {warning}" for warning in converter.warnings]
 
     async def check_rows(self, topic: str, rows: Sequence[bytes]) -> None:
         """Validate rows. Raises ``AyderError``: schema_mismatch for the first invalid row, schema_not_found."""
@@ -87,9 +101,7 @@ class RowCheck:
             except AyderError as error:
                 if error.code is not ErrorCode.SCHEMA_MISMATCH:
                     raise
-                which = f"schema {schema.name!r} of topic {topic!r}"
-                message = f"a row does not match {which}: {error.details['path']}: {error.details['reason']}"
-                raise AyderError(error.code, message, topic=topic, **error.details) from None
+                raise _row_mismatch(topic, schema, error.details) from None
             checked = schema
 
     def _schema(self, topic_name: str) -> TopicSchema | None:
@@ -107,12 +119,9 @@ class RowCheck:
         return None
 
 
-def _converted(encode: Callable[[bytes], bytes], rows: list[bytes]) -> Iterator[bytes]:
-    for row in rows:
-        try:
-            yield encode(row)
-        except Undecodable:
-            yield row  # it may already be in Avro's encoding; if not, ``check_rows`` reports it
+def _row_mismatch(topic: str | None, schema: TopicSchema, details: dict[str, Any]) -> AyderError:
+    message = f"a row does not match schema {schema.name!r} of topic {topic!r}: {details['path']}: {details['reason']}"
+    return AyderError(ErrorCode.SCHEMA_MISMATCH, message, topic=topic, **details)
 
 
 def _impossible(details: dict[str, Any]) -> AyderError:

@@ -36,7 +36,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -174,6 +174,8 @@ class StreamRunner:
     blocked_by: str = ""
     """The error that keeps the query from committing, or an empty string. A restarted task inherits it from the previous one."""
     _machine: ContinuousMachine | None = None
+    _conversion_warnings: Sequence[str] = ()
+    """The warnings of the latest step that had any about its rows' values."""
     _seq: int = 0
     """Sequence number of the last applied step."""
     _records_before: int = 0
@@ -190,7 +192,9 @@ class StreamRunner:
 
     def warnings(self) -> list[str]:
         """Return the warnings about the records that this task has read."""
-        return [] if self._machine is None else stream_warnings(decode_spec(self.stream.spec), self._machine)
+        if self._machine is None:
+            return []
+        return [*stream_warnings(decode_spec(self.stream.spec), self._machine), *self._conversion_warnings]
 
     async def run(self) -> None:
         """Run the query until cancelled, or raise ``StreamFailed`` or ``StreamInterrupted``.
@@ -357,7 +361,8 @@ class StreamRunner:
         """Propose the pending rows, state changes and ``next_offsets`` as one atomic update, and wait until it is applied."""
         effects = parts.machine.take()
         metadata = pack(parts.machine.step_metadata())
-        values = await self.row_check.stored_form(parts.spec, [row.value for row in effects.rows])
+        values, warnings = await self.row_check.stored_form(parts.spec, [row.value for row in effects.rows])
+        self._conversion_warnings = warnings or self._conversion_warnings
         effects.rows = [
             row if row.value is new else row._replace(value=new) for row, new in zip(effects.rows, values, strict=True)
         ]
