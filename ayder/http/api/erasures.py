@@ -1,0 +1,19 @@
+"""The response about an erasure."""
+
+from __future__ import annotations
+
+from typing import Annotated, NotRequired
+
+from ayder.http.api.common import Ok
+
+
+class Erasure(Ok):
+    id: Annotated[int, "Erasure id, for `GET /broker/erase/{id}`"]
+    since_ms: Annotated[int, "Start time, in Unix milliseconds"]
+    topics: list[str]
+    done: Annotated[bool, "Whether every member has erased the data"]
+    members: dict[str, bool]
+    archive_hours: Annotated[float | None, "Maximum hours from `done` to `archive_done`"]
+    archive_done: Annotated[bool | None, "Whether the data is gone from the archive"]
+    incomplete: NotRequired[Annotated[str, "Why the erasure will never be done, and what to do about it"]]
+    warnings: NotRequired[Annotated[list[str], "Why a new erasure may turn out to be incomplete"]]
