@@ -133,7 +133,10 @@ async def test_a_dry_run_shows_any_bytes_and_stores_nothing():
         lines = [record(b"ann", b"not json"), record(b"\xff", b"\xfe"), record(b"bob", b"1"), record(b"bob", None)]
         await send(client, *[line | {"partition": 0} for line in lines])
         response = await put(client, "q", TABLE, query="?dry_run=1")
-        assert response["table"] == [{"key": "ann", "value": "not json"}, {"key_b64": "/w==", "value_b64": "/g=="}]
+        assert response["table"] == [
+            {"key": "ann", "value": {"text": "not json"}},
+            {"key": "\ufffd", "value": {"base64": "/g=="}, "key_b64": "/w=="},
+        ]
         assert await rows(client) == {}
 
 

@@ -16,13 +16,10 @@ class Row(TypedDict):
     value: dict[str, Any]
 
 
-class RecordRow(TypedDict, total=False):
-    """A row of ``into.by_record_key``. Its key and value are each text, or base64 if they are not UTF-8."""
-
+class TableRow(TypedDict):
     key: str
-    key_b64: str
-    value: str
-    value_b64: str
+    value: Annotated[dict[str, Any], "With `into.by_record_key`, the value's `text`, or its `base64` if it is not UTF-8"]
+    key_b64: NotRequired[Annotated[str, "The exact key, if it is not UTF-8"]]
 
 
 class StreamPut(Ok, total=False):
@@ -32,7 +29,7 @@ class StreamPut(Ok, total=False):
     created: Annotated[bool, "False if the stream already existed with this definition"]
     dry_run: bool
     rows: list[Row]
-    table: list[Row | RecordRow]
+    table: list[TableRow]
     truncated: Annotated[bool, "Whether the preview is partial"]
     records_in: Count
     undecodable: Count

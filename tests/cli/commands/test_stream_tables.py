@@ -14,7 +14,8 @@ def test_a_table_of_each_keys_latest_record(cli: Cli) -> None:
     cli("produce", "members", "-k", "ann", "first", "second")
     cli("produce", "members", "-k", "bob", "first")
     cli("produce", "members", "-k", "bob", "--tombstone")
-    assert cli("stream", "try", "members", "members", "--by-record-key").documents == [{"key": "ann", "value": "second"}]
+    rows = cli("stream", "try", "members", "members", "--by-record-key").documents
+    assert rows == [{"key": "ann", "value": {"text": "second"}}]
     assert cli("stream", "put", "members", "members", "--by-record-key", "--table", "roster").code == 0
     wait_for(lambda: cli("kv", "ls", "roster").lines == ["roster/ann"], "the table has other rows", 20)
     for words in (["members where a > 1"], ["members", "--into", "t"], ["members", "--idle", "1s"]):
