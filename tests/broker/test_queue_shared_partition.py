@@ -72,4 +72,4 @@ def test_heap_entries_of_acknowledged_leases_are_dropped() -> None:
         op = shared.offer_plain(1, LEASE_MS)
         ledger.add(op.count, number + LEASE_MS, number + 1, None)
         ledger.finish(op.first, 1)
-    assert len(shared._heap) < 5_000
+    assert sum(map(len, shared._heaps.values())) < 5_000

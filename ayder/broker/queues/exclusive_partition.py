@@ -40,7 +40,7 @@ class ExclusivePartition:
         self._on_finished = on_finished
         records.watcher = self
 
-    def waits(self, first: int, _count: int, until_ms: int) -> None:
+    def waits(self, first: int, _count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:  # noqa: ARG002
         """Note that the records from offset ``first`` on have a new lease or delay, which ends at ``until_ms``."""
         if first < self._leased_to:
             if self.records.lease_of(first):

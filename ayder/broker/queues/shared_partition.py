@@ -4,11 +4,13 @@ The state exists only on the leader. It is built from the partition's in-flight 
 records count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is not
 authoritative: if it were wrong, the state machine would reject the lease.
 
-An in-flight record moves through two structures on its way to redelivery:
+An in-flight record moves through two structures on its way to delivery. Each ``Kind`` has its own, so that finding a record of
+one kind never means passing over those of the other.
 
-1. ``_heap`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
+1. ``_heaps`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
    about the same with a million in flight as with one. Entries are not updated, so each is checked when it is popped.
-2. ``_ready`` holds the records that are due and wait for no other record, by ``Kind``. ``available_range`` takes them from there.
+   A range that may have both kinds is in both heaps.
+2. ``_ready`` holds the records that are due and wait for no other record. ``available_range`` takes them from there.
 
 In a queue that is ordered by key, the unfinished records of each key form a linked list, and only its head may be delivered.
 """
@@ -26,7 +28,7 @@ import attrs
 
 from ayder.broker.queues.delays import Delivery
 from ayder.broker.queues.fairness import Kind
-from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.in_flight import InFlightRecords, RowGroup
 from ayder.broker.state.queues import Queue
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 
@@ -37,8 +39,8 @@ _KEYED_ROW_GROUPS: Final = 1
 """Number of row groups that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
-_LOOKAHEAD: Final = 1_000
-"""Number of due records of one kind that a search for the other kind passes over. Those behind them wait in order."""
+_KINDS: Final[dict[bool | None, tuple[Kind, ...]]] = {False: (Kind.NEW,), True: (Kind.REDELIVERY,), None: tuple(Kind)}
+"""The kinds that a range may have, by whether its records were delivered."""
 
 
 def key_hash(key: bytes) -> int:
@@ -115,7 +117,7 @@ class SharedPartition:
         """The first offset that has not been offered to any worker."""
         self.prefetched_to = 0
         """The highest offset at which a prefetch has been considered."""
-        self._heap: list[tuple[int, int, int, bool]] = []
+        self._heaps: dict[Kind, list[tuple[int, int, int, bool]]] = {kind: [] for kind in Kind}
         """Record ranges by due time: (due log time, first offset, count, requeue).
 
         When an entry is popped, some of its records may not be due yet. They are pushed again only if ``requeue`` is true.
@@ -135,6 +137,8 @@ class SharedPartition:
         """Maps an offset to the offset of the next record with the same key."""
         self._proposed_delays: list[tuple[int, int]] = []
         """For each selection that parked records: the offset after them, and the log time at which the first is due."""
+        self._searched_at_ms = 0
+        """The log time of the latest search for due records."""
         self._scanned_to = 0
         """Offset at which the initial scan of the in-flight records continues."""
         self.is_complete = not self.records.row_groups
@@ -151,31 +155,51 @@ class SharedPartition:
             if rows is None:
                 self.is_complete = True
                 return
-            first, last = rows.offsets[0], rows.offsets[-1]
-            heappush(self._heap, (min(rows.until), first, last - first + 1, True))
+            self._index(rows)
             if rows.keys is not None:
                 for offset, key in zip(rows.offsets, rows.keys, strict=True):
                     if offset >= self._scanned_to:
                         self._enqueue(key, offset)
-            self._scanned_to = last + 1
+            self._scanned_to = rows.offsets[-1] + 1
 
-    def _rebuild_heap(self) -> None:
-        self._heap = sorted(
-            (min(rows.until), rows.offsets[0], rows.offsets[-1] - rows.offsets[0] + 1, True) for rows in self.records.row_groups
-        )
+    def _index(self, rows: RowGroup) -> None:
+        """Add one entry for a whole row group to the heap of each kind that it has."""
+        first = rows.offsets[0]
+        entry = (min(rows.until), first, rows.offsets[-1] - first + 1, True)
+        for kind in self._kinds_among(rows.offsets, rows.attempts):
+            heappush(self._heaps[kind], entry)
+
+    def _kinds_among(self, offsets: Sequence[int], attempts: Sequence[int]) -> tuple[Kind, ...]:
+        """Return the kinds that these in-flight records may have. ``attempts`` holds the number that each has used."""
+        unattempted = attempts.count(0)
+        if not unattempted:
+            return _KINDS[True]
+        released = self.records.released
+        are_all_new = unattempted == len(attempts) and (not released or released.isdisjoint(offsets))
+        return _KINDS[False if are_all_new else None]
+
+    def _rebuild_heaps(self) -> None:
+        for heap in self._heaps.values():
+            heap.clear()
+        for rows in self.records.row_groups:
+            self._index(rows)
 
     # -- Watcher --------------------------------------------------------------------------------------------------
-    def waits(self, first: int, count: int, until_ms: int) -> None:
+    def waits(self, first: int, count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
         if self._reserved:
             self._unreserve(range(first, first + count))
-        self._push(until_ms, first, count, requeue=False)
-        if len(self._heap) > 4 * self.records.size + _HEAP_SLACK:
-            self._rebuild_heap()
+        if not until_ms and were_delivered is None:
+            until_ms = self._searched_at_ms  # released records go behind those that were already due
+        for kind in _KINDS[were_delivered]:
+            self._push(kind, until_ms, first, count, requeue=False)
+            if len(self._heaps[kind]) > 4 * self.records.size + _HEAP_SLACK:
+                self._rebuild_heaps()
         self._on_change()
 
-    def _push(self, until_ms: int, first: int, count: int, *, requeue: bool) -> None:
-        is_next = not self._heap or until_ms < self._heap[0][0]
-        heappush(self._heap, (until_ms, first, count, requeue))
+    def _push(self, kind: Kind, until_ms: int, first: int, count: int, *, requeue: bool) -> None:
+        heap = self._heaps[kind]
+        is_next = not heap or until_ms < heap[0][0]
+        heappush(heap, (until_ms, first, count, requeue))
         if is_next:
             self._on_available(until_ms)
 
@@ -208,7 +232,11 @@ class SharedPartition:
         if self._others is not None:
             self._others.advanced(self._partition, key)
         following = self._following.pop(offset, None)
-        while following is not None and following < self.records.frontier and self.records.state_of(following) is None:
+        were_delivered = False
+        while following is not None and following < self.records.frontier:
+            if (state := self.records.state_of(following)) is not None:
+                were_delivered = self.records.was_delivered(following, state.attempts)
+                break
             following = self._following.pop(following, None)
         if following is None:
             del self._heads[key]
@@ -217,15 +245,16 @@ class SharedPartition:
         self._heads[key] = following
         if self._tails[key] == following:
             del self._tails[key]
-        self.recheck(following)
+        self.recheck(following, were_delivered=were_delivered)
 
     def head_of(self, key: int) -> int | None:
         """Return the offset of a key's first unfinished record, among those that have been read."""
         return self._heads.get(key)
 
-    def recheck(self, offset: int) -> None:
+    def recheck(self, offset: int, *, were_delivered: bool | None = None) -> None:
         """Examine a record again, because an earlier record with its key is finished."""
-        self._push(0, offset, 1, requeue=True)
+        for kind in _KINDS[were_delivered]:
+            self._push(kind, 0, offset, 1, requeue=True)
 
     def _is_blocked_elsewhere(self, key: int, offset: int) -> bool:
         return key != 0 and self._others is not None and self._others.blocks(self._partition, key, offset)
@@ -235,27 +264,24 @@ class SharedPartition:
         """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         if any(self._ready.values()):
             return 0
-        heap = self._heap
-        while heap:
-            until_ms, first, count, _ = heap[0]
-            if next(self.records.pieces(first, count), None) is not None:
-                return until_ms
-            heappop(heap)  # none of its records is still in flight
-        return None
+        earliest_ms = None
+        for heap in self._heaps.values():
+            while heap:
+                until_ms, first, count, _ = heap[0]
+                if next(self.records.pieces(first, count), None) is not None:
+                    earliest_ms = until_ms if earliest_ms is None else min(earliest_ms, until_ms)
+                    break
+                heappop(heap)  # none of its records is still in flight
+        return earliest_ms
 
     def may_have_available(self, now_ms: int, kind: Kind) -> bool:
-        return bool(self._ready[kind]) or self._can_search(now_ms, kind)
+        heap = self._heaps[kind]
+        return bool(self._ready[kind] or (heap and heap[0][0] <= now_ms))
 
     def has_available(self, now_ms: int, kind: Kind) -> bool:
         """Like ``may_have_available``, but search first, so that the answer is rarely a false yes."""
         self._find_due(now_ms, 1, kind)
         return self.may_have_available(now_ms, kind)
-
-    def _can_search(self, now_ms: int, kind: Kind) -> bool:
-        if not self._heap or self._heap[0][0] > now_ms:
-            return False
-        has_other_kind = self._ready[Kind.NEW if kind is Kind.REDELIVERY else Kind.REDELIVERY]
-        return not has_other_kind or len(self._reserved) - len(self._selected) < _LOOKAHEAD
 
     def available_range(self, now_ms: int, limit: int, kind: Kind) -> tuple[int, int] | None:
         """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``.
@@ -289,44 +315,49 @@ class SharedPartition:
 
     def _find_due(self, now_ms: int, limit: int, kind: Kind) -> None:
         """Move about ``limit`` due records of a kind to ``_ready``. After a long idle period, a million may be due."""
-        heap, stop = self._heap, self.examined + _MAX_EXAMINED
+        self._searched_at_ms = now_ms
+        heap = self._heaps[kind]
+        stop = self.examined + _MAX_EXAMINED
         ready = self._ready[kind][0][1] if self._ready[kind] else 0
-        while ready < limit and self._can_search(now_ms, kind) and self.examined < stop:
+        while ready < limit and heap and heap[0][0] <= now_ms and self.examined < stop:
             _, first, count, requeue = heappop(heap)
             self.examined += 1
             for begin, length, until_ms in self._runs(first, count, now_ms):
                 added = 0 if until_ms else self._make_ready(begin, length, kind)
                 ready += added
                 self.examined += length - added
-                if until_ms and requeue:
+                if until_ms and requeue and kind in self._kinds_in(begin, length):
                     heappush(heap, (until_ms, begin, length, False))
 
-    def _make_ready(self, first: int, count: int, wanted: Kind) -> int:
-        """Add a range's records to ``_ready``, except those already selected or blocked by their key.
+    def _kinds_in(self, first: int, count: int) -> tuple[Kind, ...]:
+        return self._kinds_among(range(first, first + count), self.records.attempts_of(first, count))
 
-        Return how many of them are of the ``wanted`` kind.
+    def _make_ready(self, first: int, count: int, kind: Kind) -> int:
+        """Add a range's records of one kind to ``_ready``, and return how many were added.
+
+        Those that are already selected, or are blocked by their key, are left out.
         """
+        records = self.records
         reserved = self._reserved
-        released = self.records.released
         offsets = range(first, first + count)
-        if count > 1 and not self.records.keyed and reserved.isdisjoint(offsets) and released.isdisjoint(offsets):
-            unattempted = self.records.attempts_of(first, count).count(0)
-            if unattempted in (0, count):  # all are of one kind
-                kind = Kind.NEW if unattempted else Kind.REDELIVERY
-                reserved.update(offsets)
-                self._add_ready(first, count, kind)
-                return count if kind is wanted else 0
+        if count > 1 and not records.keyed and reserved.isdisjoint(offsets) and self._kinds_in(first, count) == (kind,):
+            reserved.update(offsets)
+            self._add_ready(first, count, kind)
+            return count
 
         added = 0
-        for number, begin, end in self.records.pieces(first, count):
-            rows = self.records.row_groups[number]
+        wants_delivered = kind is Kind.REDELIVERY
+        for number, begin, end in records.pieces(first, count):
+            rows = records.row_groups[number]
             for at in range(begin, end):
-                offset, key = rows.offsets[at], 0 if rows.keys is None else rows.keys[at]
-                if offset not in reserved and (not key or self._comes_first(key, offset)):
-                    kind = Kind.REDELIVERY if rows.attempts[at] or offset in released else Kind.NEW
+                offset = rows.offsets[at]
+                if offset in reserved or records.was_delivered(offset, rows.attempts[at]) != wants_delivered:
+                    continue
+                key = 0 if rows.keys is None else rows.keys[at]
+                if not key or self._comes_first(key, offset):
                     reserved.add(offset)
                     self._add_ready(offset, 1, kind)
-                    added += kind is wanted
+                    added += 1
         return added
 
     def _add_ready(self, first: int, count: int, kind: Kind) -> None:

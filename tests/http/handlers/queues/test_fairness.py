@@ -70,6 +70,21 @@ async def test_every_partition_gets_turns_of_both_kinds(clocks, limit):
         assert len({(job["partition"], job["value"]) for job in delivered}) == 16
 
 
+@pytest.mark.parametrize("has_new_leader", [False, True])
+async def test_a_delayed_job_gets_its_turn_behind_thousands_of_due_retries(clocks, has_new_leader):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        await client.produce("t", *[b"R"] * 5000)
+        assert len(await receive(client, "limit=5000&lease_ms=500")) == 5000
+        await send(client, {"value": "N", "headers": {"ayder-deliver-after-ms": "700"}})
+        assert await receive(client) == []
+        await client.post(f"{QUEUE}/resume")  # any write, so that the queue has stored the delay before it ends
+        clocks.pass_ms(900)
+        if has_new_leader:
+            client.node.queues.leadership_changed()
+        assert "".join(values(await deliveries(client, 8, "limit=1"))) == "RRRRNRRR"
+
+
 async def test_partition_order_takes_precedence(clocks):
     async with running() as client:
         await prepare(client, clocks, order="partition")
