@@ -21,7 +21,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import Origin
 from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import schema_id_of
-from ayder.schemas.conversion import Given, ValueConverter
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable, scaled_limit
 from ayder.schemas.protobuf import PartialMessage
@@ -239,10 +238,3 @@ def _single_line(value: bytes) -> bytes:
         value.decode()
         _validate(value)
     return msgspec.json.format(value, indent=-1) if b"\n" in value or b"\r" in value else value
-
-
-def plain_encoder(schema: TopicSchema, writer: Registered, *, rejects_ambiguous: bool = False) -> Callable[[bytes], bytes]:
-    """Return a function that converts decoded values, for callers that do not use ``ValueConverter`` yet."""
-    return ValueConverter(
-        schema, writer, Given(is_decoded=True, rejects_ambiguous=rejects_ambiguous, has_decimal_text=False)
-    ).convert
