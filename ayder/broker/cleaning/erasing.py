@@ -1,15 +1,22 @@
 """Rewrites the segments and KV files that contain erased data. ``broker/erasure.py`` decides when, and records the result.
 
-A *mask* selects the erased records. One attempt takes the steps below, and gives up at the first that cannot be completed yet.
-Every step may be repeated.
+A segment can be rewritten only when nothing needs its original entries. For example, an erasure is entry 250::
 
-1. If KV keys were erased, the KV store rewrites its files, and its older export files are deleted.
-2. A restart replays the log from one of the two newest checkpoints (saved states). New checkpoints are written until both are
-   past the erasure, so that no restart needs the original entries.
-3. Lagging followers get a moment to fetch those entries.
-4. The segments are searched for erased records, including those that retention has deleted and those of deleted topics.
-   The segments that have any are rewritten. Searching a long log can take a long time, so the results are kept for the next
-   attempt.
+    segment        1            2             3 (open)
+    entries        1 to 100     101 to 200    201 to 260
+    checkpoints             100           200
+
+1. If it erased KV keys, the KV store rewrites its files, and its older exports are deleted.
+2. A restart would replay the log from entry 101 or 201. So segment 3 is ended, and checkpoints are written until both of the
+   two that a node keeps are after entry 260.
+3. Lagging followers get ten seconds to fetch the entries up to 260. After the rewrite, they would need a snapshot.
+4. Segments 1 to 3 are searched for the records that the erasure's *mask* selects, including those that retention has deleted
+   and those of deleted topics. Suppose that segment 2 has some.
+5. If the KV store would need segment 2 to rebuild itself, it writes an export.
+6. Segment 2 is rewritten.
+
+A step that cannot be completed yet raises ``_NotYet``, which ends the attempt. Every step may be repeated. Searching a long log
+takes a long time, so its results are kept for the next attempt.
 """
 
 from __future__ import annotations
@@ -38,8 +45,12 @@ from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.log_cleaner")
 
-_FOLLOWER_POLL_S, _FOLLOWER_POLLS = 0.1, 100
-"""Interval and number of checks while the leader waits for lagging followers."""
+_FOLLOWER_POLL_S = 0.1
+_FOLLOWER_POLLS = 100
+
+
+class _NotYet(Exception):
+    """The attempt cannot continue now. The argument says why."""
 
 
 @attrs.define(eq=False, repr=False, slots=False)
@@ -65,75 +76,98 @@ class SegmentEraser:
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Try to remove the data that matches ``mask`` from the log up to index ``until``. Return whether all of it is gone."""
-        store = self._store
-        if not erases_records(store) or not self._eligibility.may_collect:
-            return False
         try:
-            if mask.deleted and self._kv is not None and not await self._erase_from_kv(self._kv, until):
-                return False
-            end = self._sealer.end_of_segment(until)
-            if not await self._cover(end):
-                return False
-            await self._wait_for_followers(end)
-            # A damaged member keeps the files that it has set aside until it is repaired.
-            return await self._rewrite_segments(store, mask, until) and not store.damaged
+            await self._attempt(mask, until)
+        except _NotYet as reason:
+            logger.debug("an erasure has to wait", extra={"reason": str(reason)})
+            return False
         except (CorruptLog, StorageFull) as error:
             _log_retry(error)
             return False
+        return True
 
-    async def _erase_from_kv(self, kv: LogDependent, until: LogIndex) -> bool:
-        """Rewrite the KV store's files, once per erasure, and return whether all older KV export files are gone too."""
+    async def _attempt(self, mask: Mask, until: LogIndex) -> None:
+        """Take the steps in the module's docstring."""
+        store = self._store
+        if not erases_records(store) or not self._eligibility.may_collect:
+            raise _NotYet("this node cannot rewrite its log")
+        if mask.deleted and self._kv is not None:
+            await self._erase_from_kv(self._kv, until)
+
+        segment_end = self._sealer.end_of_segment(until)
+        await self._write_checkpoints_after(segment_end)
+        await self._wait_for_followers(segment_end)
+
+        snapshots_installed = self._erased.replacements
+        if self._searched_for != (mask, snapshots_installed):
+            self._searched_for = (mask, snapshots_installed)
+            self._holds_erased = {}
+        affected = await self._search(store, mask, until)
+        rewritable = await self._release_from_kv(affected)
+
+        async with self._collecting, self._disk.using_reserve():
+            if self._erased.replacements != snapshots_installed:
+                raise _NotYet("a snapshot was installed, and its segments reuse the ids of those that were searched")
+            await self._rewrite(store, mask, until, rewritable)
+        if store.damaged:
+            raise _NotYet("a damaged member keeps the files that it has set aside until it is repaired")
+
+    async def _erase_from_kv(self, kv: LogDependent, until: LogIndex) -> None:
+        """Rewrite the KV store's files, once for each erasure, and delete the older exports."""
         erased = self._erased
         if erased.kv_rewritten_for < until:
             async with self._collecting:  # no snapshot may replace the KV store during the rewrite
                 erased.kv_export_index = await kv.rewrite_files()
                 erased.kv_rewritten_for = until
-        if not await self._cover(erased.kv_export_index):
-            return False
+        await self._write_checkpoints_after(erased.kv_export_index)
         await kv.drop_exports_before(erased.kv_export_index)
-        return True
 
-    async def _cover(self, index: LogIndex) -> bool:
-        """Write checkpoints until the two newest include ``index``. Return whether the log up to there may now be rewritten."""
+    async def _write_checkpoints_after(self, index: LogIndex) -> None:
+        """Write checkpoints until the two newest include entry ``index``."""
         if self._sealer.covered_index < index:
             self._sealer.want_covered(index)
             await self._sealer.cover_wanted()
-        return index <= self._eligibility.erasure_limit()
+        if index > self._eligibility.erasure_limit():
+            raise _NotYet(f"a restart, the archive or a follower's snapshot still needs entry {index}")
 
     async def _wait_for_followers(self, index: LogIndex) -> None:
-        """Wait briefly for lagging followers, because rewritten entries can only be sent to them in a snapshot."""
         driver = self._driver
         for _ in range(_FOLLOWER_POLLS):
-            if driver.alone or not driver.ready or driver.consensus.everywhere_index >= index:
-                break
+            leads_others = driver.ready and not driver.alone
+            if not leads_others or driver.consensus.everywhere_index >= index:
+                return
             await trio.sleep(_FOLLOWER_POLL_S)
 
-    async def _rewrite_segments(self, store: ErasingLogStore, mask: Mask, until: LogIndex) -> bool:
-        """Rewrite the segments up to ``until`` that contain erased records, and return whether none is left."""
-        replacements = self._erased.replacements
-        if self._searched_for != (mask, replacements):
-            self._searched_for, self._holds_erased = (mask, replacements), {}
-        affected = await self._search(store, mask, until)
-        # A segment is released once nothing needs its original entries. The KV store needs them until it has exported its state.
-        released = await self._eligibility.released(affected)
-        if len(released) < len(affected) and self._kv is not None:
-            if not await self._cover(await self._kv.export_changes(self._sealer.collectable_index)):
-                return False
-            released = await self._eligibility.released(affected)
-        async with self._collecting, self._disk.using_reserve():
-            if self._erased.replacements != replacements:
-                return False  # a snapshot was installed, and its segments reuse the same ids
-            if any(map(self._eligibility.is_deleted, self._eligibility.log_starts())):
-                return False  # a backup is starting, and a rewrite would keep the records of a deleted topic for it
-            await self._packer.check_level()
-            self._packer.prepare_store()
-            log_starts, released_ids = by_uid(self._eligibility.log_starts()), {info.segment_id for info in released}
-            for info in await self._search(store, mask, until):  # segments may have been merged since the first search
-                if info.segment_id in released_ids:
-                    with self._isolated(info):
-                        await trio.to_thread.run_sync(store.erase_records, info.segment_id, log_starts, mask)
-                        self._note_clean(info.segment_id)
-            return all(self._holds_erased.get(info) is False for info in self._sealed_until(until))
+    async def _release_from_kv(self, segments: list[SegmentInfo]) -> list[SegmentInfo]:
+        """Return the ``segments`` that the KV store can do without, after an export if it still needs any."""
+        unneeded = await self._eligibility.released(segments)
+        if len(unneeded) == len(segments) or self._kv is None:
+            return unneeded
+
+        older_checkpoint_index = self._sealer.collectable_index
+        export_index = await self._kv.export_changes(older_checkpoint_index)
+        await self._write_checkpoints_after(export_index)
+        return await self._eligibility.released(segments)
+
+    async def _rewrite(self, store: ErasingLogStore, mask: Mask, until: LogIndex, rewritable: list[SegmentInfo]) -> None:
+        """Rewrite those of the ``rewritable`` segments that contain erased records. The caller holds ``collecting``."""
+        kept_topic_ids = self._eligibility.log_starts().keys()
+        if any(map(self._eligibility.is_deleted, kept_topic_ids)):
+            raise _NotYet("a backup is starting, and a rewrite would keep the records of a deleted topic for it")
+
+        await self._packer.check_level()
+        self._packer.prepare_store()
+        log_starts = by_uid(self._eligibility.log_starts())
+        rewritable_ids = {info.segment_id for info in rewritable}
+        for info in await self._search(store, mask, until):  # segments may have been merged since the first search
+            if info.segment_id in rewritable_ids:
+                with self._isolated(info):
+                    await trio.to_thread.run_sync(store.erase_records, info.segment_id, log_starts, mask)
+                    self._note_clean(info.segment_id)
+
+        for info in self._sealed_until(until):
+            if self._holds_erased.get(info, True):
+                raise _NotYet(f"segment {info.segment_id} could not be searched or rewritten")
 
     def _sealed_until(self, until: LogIndex) -> list[SegmentInfo]:
         return [info for info in self._store.segments() if info.first_index <= until and info.sealed]
@@ -148,7 +182,9 @@ class SegmentEraser:
         return [info for info in self._sealed_until(until) if self._holds_erased.get(info)]
 
     def _note_clean(self, segment_id: int) -> None:
-        self._holds_erased.update((info, False) for info in self._store.segments() if info.segment_id == segment_id)
+        for info in self._store.segments():
+            if info.segment_id == segment_id:
+                self._holds_erased[info] = False
 
     @contextmanager
     def _isolated(self, info: SegmentInfo) -> Iterator[None]:
