@@ -62,7 +62,7 @@ class DirectoryWatch:
     def warnings(self) -> list[str]:
         directory = os.path.join(os.path.abspath(self._directory), "")
         warnings = [
-            f"a read of {path} has been hanging for {seconds:.0f} s; check the disk"
+            f"access to {path} has been hanging for {seconds:.0f} s; check the disk"
             for path, seconds in sorted(hanging_files().items())
             if os.path.abspath(path).startswith(directory)
         ]

@@ -309,10 +309,10 @@ def replace_file(files: Files, directory: str, name: str, data: bytes | Iterator
             position = 0
             for part in data if isinstance(data, Iterator) else (data,):
                 if position:
-                    files.fdatasync(fd)
-                write_exactly(files, fd, part, position)
+                    watched(aside, files.fdatasync, fd)
+                watched(aside, write_exactly, files, fd, part, position)
                 position += len(part)
-            files.fsync(fd)
+            watched(aside, files.fsync, fd)
         finally:
             files.close(fd)
     except OSError as error:

@@ -1,7 +1,8 @@
 """Detects files whose reads hang.
 
 A thread that is blocked in a system call cannot be interrupted. ``RealFiles`` therefore records each ``open`` and ``pread`` while
-it runs, and a file *hangs* while such a call has taken ``HANG_S`` or longer.
+it runs, and a file *hangs* while such a call has taken ``HANG_S`` or longer. ``replace_file``, which writes checkpoints, records
+its writes and syncs too. Those of the log are timed in ``raft/stalls.py``.
 
 Background tasks simply wait for such a file, because each needs only one thread. Clients retry, and would use up all threads.
 Their reads therefore run within ``failing_fast``, where a hanging file raises ``HangingFile``. If several files hang, the whole

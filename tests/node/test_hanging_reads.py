@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from ayder.storage import hanging_reads
+from ayder.storage.files import RealFiles
 from tests.support.in_process import running
 from tests.support.waiting import wait_for
 
@@ -68,7 +69,7 @@ async def test_one_hanging_file_affects_only_its_own_records(tmp_path, virtual_t
             async with trio.open_nursery() as nursery:
                 for _ in range(50):
                     nursery.start_soon(read, client, MIDDLE, 503)
-            assert (await client.get("/ready"))["warnings"] == [f"a read of {path} has been hanging for 5 s; check the disk"]
+            assert (await client.get("/ready"))["warnings"] == [f"access to {path} has been hanging for 5 s; check the disk"]
             await client.call("GET", "/metrics", ok=200)
             for offset in set(range(SEGMENTS)) - {MIDDLE}:
                 await read(client, offset, 200)
@@ -83,3 +84,23 @@ async def test_metrics_respond_if_their_own_read_is_the_first_to_hang(tmp_path, 
         with hanging(list(tmp_path.glob("log/seg-*.log")), "pread", virtual_time) as blocked:
             await client.call("GET", "/metrics", ok=200)
             assert len(blocked) == hanging_reads.MAX_HANGING_FILES
+
+
+async def test_a_checkpoint_whose_sync_hangs_is_reported(tmp_path, monkeypatch):
+    real_fsync = RealFiles.fsync
+    warnings = []
+
+    def fsync(fd):
+        if ".ckp" in os.readlink(f"/proc/self/fd/{fd}"):
+            with monkeypatch.context() as patch:
+                now = hanging_reads.monotonic()
+                patch.setattr(hanging_reads, "monotonic", lambda: now + 5)
+                warnings.extend(client.node.directory_watch.warnings())
+        real_fsync(fd)
+
+    async with running(storage__log="aof", storage__data_dir=tmp_path) as client:
+        await client.produce("t", b"x")
+        monkeypatch.setattr(RealFiles, "fsync", staticmethod(fsync))
+        await client.node.cleaner.sealer.seal_until(client.node.broker.applied_index)
+        assert any(".ckp.tmp has been hanging" in warning for warning in warnings)
+        assert client.node.warnings == []
