@@ -40,7 +40,7 @@ class ExclusivePartition:
         self._on_finished = on_finished
         records.watcher = self
 
-    def waits(self, first: int, _count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:  # noqa: ARG002
+    def waits(self, first: int, _count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
         """Note that the records from offset ``first`` on have a new lease or delay, which ends at ``until_ms``."""
         if first < self._leased_to:
             if self.records.lease_of(first):
@@ -53,6 +53,9 @@ class ExclusivePartition:
         if not self.records.leased:  # the partition can now be reassigned, or its next record dead-lettered
             self._on_available()
         self._on_finished()
+
+    def replaced(self) -> None:
+        self._on_available()
 
     def _first_unleased(self, now_ms: int) -> tuple[int, int] | None:
         """Return the first unfinished record without an unexpired lease, as (offset, log time when available)."""

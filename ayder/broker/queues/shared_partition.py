@@ -212,6 +212,9 @@ class SharedPartition:
                     self._dequeue(key, offset)
         self._on_change()
 
+    def replaced(self) -> None:
+        self._on_available(0)
+
     def _unreserve(self, offsets: Sequence[int]) -> None:
         self._reserved.difference_update(offsets)
         self._selected.difference_update(offsets)

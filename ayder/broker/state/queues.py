@@ -322,7 +322,10 @@ class QueueTable:
         """End all leases on the partition after a group reset, and continue from the new committed offset."""
         queue = self.by_name.get((topic_of(partition.uid), group))
         if queue is not None:
+            watcher = queue.in_flight[partition.uid].watcher
             _start_partition(queue, partition, groups)
+            if watcher is not None:
+                watcher.replaced()
 
     def trimmed(self, uid: int, log_start: int, now_ms: int, groups: ConsumerGroups) -> None:
         """Drop the in-flight records that retention has removed from a partition."""
