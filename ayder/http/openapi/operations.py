@@ -73,8 +73,7 @@ def completed(route: Route) -> Route:
         )
         for schema in entry.parameters
     )
-    return attrs.evolve(
-        route,
+    details = dict(  # noqa: C408
         parameters=parameters,
         request=entry.body() if entry.body else None,
         request_media_types=entry.raw_bodies,
@@ -84,6 +83,9 @@ def completed(route: Route) -> Route:
         not_modified=entry.not_modified,
         errors=entry.errors,
     )
+    for name, value in details.items():  # in place, because routes are compared by identity
+        object.__setattr__(route, name, value)
+    return route
 
 
 def table_components(routes: Iterable[Route]) -> dict[str, Schema]:

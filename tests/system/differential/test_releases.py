@@ -6,10 +6,7 @@ of each case. The latter runs once for each release, in a process that imports t
 
 import functools
 import os
-import pickle
 import re
-import subprocess
-import sys
 import tomllib
 from random import Random
 
@@ -17,6 +14,7 @@ import pytest
 
 from tests.support.releases import COMMITS, ROOT, released_source
 from tests.system.differential import batches, pipelines, queues, values
+from tests.system.differential.runner import run_in
 from tests.system.differential.steps import Step, differences
 
 RELEASES = list(COMMITS)[list(COMMITS).index("0.4.0") :]
@@ -38,12 +36,7 @@ class Comparison:
         self.steps = functools.cache(self._run)
 
     def _run(self, release, family, seeds):
-        command = [sys.executable, "-m", "tests.system.differential.runner", family, self._output]
-        cases = pickle.dumps([case_of(family, seed) for seed in seeds])
-        environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
-        done = subprocess.run(command, input=cases, cwd=self._sources[release], env=environment, capture_output=True, check=False)
-        assert done.returncode == 0, f"{release}: {done.stderr.decode()[-3000:]}"
-        return pickle.loads(self._output.read_bytes())
+        return run_in(self._sources[release], family, [case_of(family, seed) for seed in seeds], self._output)
 
     def differences(self, candidate, family, seeds):
         """Yield each way in which ``candidate`` differs from the releases, with the seed of the case."""

@@ -1,0 +1,91 @@
+"""This checkout responds to ``conversation.py`` with the same statuses, headers and bytes as the newest release."""
+
+import json
+import re
+
+import pytest
+
+from ayder.http.router import Router
+from ayder.http.routes import table
+from tests.support.releases import COMMITS, ROOT, released_source
+from tests.system.differential.conversation import SCRIPT
+from tests.system.differential.runner import run_in
+
+pytestmark = pytest.mark.slow
+
+VARYING = {
+    "": "topic_id epoch next_cursor sealed_bytes sealed_bytes_after",
+    "timing=1": "queue_us server_us produce_us sync_wait_us",
+    "GET /streams/": "rules",
+    "/tickets": "url ticket",
+    "/ha/membership$": "state_hash",
+    "/metrics/history": "append_p50_ms append_p99_ms log_bytes",
+    "/admin/checkup": "release free_bytes busiest_share current newest",
+    "/admin/feature-level": "feature_level previous_level",
+    "/admin/snapshot": "bytes ms",
+}
+"""For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
+ADDED = {
+    "GET /broker/queue": "acked_attempts failed_attempts worker running_ms",
+    r"GET /broker/queue/\w+/\w+($|\?)": "leased",
+    "GET /broker/topics/t$": "had_schema",
+    "DELETE /schemas": "warnings",
+}
+"""The same for fields that the newest release does not have."""
+NEW_REQUESTS = "DELETE /broker/queue/"
+"""Matches the requests that the newest release does not support. They come last in the conversation."""
+
+
+def comparable(exchange):
+    """Return an exchange as text, without the added fields, and with only the type of each varying value."""
+    body = exchange.body.decode()
+    for name in _fields_for(exchange, ADDED):
+        body = _replaced(body, f',"{name}":', lambda _value: "")
+    for name in _fields_for(exchange, VARYING):
+        body = _replaced(body, f'"{name}":', lambda value, name=name: f'"{name}":{type(value).__name__}')
+    return f"{exchange.request}\n{exchange.status} {exchange.headers}\n{body}"
+
+
+def _replaced(body, prefix, replacement):
+    """Replace each occurrence of ``prefix``, and the JSON value after it, with ``replacement(value)``."""
+    before, found, rest = body.partition(prefix)
+    if not found:
+        return body
+    value, end = json.JSONDecoder().raw_decode(rest)
+    return before + replacement(value) + _replaced(rest[end:], prefix, replacement)
+
+
+def _fields_for(exchange, fields_by_pattern):
+    return [
+        name for pattern, names in fields_by_pattern.items() if re.search(pattern, exchange.request) for name in names.split()
+    ]
+
+
+@pytest.fixture(scope="module")
+def exchanges(tmp_path_factory):
+    (conversation,) = run_in(ROOT, "conversation", [SCRIPT], tmp_path_factory.mktemp("main") / "steps.pickle")
+    return conversation
+
+
+def test_the_responses_equal_those_of_the_newest_release(exchanges, tmp_path):
+    source = released_source(list(COMMITS)[-1], tmp_path, ("ayder", "tests/support/in_process.py"))
+    (released,) = run_in(source, "conversation", [SCRIPT], tmp_path / "steps.pickle")
+
+    reports = []
+    for expected, actual in zip(released, exchanges, strict=True):
+        if not re.search(NEW_REQUESTS, actual.request) and comparable(expected) != comparable(actual):
+            reports.append(f"release: {comparable(expected)}\n   main: {comparable(actual)}")
+    if reports:
+        pytest.fail("\n\n".join(reports), pytrace=False)
+
+
+def test_every_json_endpoint_succeeds_in_the_conversation(exchanges):
+    router = Router(table())
+    succeeded = set()
+    for exchange in exchanges:
+        method, target = exchange.request.split()[:2]
+        if exchange.status == 200:
+            succeeded.add(router.match(method, target.partition("?")[0].encode()).route)
+
+    missing = [route for route in router.routes if route.response is not None and route not in succeeded]
+    assert [(route.method, route.template) for route in missing] == [("POST", "/hooks/{name}")], "that one needs a signature"
