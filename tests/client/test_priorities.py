@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from ayder.client import Client, Conflict, Invalid, Message
+from tests.client.pipes import Pipe
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 
@@ -78,6 +79,17 @@ def test_the_number_of_priorities_is_permanent(ayder: Client) -> None:
     with pytest.raises(Conflict):
         topic.create(priorities=3)
     assert topic.info()["priorities"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("one_duckdb_thread")
+def test_a_pipeline_writes_at_priority_0(ayder: Client) -> None:
+    pipe = Pipe(ayder)
+    ayder.api("PUT", f"/broker/topics/{pipe.name}", {"partitions": 3})
+    pipe.into.create(priorities=3)
+    pipe.send({"n": 1}, *[Message({"n": 2}, key) for key in "abcd"], partition=2)
+    pipe.run()
+    assert [record.partition for record in pipe.into.read()] == [0] * 5
 
 
 @pytest.mark.slow

@@ -328,7 +328,9 @@ class _Sender:
         else:
             count = description["partition_count"]
             if description.get("priorities"):
-                message = f"a copied record's partition is not among the {count} priorities of {topic}; choose one with --priority"
+                message = (
+                    f"a copied record's partition is not among the {count} priorities of {topic}; choose one with --priority"
+                )
                 raise CommandExit(REFUSED, message)
         self._form = form._replace(partition_count=count)
         if not self._options.quiet:

@@ -16,14 +16,16 @@ import attrs
 from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
 from ayder.http.context import ProduceBroker
+from ayder.http.handlers.produce.parameters import BATCH_KEY, DELAY_MS, DELIVERY_TIME, FORMAT, IDEMPOTENCY_KEY, KEY, PARTITION
 from ayder.http.handlers.produce.routes import produce, produce_ndjson
 from ayder.http.messages import Request
+from ayder.http.parsing.shared_parameters import ACK, RECEIPT
 from ayder.http.parsing.unrecognised import KnownParameters
 
-_WRITE_PARAMETERS: Final = ("key", "partition", "idempotency_key", "ack", "receipt")
+_WRITE_PARAMETERS: Final = (PARTITION, IDEMPOTENCY_KEY, ACK, RECEIPT)
 _PARAMETERS: Final[dict[Callable[..., Any], KnownParameters]] = {
-    produce: KnownParameters((*_WRITE_PARAMETERS, "deliver_after_ms", "deliver_at")),
-    produce_ndjson: KnownParameters((*_WRITE_PARAMETERS, "format")),
+    produce: KnownParameters((*_WRITE_PARAMETERS, KEY, DELAY_MS, DELIVERY_TIME)),
+    produce_ndjson: KnownParameters((*_WRITE_PARAMETERS, BATCH_KEY, FORMAT)),
 }
 
 _CHECKED_FIELDS: Final = ("storage", "write_mode", "schema", "growths", "partitions")

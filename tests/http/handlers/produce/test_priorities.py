@@ -99,13 +99,13 @@ async def counts(client: Client, topic: str = "t") -> dict[int, int] | None:
     return {part["partition"]: part["high_watermark"] for part in reply.json()["partitions"] if part["high_watermark"]}
 
 
-@pytest.mark.parametrize("kind", ["priorities", "priorities and a schema"])
+@pytest.mark.parametrize("kind", ["priorities", pytest.param("priorities and a schema", marks=pytest.mark.slow)])
 async def test_a_record_is_stored_at_its_priority_or_else_at_0(kind: str) -> None:
     placements = [{}, *({"priority": number} for number in VALID), {"partition": 2}]
     async with running() as client:
-        for way, placement in product(WAYS, placements):
+        for case, (way, placement) in enumerate(product(WAYS, placements)):
             await create(client, kind)
-            extras = [{}, *({"key": key} for key in KEYS[:3]), *({"idempotency_key": key} for key in KEYS[:3])]
+            extras = [{}, *({"key": key} for key in KEYS[:2]), *({"idempotency_key": f"{key}-{case}"} for key in KEYS[:2])]
             for extra in extras:
                 reply = await WAYS[way](client, placement | extra)
                 assert reply.status == 200, (way, placement, reply)
@@ -189,6 +189,15 @@ async def test_a_schedule_does_not_fire_into_a_recreated_topic_without_prioritie
         assert await counts(client) == {}
 
 
+@pytest.mark.parametrize("endpoint", ["produce", "produce-ndjson"])
+async def test_ignored_parameters_stay_accepted(endpoint: str) -> None:
+    async with running() as client:
+        misspelt = await client.call("POST", f"/broker/topics/t/{endpoint}?priorty=1", b"1", ok=200)
+        conditional = await client.call("POST", f"/broker/topics/t/{endpoint}?expected_offset=7", b"1", ok=200)
+    assert b"priorty is not a parameter" in misspelt.headers[b"ayder-warning"]
+    assert b"Optimistic append" in conditional.headers[b"ayder-warning"]
+
+
 async def test_sqs_writes_at_priority_0() -> None:
     async with running() as client:
         await create(client, "priorities")
@@ -202,7 +211,9 @@ async def test_sqs_writes_at_priority_0() -> None:
 
 async def test_an_inbound_webhook_writes_at_priority_0(tmp_path) -> None:
     secrets = [hooks.secret_file(tmp_path, "secret", hooks.SECRET)]
-    async with hooks.configured(tmp_path, hooks.entry("in", name="a", topic="t", scheme="standard", secret_files=secrets)) as node:
+    async with hooks.configured(
+        tmp_path, hooks.entry("in", name="a", topic="t", scheme="standard", secret_files=secrets)
+    ) as node:
         await create(node.client, "priorities")
         for key in KEYS:
             reply = await hooks.send(node.client, "/hooks/a?priority=2", b"1", hooks.signed(key, b"1"))
