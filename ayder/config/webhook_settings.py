@@ -5,12 +5,15 @@ repeat values, because a failed reload is reported by the public ``/ready`` endp
 """
 
 import re
-from functools import cached_property
+from functools import cached_property, partial
+from typing import Any
 from urllib.parse import urlsplit
 
 import attrs
 
 from ayder.config.declaration import count, matching, milliseconds, setting
+from ayder.model.errors import AyderError
+from ayder.model.matching import parse_matcher
 from ayder.model.records import NAME, TOPIC_NAME
 
 HEADER_NAME = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}"
@@ -61,6 +64,15 @@ def _fixed_headers(lines: tuple[str, ...]) -> str | None:
     if len(set(names)) < len(names):
         return "must not list a header twice"
     return next(filter(None, map(_sent_header, names)), None)
+
+
+def _filter_condition(name: str, text: str) -> str | None:
+    try:
+        conditions: dict[str, Any] = {name: text or None}
+        parse_matcher(**conditions)
+    except AyderError as error:
+        return error.message.removeprefix(f"{name}: ")
+    return None
 
 
 def _receiver_url(value: str) -> str | None:
@@ -128,6 +140,12 @@ class OutboundHookConfig:
         (), 'fixed headers to send, each as `"Name: value"`; they are never shown', check=_fixed_headers, shown=False
     )
     key_header: str = setting("", "header in which to send the record's key, percent-encoded", check=_sent_header)
+    filter_key_prefix: str = setting(
+        "", "send only records whose key starts with this", check=partial(_filter_condition, "key_prefix")
+    )
+    filter_header: str = setting(
+        "", "send only records with this header, such as `type:order.*,refund.made`", check=partial(_filter_condition, "header")
+    )
     concurrency: int = count(8, "maximum requests in progress", at_most=256)
     timeout_ms: int = milliseconds(15_000, "time allowed for one request, including connecting", at_most=600_000)
     max_unavailable_ms: int = milliseconds(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
+from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context
 from ayder.http.messages import HandlerResult, Request, Response
+from ayder.http.parsing.parameter_types import Header, Text
 from ayder.http.router import SQS_ACCOUNT, Audit, Body, Parsing, Route
-from ayder.model.errors import AyderError
+from ayder.model.errors import AyderError, ErrorCode
 
 _TIME_LIMIT_MS = 10_000
 
@@ -35,11 +37,33 @@ def _render_error(request: Request, error: AyderError) -> Response | None:
 
 # The router treats the routes as public. The handler authenticates, because the signature covers the body.
 _route = partial(
-    Route, scope=None, body=Body.ACTIONS, read_only=False, always_forward=True, time_limit_ms=_TIME_LIMIT_MS,
-    render_error=_render_error, audit=Audit.BY_HANDLER, parsing=Parsing.METERED,
-)  # fmt: skip
+    Route,
+    scope=None,
+    body=Body.ACTIONS,
+    read_only=False,
+    always_forward=True,
+    time_limit_ms=_TIME_LIMIT_MS,
+    render_error=_render_error,
+    audit=Audit.BY_HANDLER,
+    parsing=Parsing.METERED,
+    errors=(*WRITE_ERRORS, ErrorCode.UNAUTHORIZED, ErrorCode.FORBIDDEN, ErrorCode.RATE_LIMITED, ErrorCode.ROUTE_NOT_FOUND),
+)
+_post = partial(
+    _route,
+    "POST",
+    parameters=(Header("X-Amz-Target", "`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API"),),
+    request_media_types=("application/x-amz-json-1.0", "application/x-www-form-urlencoded"),
+    response_media_types=("application/x-amz-json-1.0", "text/xml"),
+)
 ROUTES = (
-    _route("POST", "/", sqs, summary="Call an Amazon SQS operation"),
-    _route("POST", f"/{SQS_ACCOUNT}/{{queue}}", sqs_at_queue, summary="Call an Amazon SQS operation at a queue's URL"),
-    _route("GET", f"/{SQS_ACCOUNT}/{{queue}}", sqs_query, summary="Call an Amazon SQS operation with query parameters"),
+    _post("/", sqs, summary="Call an Amazon SQS operation"),
+    _post(f"/{SQS_ACCOUNT}/{{queue}}", sqs_at_queue, summary="Call an Amazon SQS operation at a queue's URL"),
+    _route(
+        "GET",
+        f"/{SQS_ACCOUNT}/{{queue}}",
+        sqs_query,
+        summary="Call an Amazon SQS operation with query parameters",
+        parameters=(Text("Action", "The operation. Its parameters, errors and signing follow the SQS Query API"),),
+        response_media_types=("text/xml",),
+    ),
 )

@@ -38,6 +38,8 @@ OUT = {"topic": "t", "group": "g", "url": "http://127.0.0.1:9/hidden?hidden", "s
         (entry("in", **IN | {"scheme": "hmac"}), "webhooks.in[0]: the schemes hmac and token need"),
         (entry("in", **IN, header="hidden"), "webhooks.in[0]: header, prefix and id_header apply only"),
         (entry("in", **IN | {"scheme": "token"}, header="Hidden", keep_headers=["hidden"]), "webhooks.in[0]: the token's"),
+        (entry("out", **OUT, filter_header="hidden"), "webhooks.out[0].filter_header: must be NAME:VALUE"),
+        (entry("out", **OUT, filter_key_prefix="hidden" * 200), "webhooks.out[0].filter_key_prefix: must be at most"),
         (entry("out", **OUT, key_header="Host"), "webhooks.out[0].key_header: "),
         (entry("out", **OUT, key_header="A", headers=["a: hidden"]), "webhooks.out[0]: key_header"),
         *(

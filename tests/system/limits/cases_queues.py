@@ -41,6 +41,27 @@ def queue_settings(api, group, attempts, pauses, pause_ms, dead_letter, partitio
     return Request(f"/broker/queue/{api.shared_topic(partitions)}/{api.name(group)}", body)
 
 
+@case(f"PUT {QUEUE}/limits", concurrency=Range(10_000, minimum=1), rate=Range(1_000_000, minimum=1),
+      period_ms=Range(24 * HOUR_MS, minimum=1), burst=Range(1_000_000, minimum=1), partitions=OneOf(1, 1024))  # fmt: skip
+def queue_limits(api, concurrency, rate, period_ms, burst, partitions):
+    limits = {"concurrency": concurrency, "rate": rate, "period_ms": period_ms, "burst": burst}
+
+    def verify(response):
+        assert response["limits"] == limits
+
+    return Request(f"/broker/queue/{api.shared_topic(partitions)}/{api.name()}/limits", limits, verify=verify)
+
+
+@case(f"PUT {QUEUE}/filter", key_prefix=Range(KIB, minimum=1), values=Range(16, minimum=1), partitions=OneOf(1, 1024))
+def queue_filter(api, key_prefix, values, partitions):
+    conditions = {"key_prefix": "k" * key_prefix, "header": "type:" + ",".join(f"{number}*" for number in range(values))}
+
+    def verify(response):
+        assert response["filter"] == conditions
+
+    return Request(f"/broker/queue/{api.shared_topic(partitions)}/{api.name()}/filter", conditions, verify=verify)
+
+
 @case(f"POST {QUEUE}/receive", body_limit=PRODUCE_BODY, limit=Range(RECEIPTS, clamped=True), lease_ms=Range(YEAR_MS, HOUR_MS),
       worker=Range(NAME, 8), group=Range(NAME, 8), partitions=OneOf(1, 1024))  # fmt: skip
 def receive_from_a_new_queue(api, limit, lease_ms, worker, group, partitions):

@@ -5,9 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from ayder.broker.idle_groups import remove_queue
+from ayder.http.api import queues as api
+from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context, linearizable, require_ready
-from ayder.http.handlers.queues.routes import target
+from ayder.http.handlers.queues.routes import CONSUME, QUEUE_PATH, target
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.router import Route
+from ayder.model.errors import ErrorCode
 
 _LIVE_WORKER: Final = (
     "a worker was using this queue in the last minute; if it is still running, it will start the queue again from the "
@@ -21,7 +25,7 @@ def delete_queue(context: Context, _request: Request, parameters: tuple[bytes, .
 
     async def run() -> Response:
         queue = context.queues.find(topic, group)
-        fields = {"ok": True, "topic": topic.name, "group": group, "deleted": queue is not None}
+        fields = api.QueueDeleted(ok=True, topic=topic.name, group=group, deleted=queue is not None)
         if queue is not None:
             if context.queues.has_live_worker(queue):
                 fields["warning"] = _LIVE_WORKER
@@ -29,3 +33,14 @@ def delete_queue(context: Context, _request: Request, parameters: tuple[bytes, .
         return json_response(fields)
 
     return linearizable(context, lambda: Work(run))  # a deposed leader must not say that there is no such queue
+
+
+ROUTE = Route(
+    "DELETE",
+    QUEUE_PATH,
+    delete_queue,
+    CONSUME,
+    summary="Delete a queue",
+    response=api.QueueDeleted,
+    errors=(*WRITE_ERRORS, ErrorCode.TOPIC_NOT_FOUND, ErrorCode.NOT_SUPPORTED),
+)

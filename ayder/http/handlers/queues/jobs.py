@@ -7,7 +7,7 @@ effect for those that are in the right state and lists the others in ``refused``
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Final
 
@@ -21,11 +21,22 @@ from ayder.broker.queues.leased_batch import erased_offsets
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.access.audit import audit_request
+from ayder.http.api import queues as api
+from ayder.http.api.errors import Refusal
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.encoding.large_pages import join_messages
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
-from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
+from ayder.http.handlers.queues.routes import (
+    CONSUME,
+    MAX_REASON_LENGTH,
+    QUEUE_ERRORS,
+    QUEUE_PATH,
+    QUEUE_READ_ERRORS,
+    existing,
+    target,
+)
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.parsing.parameter_types import Flag, Limit, Text
 from ayder.http.parsing.params import Query, decode_struct, invalid, require_no_fields
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -37,6 +48,12 @@ MAX_JOBS: Final = 1000
 _DEFAULT_LIMIT: Final = 100
 _MAX_DIGITS: Final = 19
 _NOT_LEASED: Final = "not_leased"
+JOB_ERRORS: Final = (*QUEUE_ERRORS, ErrorCode.WRONG_JOB_STATE)
+
+_STATE: Final = Text("state", "List only jobs in this state; by default, all but dead ones", choices=STATES)
+_LIMIT: Final = Limit(description="Maximum number of jobs", most=MAX_JOBS)
+_CURSOR: Final = Text("cursor", "The `next_cursor` of the previous page")
+_DETAILS: Final = Flag("details", "1: also return the record and the stored failure", as_integer=True)
 
 
 class JobId(msgspec.Struct, forbid_unknown_fields=True):
@@ -70,12 +87,16 @@ def positions_of(jobs: Sequence[JobId]) -> list[Position]:
     return sorted({Position(job.partition, job.offset) for job in jobs})
 
 
-def rejected_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[str, object]]:
+def position_fields(position: Position) -> api.JobPosition:
+    return api.JobPosition(partition=position.partition, offset=position.offset)
+
+
+def rejected_jobs(reasons: Mapping[Position, str], requested: int) -> list[api.RefusedJob]:
     """Return a response's ``refused`` list, given the reason for each rejected job.
 
     ``requested`` is the number of jobs in the request. Raises ``AyderError`` (wrong_job_state) if all of them were rejected.
     """
-    refused: list[dict[str, object]] = [{**position._asdict(), "reason": reasons[position]} for position in sorted(reasons)]
+    refused = [api.RefusedJob(**position_fields(position), reason=reasons[position]) for position in sorted(reasons)]
     if len(refused) == requested:
         (partition, offset), reason = min(reasons.items())
         message = f"job {partition}:{offset} was not changed, because {explain_refusal(reason)}"
@@ -108,22 +129,32 @@ def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...
     async def run() -> Response:
         await context.queues.set_paused(queue, topic, is_paused=is_paused)
         in_flight = sum(records.leased for records in queue.in_flight.values())
-        return json_response({"ok": True, "paused": is_paused, "in_flight": in_flight})
+        return json_response(api.QueuePaused(ok=True, paused=is_paused, in_flight=in_flight))
 
     return Work(run)
 
 
 # -- single jobs --------------------------------------------------------------------------------------------------
 def cancel(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    return _change(context, request, parameters, QueueOpKind.CANCEL, "cancelled")
+    def response(changed: int, refused: list[api.RefusedJob]) -> Response:
+        return json_response(api.Cancelled(ok=True, cancelled=changed, refused=refused))
+
+    return _change(context, request, parameters, QueueOpKind.CANCEL, response)
 
 
 def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-    return _change(context, request, parameters, QueueOpKind.RUN_NOW, "due")
+    def response(changed: int, refused: list[api.RefusedJob]) -> Response:
+        return json_response(api.MadeDue(ok=True, due=changed, refused=refused))
+
+    return _change(context, request, parameters, QueueOpKind.RUN_NOW, response)
 
 
 def _change(
-    context: Context, request: Request, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: str
+    context: Context,
+    request: Request,
+    parameters: tuple[bytes, ...],
+    kind: QueueOpKind,
+    response: Callable[[int, list[api.RefusedJob]], Response],
 ) -> HandlerResult:
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
@@ -131,7 +162,7 @@ def _change(
 
     async def run() -> Response:
         refused = rejected_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
-        return json_response({"ok": True, count_field: len(positions) - len(refused), "refused": refused})
+        return response(len(positions) - len(refused), refused)
 
     return Work(run)
 
@@ -154,7 +185,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
         refused = rejected_receipts(result)
         if not result.dead:
             raise lease_lost_error(refused)
-        return json_response({"ok": True, "dead": result.dead, "refused": refused})
+        return json_response(api.DeadLettered(ok=True, dead=result.dead, refused=[Refusal(**entry) for entry in refused]))
 
     return Work(run)
 
@@ -169,13 +200,16 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
             reasons[position] = _NOT_LEASED
     result = await context.queues.dead_letter(queue, topic, ranges, reason or "dead-lettered by an operator")
     reasons.update({Position(partition, offset): why for partition, _, offset, why in result.rejected})
-    return json_response({"ok": True, "dead": result.dead, "refused": rejected_jobs(reasons, len(positions))})
+    refused = [Refusal(**entry) for entry in rejected_jobs(reasons, len(positions))]
+    return json_response(api.DeadLettered(ok=True, dead=result.dead, refused=refused))
 
 
 # -- listing ------------------------------------------------------------------------------------------------------
 def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     query = Query(request.query)
-    state, limit, cursor = query.text("state", choices=STATES), query.limit(_DEFAULT_LIMIT, MAX_JOBS), query.text("cursor")
+    state = _STATE.read(query)
+    limit = _LIMIT.read(query, _DEFAULT_LIMIT)
+    cursor = _CURSOR.read(query)
 
     async def read() -> Response:
         topic, queue = queue_in_path(context, parameters)
@@ -189,14 +223,16 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
             listed = topic
             jobs, following = await unfinished_jobs(context, queue, topic, state).page(_parse_cursor(cursor, listed), limit)
         next_cursor = None if following is None else _cursor(listed, following)
-        return json_response({"ok": True, "jobs": [_job_fields(context, queue, job) for job in jobs], "next_cursor": next_cursor})
+        return json_response(
+            api.JobList(ok=True, jobs=[_job_fields(context, queue, job) for job in jobs], next_cursor=next_cursor)
+        )
 
     return linearizable(context, lambda: Work(read))
 
 
 def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     position = Position(_path_number("partition", parameters[2]), _path_number("offset", parameters[3]))
-    with_details = Query(request.query).flag("details")
+    with_details = _DETAILS.read(Query(request.query))
 
     async def read() -> Response:
         topic, queue = queue_in_path(context, parameters)
@@ -209,10 +245,10 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
         may_read_dead = request.principal.allows("read", queue.settings.dead_letter)
         job = job or await dead_job(context.fetcher, context.queues.dead_letters, queue, topic, position)
         if job is None or (job.state == DEAD and not may_read_dead):
-            fields = {"ok": True, **position._asdict(), "state": FINISHED if job is None else DEAD}
+            fields = api.Job(ok=True, **position_fields(position), state=FINISHED if job is None else DEAD)
             job = None
         else:
-            fields = {"ok": True, **_job_fields(context, queue, job)}
+            fields = api.Job(ok=True, **_job_fields(context, queue, job))
 
         if not with_details:
             return json_response(fields)
@@ -223,7 +259,7 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return linearizable(context, lambda: Work(read))
 
 
-async def _with_record(context: Context, queue: Queue, source: Topic, position: Position, fields: dict[str, object]) -> Response:
+async def _with_record(context: Context, queue: Queue, source: Topic, position: Position, fields: api.Job) -> Response:
     """Respond with a job's ``fields``, its record in ``source`` and its stored failure, unless the record is gone."""
     partition = source.partitions[position.partition]
     page = await context.fetcher.fetch(partition, position.offset, 1, 1)
@@ -233,7 +269,8 @@ async def _with_record(context: Context, queue: Queue, source: Topic, position: 
     records = queue.in_flight.get(partition.uid)
     if records is not None and (failure := records.failures.get(position.offset)):
         fields["last_failure"] = {"attempt": failure.attempt, "reason": decrypted(failure, next(leased_records(page, 0)))}
-    start = msgspec.json.encode(fields | {"record_topic": source.name}).removesuffix(b"}") + b',"record":'
+    fields["record_topic"] = source.name
+    start = msgspec.json.encode(fields).removesuffix(b"}") + b',"record":'
     return Response(200, await join_messages(page.slices, start, [b"}}"], b64=False))
 
 
@@ -265,9 +302,9 @@ def _parse_cursor(text: str, listed: Topic) -> Position:
     return Position(job.partition, job.offset)
 
 
-def _job_fields(context: Context, queue: Queue, job: ListedJob) -> dict[str, object]:
-    fields = {
-        **job.position._asdict(),
+def _job_fields(context: Context, queue: Queue, job: ListedJob) -> api.ListedJob:
+    fields: api.ListedJob = {
+        **position_fields(job.position),
         "state": job.state,
         "attempt": job.attempt,
         "ends_in_ms": job.ends_in_ms,
@@ -278,20 +315,48 @@ def _job_fields(context: Context, queue: Queue, job: ListedJob) -> dict[str, obj
         "value_bytes": job.value_bytes,
     }
     if job.dead_letter is not None:
-        fields["dead_letter"] = job.dead_letter._asdict()
+        fields["dead_letter"] = position_fields(job.dead_letter)
     if job.state == LEASED and (holder := context.queues.holder(queue, job.lease)):
-        fields |= holder._asdict()
+        fields["worker"] = holder.worker
+        fields["running_ms"] = holder.running_ms
     return fields
 
 
-_QUEUE: Final = "/broker/queue/{topic}/{group}"
-_post = partial(Route, "POST", scope=Scope("consume", 0))
+_post = partial(Route, "POST", scope=CONSUME)
+_pause_or_resume = partial(_post, response=api.QueuePaused, errors=(*QUEUE_ERRORS, ErrorCode.INVALID_JSON))
+_change_jobs = partial(_post, request=JobsBody, errors=JOB_ERRORS)
 ROUTES = (
-    _post(f"{_QUEUE}/pause", pause, summary="Stop delivering a queue's records"),
-    _post(f"{_QUEUE}/resume", resume, summary="Deliver a paused queue's records again"),
-    Route("GET", f"{_QUEUE}/jobs", list_jobs, Scope("read", 0), summary="List a queue's jobs by state"),
-    Route("GET", f"{_QUEUE}/jobs/{{partition}}/{{offset}}", get_job, Scope("read", 0), summary="Get the state of one job"),
-    _post(f"{_QUEUE}/cancel", cancel, summary="Cancel jobs that no worker is processing"),
-    _post(f"{_QUEUE}/run-now", run_now, summary="End the delay or backoff of jobs"),
-    _post(f"{_QUEUE}/dead-letter", dead_letter, summary="Dead-letter leased jobs without retrying them", audit=Audit.BY_HANDLER),
+    _pause_or_resume(f"{QUEUE_PATH}/pause", pause, summary="Stop delivering a queue's records"),
+    _pause_or_resume(f"{QUEUE_PATH}/resume", resume, summary="Deliver a paused queue's records again"),
+    Route(
+        "GET",
+        f"{QUEUE_PATH}/jobs",
+        list_jobs,
+        Scope("read", 0),
+        summary="List a queue's jobs by state",
+        parameters=(_STATE, _LIMIT, _CURSOR),
+        response=api.JobList,
+        errors=(*QUEUE_READ_ERRORS, ErrorCode.STORAGE_DAMAGED),
+    ),
+    Route(
+        "GET",
+        f"{QUEUE_PATH}/jobs/{{partition}}/{{offset}}",
+        get_job,
+        Scope("read", 0),
+        summary="Get the state of one job",
+        parameters=(_DETAILS,),
+        response=api.Job,
+        errors=(*QUEUE_READ_ERRORS, ErrorCode.PARTITION_NOT_FOUND, ErrorCode.JOB_NOT_FOUND, ErrorCode.STORAGE_DAMAGED),
+    ),
+    _change_jobs(f"{QUEUE_PATH}/cancel", cancel, summary="Cancel jobs that no worker is processing", response=api.Cancelled),
+    _change_jobs(f"{QUEUE_PATH}/run-now", run_now, summary="End the delay or backoff of jobs", response=api.MadeDue),
+    _post(
+        f"{QUEUE_PATH}/dead-letter",
+        dead_letter,
+        summary="Dead-letter leased jobs without retrying them",
+        audit=Audit.BY_HANDLER,
+        request=DeadLetterBody,
+        response=api.DeadLettered,
+        errors=(*JOB_ERRORS, ErrorCode.LEASE_LOST, ErrorCode.STORAGE_DAMAGED),
+    ),
 )

@@ -17,6 +17,7 @@ from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
+from ayder.http.api import queues as api
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context
 from ayder.http.encoding.large_pages import is_slow, join_messages
@@ -155,6 +156,8 @@ def page_of(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *,
     for leased in batch.leased:
         messages.append(with_receipts(leased.page, leased.lease, _attempts(leased), b64=b64))
         total += leased.page.count
+    if batch.limited and not total:
+        extra += b',"limited":"%b"' % batch.limited.encode()
     if batch.incomplete and not total:
         extra += INCOMPLETE
     response = Response(200, b'{"messages":[%b],"count":%d%b}' % (b",".join(messages), total, extra))
@@ -183,8 +186,8 @@ class SettleResponse(PendingResponse):
         self.resolve(Response(200, b'{"ok":true,"%b":%d,"refused":%b,"batch_id":%d}' % fields))
 
 
-def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:
-    refused: list[dict[str, str]] = []
+def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[api.RefusedReceipt]:
+    refused: list[api.RefusedReceipt] = []
     if not any(outcomes):
         return refused
     for (partition, _, _, lease), outcome in zip(ranges, outcomes, strict=True):
@@ -211,16 +214,16 @@ def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
     return ranges
 
 
-def refusal(partition: int, lease: int, offset: int, reason: str) -> dict[str, str]:
+def refusal(partition: int, lease: int, offset: int, reason: str) -> api.RefusedReceipt:
     return {"receipt": receipt_template(partition, lease) % offset, "reason": reason}
 
 
-def rejected_receipts(result: NackResult) -> list[dict[str, str]]:
+def rejected_receipts(result: NackResult) -> list[api.RefusedReceipt]:
     """Return the ``refused`` field for the result of a nack, release or dead-letter operation."""
     return [refusal(partition, lease, offset, reason) for partition, lease, offset, reason in result.rejected]
 
 
-def lease_lost_error(refused: list[dict[str, str]]) -> AyderError:
+def lease_lost_error(refused: list[api.RefusedReceipt]) -> AyderError:
     return AyderError(
         ErrorCode.LEASE_LOST, 'none of these receipts has an active lease; "refused" gives the reason for each', refused=refused
     )

@@ -3,6 +3,7 @@
 import pytest
 
 from ayder.broker.queues import recent_workers
+from ayder.client.client import new_worker_name
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens
@@ -69,14 +70,18 @@ async def test_the_oldest_holder_outlasts_many_leases_and_workers(monkeypatch, a
         assert len(busy) <= (1 if acknowledges else 72)
 
 
-@pytest.mark.parametrize(("scope", "name"), [("produce:t", "hidden-1"), ("read:t", "host"), ("consume:t", "host")])
-async def test_only_readers_see_hosts(scope, name):
+@pytest.mark.parametrize("scope", ["produce:t", "read:t", "consume:t"])
+@pytest.mark.parametrize("pattern", ["{generated}", "{generated}-3", "mailer-1", "0123456789abcdef01234567"])
+async def test_only_readers_see_hosts(scope, pattern):
+    worker = pattern.format(generated=new_worker_name())
+    may_read = scope != "produce:t"
+    shown = "hidden-1" if "generated" in pattern and not may_read else worker
     async with running(scoped_tokens(token=scope)) as client:
         await create(client, 1, order="partition")
-        await receive(client, "worker=host")
+        await receive(client, f"worker={worker}")
         info = await client.holding("token").get(QUEUE)
-        assert [info["records"][0]["worker"], info["recent_workers"][0]["worker"], *info["workers"]] == [name] * 3
-        await client.holding("token").call("GET", f"{QUEUE}/jobs/0/0?details=1", ok=200 if name == "host" else 403)
+        assert [info["records"][0]["worker"], info["recent_workers"][0]["worker"], *info["workers"]] == [shown] * 3
+        await client.holding("token").call("GET", f"{QUEUE}/jobs/0/0?details=1", ok=200 if may_read else 403)
 
 
 @ORDERS

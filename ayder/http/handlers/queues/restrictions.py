@@ -1,0 +1,132 @@
+"""Endpoints that replace a queue's limits or its filter.
+
+They have their own paths, because a ``PUT`` of the other settings resets whatever it omits, and older workers send such
+requests when they start.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from ayder.broker.queues import throttle
+from ayder.broker.queues.job_filter import checked_filter
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.http.api import queues as api
+from ayder.http.api.errors import WRITE_ERRORS
+from ayder.http.context import Context, require_ready
+from ayder.http.handlers.queues.routes import CONSUME, QUEUE_PATH, target
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
+from ayder.http.parsing.params import decode_struct
+from ayder.http.router import Route
+from ayder.model.errors import ErrorCode
+
+
+class LimitsBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The limits that all workers of a queue share. An empty object removes them.
+
+    `concurrency` is the maximum number of unexpired leases, and `rate` the maximum number of deliveries in each `period_ms`
+    (default 1000). After an idle time, `burst` deliveries may come at once (default: 0.1 s of the rate, and at least 1).
+    """
+
+    concurrency: Annotated[int, msgspec.Meta(ge=1, le=throttle.MAX_CONCURRENCY)] | None = None
+    rate: Annotated[int, msgspec.Meta(ge=1, le=throttle.MAX_RATE)] | None = None
+    period_ms: Annotated[int, msgspec.Meta(ge=1, le=throttle.MAX_PERIOD_MS)] | None = None
+    burst: Annotated[int, msgspec.Meta(ge=1, le=throttle.MAX_BURST)] | None = None
+
+
+class FilterBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The conditions that a record must all meet to be delivered. An empty object removes them.
+
+    `header` has a name and its accepted values, such as `type:order.*,refund.made`.
+    """
+
+    key_prefix: str | None = None
+    header: str | None = None
+
+
+def put_queue_limits(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
+    require_ready(context)
+    topic, group = target(context, parameters)
+    limits = throttle.checked_limits(**msgspec.structs.asdict(decode_struct(LimitsBody, request.body)))
+
+    async def run() -> Response:
+        queue = await context.queues.set_limits(topic, group, limits)
+        response = api.QueueLimited(ok=True, topic=topic.name, group=group, limits=limits_of(queue))
+        if limits is not None and (ttl_ms := shortest_job_ttl_ms(context, topic)):
+            response["warning"] = (
+                f"retention deletes records after {ttl_ms} ms, even if the limits have held them back; "
+                "set keep_unfinished on the topic to keep them until they are finished"
+            )
+        return json_response(response)
+
+    return Work(run)
+
+
+def put_queue_filter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
+    require_ready(context)
+    topic, group = target(context, parameters)
+    body = decode_struct(FilterBody, request.body)
+    wanted = checked_filter(key_prefix=body.key_prefix, header=body.header)
+
+    async def run() -> Response:
+        queue = await context.queues.set_filter(topic, group, wanted)
+        return json_response(api.QueueFiltered(ok=True, topic=topic.name, group=group, filter=filter_of(queue)))
+
+    return Work(run)
+
+
+def shortest_job_ttl_ms(context: Context, topic: Topic) -> int | None:
+    """Return the age at which retention first deletes an unfinished job of the topic, or ``None`` if it never does."""
+    limits = (context.broker.state.catalogue.job_ttl_ms(topic, number) for number in range(len(topic.partitions)))
+    return min(filter(None, limits), default=None)
+
+
+def limits_of(queue: Queue) -> api.Limits | None:
+    limits = queue.limits
+    if limits is None:
+        return None
+    fields = api.Limits()
+    if limits.concurrency:
+        fields["concurrency"] = limits.concurrency
+    if limits.rate:
+        fields |= api.Limits(rate=limits.rate, period_ms=limits.period_ms, burst=limits.burst)
+    return fields
+
+
+def filter_of(queue: Queue) -> api.Filter | None:
+    if queue.filter is None:
+        return None
+    fields = api.Filter()
+    if queue.filter.key_prefix:
+        fields["key_prefix"] = queue.filter.key_prefix
+    if queue.filter.header:
+        fields["header"] = queue.filter.header
+    return fields
+
+
+_ERRORS: Final = (*WRITE_ERRORS, ErrorCode.TOPIC_NOT_FOUND, ErrorCode.NOT_SUPPORTED)
+ROUTES = (
+    Route(
+        "PUT",
+        f"{QUEUE_PATH}/limits",
+        put_queue_limits,
+        CONSUME,
+        summary="Replace a queue's rate and concurrency limits",
+        request=LimitsBody,
+        response=api.QueueLimited,
+        errors=_ERRORS,
+    ),
+    Route(
+        "PUT",
+        f"{QUEUE_PATH}/filter",
+        put_queue_filter,
+        CONSUME,
+        summary="Replace a queue's filter",
+        request=FilterBody,
+        response=api.QueueFiltered,
+        errors=_ERRORS,
+    ),
+)
