@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol, TypeAlias
 
 from ayder.client.errors import AyderError, Conflict, Refused
@@ -81,10 +81,19 @@ class AckBuffer:
             else:
                 yield from self.send("ack", "receipts", {}, left)
 
-    def send(self, endpoint: str, field: str, parameters: Mapping[str, object], limit_s: float) -> Plan[Messages]:
+    def send(
+        self,
+        endpoint: str,
+        field: str,
+        parameters: Mapping[str, object],
+        limit_s: float,
+        on_response: Callable[[Mapping[str, Any]], None] | None = None,
+    ) -> Plan[Messages]:
         """Acknowledge the buffered jobs with a request to ``endpoint``, and return any new records in the response.
 
         ``endpoint`` is ``ack``, or ``receive`` to fetch new records as well. The receipts go in the body field ``field``.
+        ``on_response`` is called with a successful response.
+
         Nothing is sent if the buffer is empty or another request is in flight. An error is stored in ``failure``, not raised.
         """
         with self._lock:
@@ -97,7 +106,10 @@ class AckBuffer:
             body, timeout = as_bytes({field: receipts}), min(limit_s, self._lease)
             request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout)
             try:
-                messages, rejections = yield from self._policy.execute(request)
+                response, rejections = yield from self._policy.execute(request)
+                messages = response.get("messages", [])
+                if on_response is not None:
+                    on_response(response)
                 self._report_rejections(jobs, rejections)
             except AyderError as error:
                 if "refused" in error.details:
@@ -143,8 +155,8 @@ class AckBuffer:
         logger.warning("cannot acknowledge %d record(s) of topic %s: %s", len(jobs), self._topic, error)
 
 
-def _ack_result(reply: Reply) -> tuple[Messages, Messages]:
-    """Parse the response to an acknowledgement into the newly received records, if any, and the rejected receipts."""
+def _ack_result(reply: Reply) -> tuple[Mapping[str, Any], Messages]:
+    """Parse the response to an acknowledgement into its fields and the rejected receipts."""
     fields = json_of(reply)
     rejections = list(fields["refused"])
-    return fields.get("messages", []), rejections
+    return fields, rejections

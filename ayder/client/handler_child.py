@@ -82,9 +82,12 @@ class _ChildJob(Job[Blocks]):
 
     _parent: _Parent | None = None
 
-    def __init__(self, parent: _Parent, group: str, record: Record, receipt: str, attempt: int) -> None:
+    def __init__(
+        self, parent: _Parent, group: str, record: Record, receipt: str, attempt: int, partitions: frozenset[int] | None
+    ) -> None:
         session = new_session(BlockingBackend(), _ForwardingPolicy(parent))
         super().__init__(session, Queue(session, record.topic, group), 0.0, record, receipt, attempt)
+        self.partitions = partitions
         self.is_managed = True
         self._parent = parent
 

@@ -151,7 +151,8 @@ class HandlerProcesses:
             self._pool.start_timeout(attempt)
             job: Any = attempt.job
             trace_headers = tracing.current_headers(job.record.headers)
-            kind, content = child.exchange((job.queue.group, job.record, job.receipt, job.attempt, trace_headers))
+            fields = (job.queue.group, job.record, job.receipt, job.attempt, job.partitions)
+            kind, content = child.exchange((*fields, trace_headers))
             while kind != "done":
                 kind, content = child.exchange(self._serve(job, kind, content))
         finally:

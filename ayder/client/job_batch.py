@@ -53,6 +53,8 @@ class JobBatch:
         self.session = session
         self.owns_partitions = False
         """Whether the node may have assigned partitions to the worker."""
+        self.partitions: frozenset[int] | None = None
+        """The partitions that were assigned to the worker at its last receive, if the node said."""
         self.renewal = Renewal(session.policy.now, lease)
         self.send_receipts: SendReceipts = partial(send_receipts, session.policy, path)
         """Sends the requests for these records, also once they have become jobs."""
@@ -77,6 +79,11 @@ class JobBatch:
         """Add newly received records."""
         self._waiting = {message["receipt"]: message for message in reversed(messages)}
         self.renewal.renewed_at, self._needs_check = self.session.policy.now(), False
+
+    def note_assignment(self, response: Mapping[str, Any]) -> None:
+        """Note what a receive response says about the worker's partitions."""
+        self.owns_partitions = response.get("order") == "partition"
+        self.partitions = frozenset(response["partitions"]) if "partitions" in response else None
 
     def take(self) -> Plan[Mapping[str, Any] | None]:
         """Return the next record whose lease is still held, or ``None`` if there is none."""

@@ -21,6 +21,9 @@ from ayder.client.session import Session
 
 INCOMPLETE_PAUSE_S = 0.05
 """Pause, in seconds, before a receive request is repeated because the node could not tell yet whether records are due."""
+LIMITED_WAIT_S = 1.0
+"""Minimum wait, in seconds, of a receive request while a queue's limit holds jobs back. It is short, because a worker that only
+drains the queue waits this long in vain if others take the last jobs."""
 
 
 class LeasedJob(Protocol):
@@ -69,6 +72,8 @@ class SourceOptions(Generic[J]):
     acks: AckBuffer | None
     has_found_topic: bool = False
     """Whether a receive has succeeded. A topic that is missing after that was deleted, and is not waited for."""
+    is_limited: bool = False
+    """Whether the last poll found that jobs are due, but that the queue's rate or concurrency limit holds them back."""
 
 
 class JobSource(LeasedPages[J]):
@@ -130,7 +135,8 @@ class JobSource(LeasedPages[J]):
         yield from close_abandoned(self._session)
         if self._acks is not None:
             # Send the buffered acks with a receive that does not wait, because a long poll would delay their confirmation.
-            sending = self._acks.send("receive", "ack", self.parameters(self._options.batch), math.inf)
+            parameters = self.parameters(self._options.batch)
+            sending = self._acks.send("receive", "ack", parameters, math.inf, self.batch.note_assignment)
             if messages := (yield from keeping_leases(sending, StopSignal(), self.keep)):
                 self._options.has_found_topic = True
                 self.batch.fill(messages)
@@ -140,6 +146,9 @@ class JobSource(LeasedPages[J]):
 
     def poll(self, stop: StopSignal, limit: int, wait_s: float) -> Plan[bool]:
         """Fill the batch with up to ``limit`` records, and return ``False`` if none became due within ``wait_s`` seconds."""
+        was_limited = self._options.is_limited
+        if was_limited:
+            wait_s = max(wait_s, LIMITED_WAIT_S)
         parameters = {**self.parameters(limit), "wait_ms": round(wait_s * 1000)}
         # A retry is safe: the records in a lost response are redelivered when their leases expire.
         receive = Call("POST", f"{self._options.path}/receive", self.keep, parameters, changes=False, wait_s=wait_s)
@@ -150,15 +159,20 @@ class JobSource(LeasedPages[J]):
                 raise
             yield from self._following.wait_for_topic(error)
             return False
-        if response is not None and response.get("incomplete"):
+        if response is None or not response.get("incomplete"):
+            self._options.is_limited = False
+            return bool(self.batch)
+
+        self._options.is_limited = "limited" in response
+        has_just_reached_limit = "limited" in response and not was_limited
+        if not has_just_reached_limit:  # in that case the next request waits on the node instead
             yield Pause(INCOMPLETE_PAUSE_S)
-            return True
-        return bool(self.batch)
+        return True
 
     def keep(self, reply: Reply) -> Mapping[str, Any]:
         """Put the records of a receive response in the batch, and return the parsed response."""
         response: Mapping[str, Any] = json_of(reply)
         self.batch.fill(list(response["messages"]))
-        self.batch.owns_partitions = response.get("order") == "partition"
+        self.batch.note_assignment(response)
         self._options.has_found_topic = True
         return response

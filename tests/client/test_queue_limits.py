@@ -1,0 +1,103 @@
+"""Workers on a limited queue, the methods that set limits and filters, and ``job.partitions``."""
+
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+
+from ayder.client import Invalid, job_source
+from tests.client.job_queues import queue_of
+from tests.client.test_receiver import Traffic
+from tests.support.releases import released_source
+
+
+def with_run(queue, handle, **options):
+    queue.run(handle, **options)
+
+
+def with_four_slots(queue, handle, **options):
+    queue.run(handle, concurrency=4, **options)
+
+
+def with_jobs(queue, handle, **options):
+    for job in queue.jobs(**options):
+        with job:
+            handle(job)
+
+
+def with_worker(queue, handle, **options):
+    with queue.worker() as worker:
+        with_jobs(worker, handle, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["none", "partition"])
+@pytest.mark.parametrize("work", [with_run, with_four_slots, with_jobs, with_worker])
+@pytest.mark.parametrize("options", [{"follow": False}, {"idle_timeout": 0}])
+def test_a_worker_drains_a_limited_queue_by_waiting_on_the_node(ayder, monkeypatch, order, work, options):
+    monkeypatch.setattr(job_source, "INCOMPLETE_PAUSE_S", 0.001)  # so that polling in a loop would take many requests
+    queue = queue_of(ayder, "abc", order=order)
+    queue.limit(concurrency=1, rate=5)
+    traffic = Traffic(monkeypatch)
+    texts = []
+    work(queue, lambda job: texts.append(job.text), **options)
+    assert texts == list("abc")
+    if order == "none" or work is not with_four_slots:  # slots without a partition poll until its owner has taken the jobs
+        assert len(traffic.requests["receive"]) <= 16
+
+
+@pytest.mark.slow
+def test_workers_of_the_previous_release_drain_a_limited_queue(ayder, ayder_node, tmp_path):
+    queue = queue_of(ayder, "abcdef")
+    queue.limit(concurrency=2, rate=20)
+    program = f"""
+import ayder.client
+queue = ayder.client.Client({ayder_node.url!r}).queue({queue.topic!r}, "g")
+assert not hasattr(queue, "limit")
+queue.configure()
+texts = []
+queue.run(lambda job: texts.append(job.text), concurrency=4, follow=False)
+print("".join(sorted(texts)))
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=released_source("0.5.0", tmp_path), timeout=60)
+    assert output == b"abcdef\n"
+    assert queue.info()["limits"]["concurrency"] == 2
+
+
+def test_limits_and_filters_are_replaced_and_removed(ayder):
+    queue = queue_of(ayder, "")
+    queue.limit(concurrency=3, rate=100, period=timedelta(minutes=1), burst=2)
+    queue.filter(key_prefix="eu.", header="type:a")
+    info = queue.info()
+    assert info["limits"] == {"concurrency": 3, "rate": 100, "period_ms": 60_000, "burst": 2}
+    assert info["filter"] == {"key_prefix": "eu.", "header": "type:a"}
+
+    with pytest.raises(Invalid, match="rate"):
+        queue.limit(period=60)
+    with pytest.raises(Invalid, match="key_prefix"):
+        queue.filter(key_prefix="")
+    with pytest.raises(TypeError, match="header"):
+        queue.filter(header={"type": "a"})
+
+    queue.limit()
+    queue.filter()
+    info = queue.info()
+    assert (info["limits"], info["filter"]) == (None, None)
+
+
+@pytest.mark.parametrize("work", [with_run, with_jobs, with_worker])
+def test_a_job_has_the_current_partitions_of_its_worker(ayder, work):
+    def handle(job):
+        seen.append(job.partitions)
+        if len(seen) == 1:
+            ayder.api("PUT", f"/broker/topics/{queue.topic}", {"partitions": 2})
+
+    seen = []
+    queue = queue_of(ayder, "ab", order="partition")
+    work(queue, handle, follow=False)
+    assert seen == [{0}, {0, 1}]
+
+    seen.clear()
+    work(queue_of(ayder, "a"), lambda job: seen.append(job.partitions), follow=False)
+    assert seen == [None]
