@@ -20,6 +20,7 @@ import {
   properties,
   Table,
 } from "./parts.js";
+import { filterForm, filterProperties, limitProperties, limitsForm } from "./queue_limits.js";
 
 const PAGE = 200;
 const SHOWN_PROBLEMS = 20;
@@ -29,6 +30,8 @@ const HISTORY_MS = 30 * 60_000;
 export const queuesView = (route) => (({ 2: queueView, 4: jobView })[route.path.length] ?? listView)(route);
 
 const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
+
+const limitedBadge = ({ limited }) => (limited ? [" ", h("span.badge", { title: `At its ${limited} limit` }, "limited")] : []);
 
 // Retaining is what keep_unfinished is for, so it is shown as a note and not as a problem.
 const isRetaining = ({ problems = [] }) => problems.some(({ kind }) => kind === "retaining");
@@ -43,7 +46,8 @@ async function listView({ page, query, signal }) {
     of: (item) => stateCount(item, state),
     by: (item) => item.states?.[state] ?? 0,
   });
-  const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), pausedBadge(item), retainingBadge(item)];
+  const badges = (item) => [pausedBadge(item), limitedBadge(item), retainingBadge(item)];
+  const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), ...badges(item)];
   const table = new Table(
     [
       { title: "Queue", kind: "wide", of: nameOf, by: ({ group }) => group },
@@ -122,6 +126,7 @@ async function queueView({ page, path: [topic, group], query, signal }) {
   );
   info = await describe();
   page.append(h("section", {}, chart.element), tab, workers.element, settings(path, info, reload));
+  page.append(limitsForm(path, info, reload), filterForm(path, info, reload));
   page.append(purgeSection(queue, group, () => info), deleteSection(queue, () => info));
   await poll(2000, signal, reload);
 }
@@ -208,6 +213,8 @@ const queueStats = (info) =>
     longestRunning(info) >= 0 && ["Longest running", runningTime({ running_ms: longestRunning(info) })],
     ["Ordering", ORDERS[info.order]],
     ["Maximum attempts", info.max_attempts ?? "no limit"],
+    ...limitProperties(info),
+    ...filterProperties(info),
     info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],
   ]);
 
