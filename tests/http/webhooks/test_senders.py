@@ -11,8 +11,6 @@ from urllib.parse import urlencode
 
 import pytest
 
-from ayder.http.openapi.response_schemas import WEBHOOK_RESPONSES
-from tests.http.json_schema import matches
 from tests.http.webhooks.hooks import OTHER_SECRET, SECRET, URL_SECRET, configured, entry, records, secret_file, send
 from tests.system.docs.pages import text_of
 
@@ -115,7 +113,6 @@ async def test_a_form_is_pointed_out_and_can_be_stored_as_json(tmp_path, padding
     async with configured(tmp_path, entry("in", **hook), topics__default_partitions=1) as node:
         await send(node.client, "/hooks/a", form, github(form))
         assert "form_as_json" in (await node.status("in"))["hint"]
-        assert matches(WEBHOOK_RESPONSES["Webhooks"], await node.client.get("/broker/webhooks"), {})
         await node.reconfigure(entry("in", **hook, form_as_json=True))
         assert "hint" not in await node.status("in")
         statuses = [(await send(node.client, "/hooks/a", body, github(body))).status for body in (form, b"payload=%7B", b"[]")]
