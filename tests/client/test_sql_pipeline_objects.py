@@ -92,7 +92,12 @@ def test_objects_that_cannot_be_told_apart_get_one_warning(pipe, caplog):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "warning"),
-    [("to_json(patch)::varchar as x", "gain a null"), ("patch::varchar as x", "gain a null"), ("*", "'ID' of topic")],
+    [
+        ("to_json(patch)::varchar as x", "gain a null"),
+        ("patch::varchar as x", "gain a null"),
+        ("json_merge_patch('{}', to_json(patch)) as x", "may remove"),
+        ("*", "'ID' of topic"),
+    ],
 )
 def test_text_with_added_nulls_and_a_renamed_field_get_one_warning(pipe, caplog, columns, warning):
     pipe.send(*({"id": 1, "ID": 2, "patch": patch} for patch in PATCHES))
@@ -115,6 +120,15 @@ def test_a_reference_topic_gets_warnings(pipe, ayder, caplog):
     pipe.send({"id": 1}, {"id": 1})
     pipe.run("select patch, r._value ->> 'n' as n from SRC join SRC_r r using (id)")
     assert [message.split()[0] for message in caplog.messages] == ["JSON", "objects"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("expression", "warns"), [("coalesce(big, rate)", True), ("big", False)])
+def test_a_long_integer_of_a_reference_topic_gets_a_warning_if_it_is_rounded(pipe, ayder, caplog, expression, warns):
+    ayder.topic(f"{pipe.name}_r").send({"id": 1, "big": 2**53 + 1})
+    pipe.send({"id": 1, "rate": 1.5})
+    pipe.run(f"select {expression} as x, rate from SRC join SRC_r using (id)")
+    assert len(caplog.messages) == warns
 
 
 @pytest.mark.parametrize(

@@ -162,9 +162,9 @@ class Pipeline:
     # -- resuming -------------------------------------------------------------------------------------------------
     def _resume(self) -> Plan[None]:
         if self._has_erased_references:
-            warned = self._statement.warned
+            warnings = self._statement.warnings
             self._statement = yield from self._prepare_again()
-            self._statement.warned = warned
+            self._statement.warnings = warnings
             self._has_erased_references = False
         yield from self._load_types()  # before the position is read, so that the types are never newer than the position
         yield from self._source.open(follow=self._options.follow)
@@ -375,7 +375,7 @@ class Pipeline:
             produce.value_b64 = record.value
             produce.encode = False
         elif self._statement.passes_on_objects:
-            self._statement.warn_once(_DROPS_FIELDS, self._statement.source, schema_name)
+            self._statement.warnings.log(_DROPS_FIELDS, self._statement.source, schema_name)
 
     def _dead_letter(self, record: Record, misfit: Misfit) -> _Produce:
         """Return the operation that stores a record in the dead-letter topic. Raises ``Invalid`` if there is no such topic."""
@@ -416,8 +416,9 @@ class Pipeline:
         if len(body) > _MAX_BYTES and len(records) > 1:
             raise Misfit("the transaction is too large")
         reply = yield from self._send(body)
-        if b'"warning"' in reply.body:
-            self._log_warning(reply.json().get("warning", ""))
+        if b'"warning"' in reply.body and (warning := reply.json().get("warning")):
+            reason = warning.rpartition(": ")[2]  # what precedes it names a record or a field
+            self._statement.warnings.log("%s", warning, reason=reason)
         if stores_types:
             self._stored, self._stored_version = fields, reply.json()["results"][-1]["cas"]
         self._source.advance(records)
@@ -428,13 +429,6 @@ class Pipeline:
         if self._progress is not None:
             self._progress(self._totals)
 
-    def _log_warning(self, warning: str) -> None:
-        """Log the first of the node's warnings with each reason. The text before the reason names a record or a field."""
-        reason = warning.rpartition(": ")[2]
-        if reason and reason not in self._statement.warned:
-            self._statement.warned.add(reason)
-            logger.warning("%s", warning)
-
     def _send(self, body: bytes) -> Plan[Reply]:
         try:
             return (yield from self._policy.execute(Call("POST", "/broker/transaction", lambda reply: reply, body=body)))
@@ -444,7 +438,7 @@ class Pipeline:
                 raise
         if unknown[1] == "convert":
             if self._output_schema:
-                self._statement.warn_once(_CANNOT_CONVERT, self._options.into)
+                self._statement.warnings.log(_CANNOT_CONVERT, self._options.into)
             self._convert_check_at = self._policy.now() + _UPGRADE_CHECK_INTERVAL_S
             raise _OldNode
         if self._needs_encoding:

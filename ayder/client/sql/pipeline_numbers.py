@@ -27,6 +27,8 @@ import msgspec
 from ayder.client.sql.pipeline_values import Loss, Row, loss_of_number
 from ayder.client.sql.value_types import REJECTED
 
+MAX_EXACT_INTEGER: Final = 1 << 53
+"""A double holds every integer up to this one."""
 _TOKEN: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|(-?[0-9][-+.0-9eE]*)')
 _MAY_BE_LONG: Final = re.compile(rb"[0-9][0-9.]{15}|[0-9][eE]")
 _UNSIGNED: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
@@ -100,7 +102,16 @@ def rounded_to_double(row: bytes, numbers: Collection[Decimal]) -> Iterator[Deci
     """Yield those of ``numbers`` that a row has as the closest double, as when a ``BIGINT`` shares a column with a ``DOUBLE``."""
     exact = set(numbers)
     by_double = {float(number): number for number in numbers}
-    for text in _TOKEN.findall(row):
-        is_fraction = text and not text.lstrip(b"-").isdigit()
-        if is_fraction and float(text) in by_double and Decimal(text.decode()) not in exact:
+    for text in _fractions_in(row):
+        if float(text) in by_double and Decimal(text.decode()) not in exact:
             yield by_double[float(text)]
+
+
+def has_huge_double(row: bytes) -> bool:
+    """Return whether a row has a double that may be a rounded integer."""
+    return any(abs(float(text)) >= MAX_EXACT_INTEGER for text in _fractions_in(row))
+
+
+def _fractions_in(row: bytes) -> list[bytes]:
+    """Return the JSON numbers that have a point or an exponent."""
+    return [text for text in _TOKEN.findall(row) if text and not text.lstrip(b"-").isdigit()]

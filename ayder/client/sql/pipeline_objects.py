@@ -59,6 +59,8 @@ class AddedNulls:
         """The lower-case field names of each object that the statement builds."""
         self._assigned = set[str]()
         """The lower-case names of the fields that it sets in existing structs."""
+        self.may_be_merged = False
+        """Whether a struct may reach ``json_merge_patch``, which would act on its nulls before they can be removed."""
         for node in nodes(query):
             self._note_call(node)
 
@@ -68,6 +70,8 @@ class AddedNulls:
             self._built.add(frozenset(map(_field_name, arguments_of(node))))
         elif function == "json_object":
             self._built.add(frozenset(text_of_constant(key).lower() for key in arguments_of(node)[::2]))
+        elif function == "json_merge_patch":
+            self.may_be_merged = bool(self._passed_fields)
         elif function in _CHANGES_STRUCT:
             self._assigned.update(map(_field_name, arguments_of(node)[1:]))
 

@@ -11,19 +11,17 @@ Any other topics, tables or files in the statement are *reference tables*, which
 # ruff: noqa: S608 - the SQL is the caller's own, and runs in their process
 from __future__ import annotations
 
-import logging
 import re
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, groupby
+from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import duckdb
-import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -33,14 +31,15 @@ from ayder.client.records import Record
 from ayder.client.sql.conversions import FOR_JSON, converted, struct_of
 from ayder.client.sql.database import Database
 from ayder.client.sql.pipeline_lineage import Lineage, assigned_names
-from ayder.client.sql.pipeline_numbers import QuotedNumbers, rounded_to_double
+from ayder.client.sql.pipeline_numbers import QuotedNumbers
 from ayder.client.sql.pipeline_objects import AddedNulls
+from ayder.client.sql.pipeline_repairs import Reference, Repairs, Warnings, by_record
 from ayder.client.sql.pipeline_rules import Rules, all_tables_of, name_of, tables_of
-from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, undeclared
-from ayder.client.sql.pipeline_values import Inexact, Inspection, Loss, Row, encode_exactly, field_of, to_inspect
+from ayder.client.sql.pipeline_types import ColumnTypes, Misfit
+from ayder.client.sql.pipeline_values import Inspection, Row, to_inspect
 from ayder.client.sql.query_names import field_names, metadata_names
 from ayder.client.sql.syntax import Node, nodes, query_of
-from ayder.client.sql.topic_copy import METADATA, TopicCopy
+from ayder.client.sql.topic_copy import METADATA
 from ayder.client.sql.topic_view import select_from
 from ayder.client.sql.value_types import quoted, without_repeated_fields
 
@@ -50,7 +49,6 @@ _ENVIRONMENT_ERRORS: Final = (duckdb.InterruptException, duckdb.FatalException, 
 """The errors that are never blamed on a record."""
 MAY_BE_BINARY: Final = ("_key", "_value")
 _SETTABLE: Final = ("_key", "_timestamp")
-_decode_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _ATTRIBUTES: Final = {
     "_key": ("key", pa.binary()),
     "_partition": ("partition", pa.int32()),
@@ -58,17 +56,7 @@ _ATTRIBUTES: Final = {
     "_timestamp": ("timestamp_ms", pa.int64()),
     "_value": ("value", pa.binary()),
 }
-_LOST: Final = {Loss.LAST_DIGITS: "last digits", Loss.NANOSECONDS: "nanoseconds"}
-_VALUE_ROUNDS: Final = (
-    "JSON functions round the long numbers in _value of topic %r; select the field and declare its type instead"
-)
-_SHARES_DOUBLE: Final = "field %r of topic %r is rounded where it shares a column with a DOUBLE; cast both to DECIMAL or VARCHAR"
 _RENAMES_FIELD: Final = "field %r of topic %r is renamed, because a column needs a name that is unique regardless of case"
-_ADDS_NULLS: Final = (
-    "objects in column %r may gain a null for each field that they lack; to avoid that, declare their type as JSON"
-)
-
-logger = logging.getLogger("ayder.client")
 
 
 class Rows(NamedTuple):
@@ -90,8 +78,7 @@ class Statement:
         self.always_binary: Sequence[str] = ()
         """The metadata columns that the user has declared as ``BLOB``."""
         self.needed = field_names(tree)
-        self.warned = set[Hashable]()
-        """The subject of each warning so far."""
+        self.warnings = Warnings()
         self.copies_record = False
         """Whether the value of each row is that of its record, as with ``select *``."""
         self.passes_on_objects = False
@@ -102,27 +89,11 @@ class Statement:
         self._rules = rules
         self._text = database.parser.text(tree)
         self._parameters = parameters
-        self._inexact_references = {copy.name: self._inexact_in(copy) for copy in self.references}
+        self._checked_references = [Reference(self._connection, copy) for copy in self.references]
         self._types = ColumnTypes({}, None)
-        self._lineage: Lineage
-        self._added_nulls: AddedNulls
+        self._repairs: Repairs
         self._queries: dict[tuple[str, ...], str] = {}
         """The compiled statement, by the metadata columns that are not UTF-8."""
-
-    def _inexact_in(self, copy: TopicCopy) -> set[Inexact]:
-        """Return the inexact values in a reference topic."""
-        types = ColumnTypes(undeclared(copy.known_fields), None)
-        inexact = set[Inexact]()
-        if "json" in copy.parts:
-            rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
-            while values := [value for (value,) in rows.fetchmany(10_000)]:
-                for index in to_inspect(types, values):
-                    try:
-                        inexact |= Inspection(types.fields, values[index]).inexact
-                    except Misfit as misfit:
-                        text = f"a record of topic {copy.name!r} cannot be checked for values that SQL would change: {misfit}"
-                        raise Invalid(text, code="invalid_sql") from None
-        return inexact
 
     def bind(self, types: ColumnTypes) -> Plan[None]:
         """Compile the statement for these column types. If that fails, raise ``Invalid`` and keep the previous query."""
@@ -133,42 +104,25 @@ class Statement:
         root = query_of(self._tree)
         trace = partial(Lineage, root, self.source, types.fields, columns, self._database.parser.own_macros)
         lineage = trace()
-        for copy in self.references:
-            if changed := self._check_passed_on(self._inexact_references[copy.name], lineage, copy.name, copy.known_fields):
-                text = f"in topic {copy.name!r}, {_would_change(changed)}; omit the field, or cast it to accept that"
-                raise Invalid(text, code="invalid_sql")
-        self._types, self._lineage, self._queries = types, lineage, {(): query}
-
         uses_value = "_value" in self.metadata
-        with_casts = trace(through_casts=True)
-        references = [copy.known_fields for copy in self.references]
-        self._added_nulls = AddedNulls(root, with_casts, types.fields, references, uses_value=uses_value)
+        reference_fields = [copy.known_fields for copy in self.references]
+        added_nulls = AddedNulls(root, trace(through_casts=True), types.fields, reference_fields, uses_value=uses_value)
+        repairs = Repairs(self.source, types.fields, lineage, added_nulls, self.warnings)
+        repairs.check_statement(self._checked_references)
+
+        self._types = types
+        self._repairs = repairs
+        self._queries = {(): query}
 
         has_star = any(node.get("class") == "STAR" for node in nodes(root))
         value_columns = {name for name in columns if name in types.fields or name.lower() not in _SETTABLE}
         copies = {column for column, field in lineage.copied.items() if column == field}
         self.copies_record = has_star and value_columns == copies == types.fields.keys()
-        self.passes_on_objects = has_star or uses_value or self._added_nulls.has_objects
+        self.passes_on_objects = has_star or uses_value or added_nulls.has_objects
 
-        for name in types.fields:
-            is_renamed = name not in columns and (f"{name}_1" if name else "_") in columns
-            if has_star and is_renamed:
-                self.warn_once(_RENAMES_FIELD, name, self.source)
-        for copy in self.references:
-            if "_value" in copy.metadata and self._has_long_fractions(copy):
-                self.warn_once(_VALUE_ROUNDS, copy.name)
-
-    def _has_long_fractions(self, copy: TopicCopy) -> bool:
-        rows = self._connection.execute(f"SELECT encode(json) FROM {quoted(f'json of {copy.name}')} WHERE json IS NOT NULL")
-        found = False
-        while values := rows.fetchmany(10_000):
-            found = found or any(QuotedNumbers(value).numbers for (value,) in values)
-        return found
-
-    def warn_once(self, message: str, *arguments: Hashable) -> None:
-        if (message, arguments) not in self.warned:
-            self.warned.add((message, arguments))
-            logger.warning(message, *arguments)
+        for name in types.fields.keys() - set(columns):
+            if has_star and (f"{name}_1" if name else "_") in columns:
+                self.warnings.log(_RENAMES_FIELD, name, self.source)
 
     def _compile(self, types: ColumnTypes, binary: Sequence[str]) -> tuple[str, list[str]]:
         """Return a query that gives one list of output rows for each record in ``_BATCH``, and the statement's column names."""
@@ -244,53 +198,27 @@ class Statement:
         if "_value" in self.metadata:
             self._restore_from_value(rows, records, values, readable)
         if not keeps_nulls:
-            self._remove_added_nulls(rows, values)
-        for index, its_rows in _by_record([row for row in rows if row.record in inspections]).items():
-            self._warn_of_shared_columns(its_rows, inspections[index])
-            try:
-                for row in its_rows if inspections[index].inexact else ():
-                    self._restore(row, inspections[index])
-            except Misfit as misfit:
-                misfits[index] = misfit
+            self._repairs.remove_added_nulls(rows, values)
+        misfits |= self._repairs.restore_inexact_values(rows, inspections)
         return Rows(covered, [row for row in rows if row.record not in misfits], misfits)
 
     def _restore_from_value(self, rows: list[Row], records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> None:
-        """Put back the digits that JSON functions have dropped from ``_value``. See ``pipeline_numbers.py``."""
-        by_record = _by_record(rows)
-        quoted_values = {index: numbers for index in by_record if (numbers := QuotedNumbers(values[index])).numbers}
+        """Run the records with long numbers a second time, with those numbers in quotes. See ``pipeline_numbers.py``."""
+        first_run = by_record(rows)
+        quoted_values = {index: numbers for index in first_run if (numbers := QuotedNumbers(values[index])).numbers}
         if not quoted_values:
             return
-        try:
+
+        second_run = {}
+        with suppress(Misfit):  # the statement depends on the type of such a number, which then gets a warning
             lists = self._execute(
                 [records[index] for index in quoted_values],
                 [numbers.value for numbers in quoted_values.values()],
                 [readable[index] for index in quoted_values],
             )
-        except Misfit:  # the statement depends on the type of such a number
-            self.warn_once(_VALUE_ROUNDS, self.source)
-            return
-
-        second_run = _by_record(_rows_in(lists))
+            second_run = by_record(_rows_in(lists))
         for position, (index, numbers) in enumerate(quoted_values.items()):
-            if not numbers.restore(by_record[index], second_run.get(position, [])):
-                self.warn_once(_VALUE_ROUNDS, self.source)
-
-    def _remove_added_nulls(self, rows: list[Row], values: list[bytes]) -> None:
-        if not self._added_nulls.has_objects:
-            return
-        for index, its_rows in _by_record([row for row in rows if self._added_nulls.may_be_in(row.value)]).items():
-            cleaned, uncertain_columns = self._added_nulls.remove([row.value for row in its_rows], values[index] or b"{}")
-            for row, value in zip(its_rows, cleaned, strict=True):
-                row.value = value
-            for column in uncertain_columns:
-                self.warn_once(_ADDS_NULLS, column)
-
-    def _warn_of_shared_columns(self, rows: list[Row], record: Inspection) -> None:
-        """Warn if ``union all``, ``coalesce`` or the like has turned an exact number into a ``DOUBLE``."""
-        paths = {number: path for path, number in record.long_numbers if self._lineage.passes_on(path)}
-        if paths:
-            for number in rounded_to_double(b"".join(row.value for row in rows), paths):
-                self.warn_once(_SHARES_DOUBLE, field_of(paths[number], self._types.fields), self.source)
+            self._repairs.restore_from_value(first_run[index], numbers, second_run.get(position, []))
 
     def _execute(self, records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> pa.Array:
         """Return the list of rows of each record. ``values`` is the column ``_value``, and ``readable`` has the fields.
@@ -319,47 +247,10 @@ class Statement:
             results += self._connection.sql(self._queries[columns], params=self._parameters).to_arrow_table().column(0).chunks
         return pa.concat_arrays(results).take(pc.sort_indices(pa.array(chain(*groups.values()), pa.int32())))
 
-    def _restore(self, row: Row, record: Inspection) -> None:
-        """Put a record's inexact values back into the columns that copy them. Raises ``Misfit`` if another would change."""
-        if changed := self._check_passed_on(record.inexact, self._lineage, self.source, self._types.fields):
-            advice = "declare its type as DECIMAL or VARCHAR, or cast it to accept the change"
-            raise Misfit(f"{_would_change(changed)} ({advice})")
-
-        columns: dict[str, Any] = _decode_row(row.value)
-        originals = {value.path[0]: record.document[value.path[0]] for value in record.inexact}
-        for column, field in self._lineage.copied.items():
-            if field in originals and column in columns:
-                columns[column] = originals[field]
-            elif field in originals and column.lower() == "_key":
-                row.key = encode_exactly(originals[field]).strip(b'"')
-        row.value = encode_exactly(columns)
-
-    def _check_passed_on(self, inexact: set[Inexact], lineage: Lineage, topic: str, fields: Fields) -> Inexact | None:
-        """Return a value that is passed on but must not be converted. If there is none, warn of those that lose precision."""
-        passed = sorted(value for value in inexact if lineage.passes_on(value.path, is_source=topic == self.source))
-        for value in passed:
-            if value.loss is Loss.VALUE:
-                return value
-
-        for value in passed:
-            if value.loss in _LOST:
-                advice = "; to keep them, declare its type as VARCHAR" if topic == self.source else ""
-                message = f"field %r of topic %r loses its {_LOST[value.loss]} as %s{advice}"
-                self.warn_once(message, field_of(value.path, fields), topic, value.sql_type)
-        return None
-
 
 def _rows_in(lists: pa.Array) -> list[Row]:
     columns = [pc.list_parent_indices(lists), *lists.flatten().flatten()]
     return list(map(Row, *(column.to_pylist() for column in columns)))
-
-
-def _by_record(rows: list[Row]) -> dict[int, list[Row]]:
-    return {index: list(group) for index, group in groupby(rows, attrgetter("record"))}
-
-
-def _would_change(value: Inexact) -> str:
-    return f"field {'.'.join(value.path)!r} has a value that the type {value.sql_type} would change"
 
 
 def _is_utf8(data: bytes) -> bool:
