@@ -24,8 +24,8 @@ async function listView({ page, signal }) {
   );
   page.append(
     h("div.title", {}, h("h1", {}, "Continuous queries"), h("a.button", { href: "#/query" }, "New query")),
-    newTable(),
     table.element,
+    newTable(),
   );
   await poll(2000, signal, async () => table.update((await get(["streams"], { signal })).streams));
 }

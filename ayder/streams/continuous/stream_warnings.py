@@ -34,8 +34,9 @@ def _key_warnings(run: LatestRecords) -> list[str]:
     if not run.without_key.count:
         return []
     first = run.without_key.examples[0]
+    skipped = "1 record was" if run.without_key.count == 1 else f"{run.without_key.count:,} records were"
     warning = (
-        f"into.by_record_key: {run.without_key.count:,} records were skipped, because a row needs a key of 1 to "
+        f"into.by_record_key: {skipped} skipped, because a row needs a key of 1 to "
         f"{MAX_TABLE_KEY_BYTES} bytes; the first has {first['reason']} (partition {first['partition']}, offset {first['offset']})"
     )
     return [warning]
