@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -39,7 +40,7 @@ class Subscriber(EventCollector):
 class Tails:
     """Runs the subscribers of one node, each in its own task."""
 
-    def __init__(self, client: Client, nursery: trio.Nursery, clock: trio.testing.MockClock) -> None:
+    def __init__(self, client: Client, nursery: trio.Nursery, clock: trio.testing.MockClock | None) -> None:
         self.client = client
         self._nursery = nursery
         self._clock = clock
@@ -76,4 +77,24 @@ async def tails(clock: trio.testing.MockClock, **settings: Any) -> AsyncIterator
     async with running(**settings) as client, trio.open_nursery() as nursery:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         yield Tails(client, nursery, clock)
+        nursery.cancel_scope.cancel()
+
+
+class _TailsOnDisk(Tails):
+    """Uses virtual time, which unlike a mock clock waits for the threads that read the disk."""
+
+    async def settle(self) -> None:
+        await trio.sleep(0.1)
+
+    async def after(self, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+
+@contextlib.asynccontextmanager
+async def tails_on_disk(directory: Path) -> AsyncIterator[Tails]:
+    """Like ``tails``, with a log that supports erasure. The test must not use a mock clock."""
+    settings = {"storage__log": "aof", "storage__preallocate_bytes": 0, "storage__data_dir": directory}
+    async with running(**settings) as client, trio.open_nursery() as nursery:
+        await client.post("/broker/topics", {"name": "t", "partitions": 2})
+        yield _TailsOnDisk(client, nursery, None)
         nursery.cancel_scope.cancel()

@@ -68,13 +68,16 @@ class Feed(ABC, Generic[S]):
     async def read(self) -> FeedChunk[S] | None:
         """Return the next chunk of events, or ``None`` if there is nothing to read until subscribers are next woken.
 
-        A chunk without data only advances the position; this method yields to the event loop before it returns one. Before
-        it returns ``None``, it may advance the position past items that it would not send. Raises ``AyderError``.
+        A chunk without data only advances the position; this method yields to the event loop before it returns one. Raises
+        ``AyderError``.
         """
 
     @abstractmethod
     async def wait(self) -> None:
-        """Wait until the feed's subscribers are next woken, after which there may be more to read."""
+        """Wait until the feed's subscribers are next woken, after which there may be more to read.
+
+        This may advance the position past items that the feed would not send.
+        """
 
     @abstractmethod
     def heartbeat(self, position: S) -> bytes:

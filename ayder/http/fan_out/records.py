@@ -4,7 +4,7 @@ The subscribers of a hub share encoded batches, so a wake-up costs one task swit
 wake-ups, they all read up to the same position, the *frontier*.
 
 Subscribers with a filter share the unencoded records instead (``scans.py``). What a filter selects from them is encoded once for
-all subscribers with that filter.
+all subscribers with that filter. Those that filter by key are woken only for their own records (``key_waiters.py``).
 
 Invariants: only committed records are cached, and a hub exists only while it has subscribers.
 """
@@ -24,7 +24,8 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
 from ayder.http.encoding.large_pages import is_slow, join_messages
 from ayder.http.encoding.pages import encode_messages, open_messages
-from ayder.http.fan_out.pacing import B, BatchCache, EventBatch, Pacer, S, T
+from ayder.http.fan_out.key_waiters import KeyWaiters
+from ayder.http.fan_out.pacing import POLL_S, B, BatchCache, EventBatch, Pacer, S, T
 from ayder.http.fan_out.scans import Scan
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.threads import LoopBudget
@@ -35,6 +36,8 @@ from ayder.raft.driver import Driver
 MAX_BATCH_RECORDS: Final = 1000
 _MAX_ID_BYTES: Final = 256 << 10
 """Maximum total size of the event ids in a batch. In a topic's stream, each id holds an offset for every partition."""
+_MAX_EXAMINED_BYTES: Final = 1 << 20
+"""Maximum size of the new records whose keys decide who is woken. If more have arrived, all subscribers are."""
 
 
 class Skip(NamedTuple, Generic[S]):
@@ -67,6 +70,8 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
         self._driver = driver
         self._term = driver.consensus.current_term
         super().__init__(position, lambda: fetcher.wakeups.grown(uid), lambda: bool(self.end_reason))
+        self._key_waiters: KeyWaiters[S] = KeyWaiters(self.wait)
+        self._all_woken_at = 0.0
 
     @property
     def end_reason(self) -> str:
@@ -77,6 +82,36 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
             return "shutting_down"
         driver = self._driver
         return "" if driver.ready and driver.consensus.current_term == self._term else "leader_changed"
+
+    async def wait_for_key(self, key: bytes, position: S) -> S:
+        """Like ``wait``, but sleep through records that have other keys. Return the position after those records."""
+        if position != self.position_at(self.frontier):  # a new subscriber can be ahead of the frontier
+            await self.wait()
+            return position
+        return await self._key_waiters.wait(key)
+
+    def _advance(self) -> None:
+        previous = self.frontier
+        super()._advance()
+        if not self._key_waiters:
+            return
+        start, now = self.position_at(previous), trio.current_time()
+        heartbeats_may_be_due = now - self._all_woken_at >= POLL_S
+        keys = None if heartbeats_may_be_due or self.end_reason else self._keys_from(start)
+        if keys is None:
+            self._all_woken_at = now
+        self._key_waiters.wake(keys, start)
+
+    def _keys_from(self, start: S) -> set[bytes] | None:
+        """Return the keys of the records from ``start`` to the frontier, or ``None`` if they are too many or not in memory."""
+        records = self.from_memory(start, _MAX_EXAMINED_BYTES)
+        if records is None or self.has_more(records.reached):
+            return None
+        return {key for part in records.parts for piece in part.slices for key in piece.cached.run.keys(piece.first, piece.last)}
+
+    @abstractmethod
+    def position_at(self, frontier: T) -> S:
+        """Return the position of a subscriber that has read everything up to ``frontier``."""
 
     @abstractmethod
     def has_more(self, position: S) -> bool:
@@ -200,7 +235,7 @@ class FanOut:
         key = (hub.uid, hub.epoch, start, limit_bytes)
         scan = self._scans.get(key) or await self._scan(hub, start, limit_bytes)
         if matcher.key and matcher.key not in scan.by_key:
-            return EventBatch(b"", 0, scan.reached)  # the usual result when each subscriber has its own key
+            return EventBatch(b"", 0, scan.reached)  # not cached, because the key may be one that was erased
         select = partial(self._select, hub, start, limit_bytes, matcher, b64=b64)
         return await self._shared(self._cache, (*key, b64, matcher), start, select)
 
@@ -247,6 +282,9 @@ class PartitionHub(Hub[int, int]):
         self._id_prefix = b"%b:" % self.epoch.encode() if self.epoch else b""
         """The prefix of event ids. For a rocket topic it holds the epoch, so that resuming in another epoch is rejected."""
 
+    def position_at(self, frontier: int) -> int:
+        return frontier
+
     def has_more(self, position: int) -> bool:
         return position < self.frontier
 
@@ -287,6 +325,9 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
         partitions = cursors.partitions
         super().__init__(driver, fetcher, partitions[0], whole_topic(partitions[0].uid), lambda: end_of(partitions))
         self._cursors = cursors
+
+    def position_at(self, frontier: tuple[int, ...]) -> TopicPosition:
+        return TopicPosition(frontier)
 
     def has_more(self, position: TopicPosition) -> bool:
         return position.is_before(self.frontier)

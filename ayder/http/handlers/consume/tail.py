@@ -112,17 +112,15 @@ class _Records(Feed[S], Generic[S]):
                 raise
             await trio.lowlevel.checkpoint()
             return FeedChunk(b"", position)  # the stream ends with the reason, such as topic_deleted
-        if piece.count:
-            return FeedChunk(piece.data, piece.reached, piece.count)
-        # Nothing matched the filter, or retention has just deleted the records, which the next ``skip`` reports.
-        if hub.has_more(piece.reached):
+        if not piece.count:  # nothing matched, or retention has just deleted the records, which the next ``skip`` reports
             await trio.lowlevel.checkpoint()
-            return FeedChunk(b"", piece.reached)
-        self.position = piece.reached  # most wake-ups of a filtered stream end here, and an empty chunk would cost a task switch
-        return None
+        return FeedChunk(piece.data, piece.reached, piece.count)
 
     async def wait(self) -> None:
-        await self._hub.wait()
+        if self._matcher is not None and self._matcher.key:
+            self.position = await self._hub.wait_for_key(self._matcher.key, self.position)
+        else:
+            await self._hub.wait()
 
     def heartbeat(self, position: S) -> bytes:
         if self._matcher is None:
