@@ -4,6 +4,7 @@ Examples:
   ayder consume orders                          print every value, one per line
   ayder consume orders --from @2h --to @1h      records from two hours ago to one hour ago
   ayder consume orders -f -g billing            resume the group billing and commit what is printed
+  ayder consume orders --header 'type:refund.*' print only the records with such a header
   ayder consume payments --decode               print Avro or Protobuf values as JSON
   ayder consume orders --format '%p %o %k %v\n'
 """
@@ -14,6 +15,7 @@ import argparse
 import dataclasses
 import inspect
 import json
+import os
 import signal
 import time
 from base64 import b64encode
@@ -34,6 +36,7 @@ from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.cli.subprocesses import handle_signals
 from ayder.client import Client, Group, Invalid, OutcomeUnknown, Record, Refused, Topic, Unavailable
+from ayder.client.filters import filter_of
 from ayder.client.retry_policy import RETRY_INTERVAL_S
 
 _COMMIT_S: Final = 1.0
@@ -75,16 +78,45 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that ``ayder consume`` shares with ``ayder tail``."""
     parser.add_argument("topic", metavar="TOPIC")
     parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
+    # A key can hold any bytes, so these keep the bytes of the command line.
+    keys = parser.add_mutually_exclusive_group()
+    keys.add_argument("--key", metavar="KEY", type=os.fsencode, action=_Once, help="print only the records with this key")
+    keys.add_argument(
+        "--key-prefix", metavar="PREFIX", type=os.fsencode, action=_Once, help="print only the records whose key starts with this"
+    )
+    parser.add_argument(
+        "--header",
+        metavar="NAME:VALUES",
+        action=_Once,
+        help="print only the records whose header NAME has one of these comma-separated values; a final * matches any rest",
+    )
     parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {PLACEHOLDERS}".replace("%", "%%"))
     parser.add_argument("--decode", action="store_true", help="print values as JSON, decoded by the topic's schema")
     add_idle_timeout_argument(parser, "record")
 
 
+class _Once(argparse.Action):
+    """Stores a value, and rejects a second one, which would silently replace the first condition."""
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: object, option_string: str | None = None
+    ) -> None:
+        if getattr(namespace, self.dest) is not None:
+            raise argparse.ArgumentError(self, "must not be repeated")
+        setattr(namespace, self.dest, values)
+
+
 def run(options: Options) -> None:
     try:
         text_of = formatter(options.output, options.format)
+        record_filter = filter_of(options.key, options.key_prefix, options.header)
     except ValueError as error:
         raise UsageError(str(error)) from None
+    if record_filter is not None and options.group:
+        raise UsageError(
+            "a filter cannot be combined with --group, whose offsets would not advance past the other records; "
+            "use `ayder queue filter` and `ayder work`"
+        )
     options.follow = options.follow or options.idle_timeout is not None
     if options.follow and options.end:
         raise UsageError("--to cannot be combined with --follow or --idle-timeout")
@@ -149,9 +181,14 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     if options.group:
         reader = inspect.unwrap(Group.read)(client.group(options.group), options.topic, **arguments)
     else:
-        reader = inspect.unwrap(Topic.read)(client.topic(options.topic), **arguments)
+        reader = inspect.unwrap(Topic.read)(client.topic(options.topic), **arguments, **_conditions(options))
     while (page := client.backend.run(reader.next_page())) is not None:
         yield page
+
+
+def _conditions(options: Options) -> dict[str, object]:
+    """Return the filter as arguments of ``Topic.read``, which have the same names as the query parameters."""
+    return {"key": options.key, "key_prefix": options.key_prefix, "header": options.header}
 
 
 def _start(place: Position) -> str | int:
@@ -219,7 +256,7 @@ def _print_call(node: Node, options: Options) -> None:
     if start is not None:
         query = {"offset": start.value} if start.kind == "offset" else {"from": start.word}
     kind = "text/event-stream" if options.follow else "application/x-ndjson"
-    node.print_call(Call("GET", path, {**query, "limit": options.count}, headers={"Accept": kind}))
+    node.print_call(Call("GET", path, {**query, **_conditions(options), "limit": options.count}, headers={"Accept": kind}))
     if not options.partition:
         say("this command reads partition 0 only; each partition needs its own request")
 

@@ -17,7 +17,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         type=int,
         default=10,
-        help="number of existing records to show, in total (default: %(default)s)",
+        help="number of existing records to show, in total and before any filter (default: %(default)s)",
     )
 
 

@@ -1,0 +1,74 @@
+"""``topic.read`` with a filter returns the same records whether the node applies the filter or ignores it."""
+
+from random import Random
+
+import pytest
+
+from ayder.client import Message, filters, reading
+from ayder.model.errors import AyderError
+from ayder.model.matching import parse_matcher
+from tests.support.filters import FILTERS, check_client, random_messages
+
+
+@pytest.fixture(params=["node filters", "node ignores the filter"])
+def either_node(request, monkeypatch):
+    monkeypatch.setattr(reading, "PAGE", 7)
+    monkeypatch.setattr(reading, "_MIN_FILTERED_PAGE", 3)
+    if request.param == "node ignores the filter":
+        monkeypatch.setattr(filters.Filter, "parameters", {})
+
+
+@pytest.fixture
+def topic(ayder, request):
+    topic = ayder.topic(f"filtered-{abs(hash(request.node.name))}")
+    topic.create(3)
+    return topic
+
+
+def test_a_read_equals_the_model(either_node, topic):
+    topic.send_batch(random_messages(Random(1), 60, partitions=3))
+    check_client(topic, FILTERS)
+
+
+@pytest.mark.parametrize("partition", [None, 1, [0, 1]])
+def test_following_finds_matches_after_many_other_records(either_node, topic, partition):
+    topic.send("0", key="ann", partition=1)
+    records = topic.read(key_prefix="an", follow=True, partition=partition)
+    assert next(records).text == "0"
+    for number in "123":
+        topic.send_batch([*[Message("other", "bob")] * 20, Message(number, "anna")], partition=1)
+        assert next(records).text == number
+
+
+def test_the_node_does_the_selecting(topic, monkeypatch):
+    topic.send_batch([Message("", key, {"type": kind}) for key in ("ann", "bob") for kind in "ab"])
+    monkeypatch.setattr(filters.Filter, "matches", lambda *_: True)
+    for conditions in ({"key": "ann"}, {"key_prefix": "a"}, {"header": "type:a"}):
+        assert len(list(topic.read(**conditions))) == 2
+
+
+def test_a_key_may_be_long_and_binary(topic):
+    keys = [b"\xff" * 4096, b"\xff" * 4095 + b"\0", b"\xff& +%"]
+    topic.send_batch([Message("", key) for key in keys])
+    assert [[record.key for record in topic.read(key=key)] for key in keys] == [[key] for key in keys]
+
+
+def test_the_client_rejects_the_same_filters_as_the_node():
+    headers = ["", "a", ":a", "a:", "a:b,", "a:*", "a::", "n" * 255 + ":a", "n" * 256 + ":a", "a:" + "é" * 511, "a:" + "é" * 512]
+    cases = [{"header": text} for text in (*headers, "a:" + "b," * 15 + "b", "a:" + "b," * 16 + "b")]
+    cases += [{"key_prefix": text} for text in ("", "x" * 1024, "x" * 1025)] + [{"key": b"a", "key_prefix": "a"}]
+    for case in cases:
+        arguments = {"key": None, "key_prefix": None, "header": None, **case}
+        try:
+            parse_matcher(**case)
+        except AyderError as error:
+            with pytest.raises(ValueError, match=error.details["parameter"]):
+                filters.filter_of(**arguments)
+        else:
+            assert filters.filter_of(**arguments)
+
+
+def test_an_empty_key_or_a_wrong_type_is_not_taken_for_no_filter(topic):
+    for arguments, error in (({"key": ""}, ValueError), ({"key": 0}, TypeError), ({"header": {"type": "a"}}, TypeError)):
+        with pytest.raises(error):
+            list(topic.read(**arguments))

@@ -1,0 +1,102 @@
+"""Filtered reads of a topic with keys and headers, and a browser that resumes one user's stream with each new ticket."""
+
+import json
+from urllib.parse import urlencode
+
+from tests.support.filters import FILTERS, matches, random_record
+from tests.system.aging.application import Feature
+
+TOPIC = "activity"
+PATH = f"/broker/topics/{TOPIC}"
+USER = {"key": "ann"}
+_ERASED = {"key": "", "value": "", "headers": {"ayder-erased": ""}}
+
+
+def places(messages):
+    """Return the records' positions and values. The sort is stable, so it keeps each partition's order."""
+    return sorted([(one["partition"], one["offset"], one["value"]) for one in messages], key=lambda place: place[0])
+
+
+class Filters(Feature):
+    async def start(self):
+        self.ends = [0, 0]
+        self.records = []
+        await self.cluster_replaced()
+        await self.api("POST", "/broker/topics", {"name": TOPIC, "partitions": len(self.ends)})
+        await self.api("POST", "/broker/retention", {"topic": TOPIC, "max_bytes": 0, "ttl_ms": 0})
+
+    def steps(self):
+        return {
+            self.produce: 5, self.check: 3, self.resume: 1, self.subscribe: 0.5, self.erase: 0.7, self.trim: 1,
+            self.add_partition: 0.3,
+        }  # fmt: skip
+
+    async def cluster_replaced(self):
+        self.last_event_id = ""
+        self.seen = set()
+
+    async def produce(self):
+        batch = [
+            {**random_record(self.random), "partition": self.random.randrange(len(self.ends))}
+            for _ in range(self.random.choice([1, 1, 30]))
+        ]
+        body = "\n".join(map(json.dumps, batch))
+        await self.api("POST", f"{PATH}/produce-ndjson?format=records", body, idempotency_key=f"filters-{next(self.app.numbers)}")
+        for record in batch:
+            self.records.append({**record, "offset": self.ends[record["partition"]]})
+            self.ends[record["partition"]] += 1
+
+    async def erase(self):
+        key = self.random.choice(["ann", "anna"])
+        erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": [TOPIC]})
+        self.app.erasure_began()
+        for record in self.records:
+            if record["key"] == key:
+                record.update(_ERASED)
+        await self.app.wait_until_erased(erasure["id"])
+        await self.check()
+
+    async def trim(self):
+        offset = self.ends[0] // 2
+        await self.api("POST", "/broker/delete-before", {"topic": TOPIC, "partition": 0, "before_offset": offset})
+        self.records = [record for record in self.records if record["partition"] or record["offset"] >= offset]
+
+    async def add_partition(self):
+        self.ends.append(0)
+        await self.api("PUT", PATH, {"partitions": len(self.ends)})
+
+    def expected(self, conditions):
+        return places(record for record in self.records if matches(conditions, record))
+
+    async def stream(self, conditions, last_event_id=""):
+        """Read a stream with a ticket until its first heartbeat, and return its records and the heartbeat's id."""
+        url = (await self.api("POST", "/tickets", {"url": f"{PATH}/records?{urlencode(conditions)}"}))["url"]
+        headers = {"accept": "text/event-stream", **({"last-event-id": last_event_id} if last_event_id else {})}
+
+        def has_heartbeat(response):
+            return b": heartbeat\n" in response.body and response.body.endswith(b"\n\n")
+
+        response = await self.app.request("GET", url, headers=headers, until=has_heartbeat)
+        assert response.status == 200 and has_heartbeat(response), response
+        return places(response.events()), response.body.rpartition(b"id: ")[2].strip().decode()
+
+    async def subscribe(self):
+        conditions = self.random.choice(FILTERS)
+        found, _ = await self.stream(conditions)
+        assert found == self.expected(conditions), conditions
+
+    async def resume(self):
+        found, self.last_event_id = await self.stream(USER, self.last_event_id)
+        assert found == [place for place in self.expected(USER) if place not in self.seen]
+        self.seen.update(found)
+
+    async def check(self):
+        conditions = self.random.choice(FILTERS)
+        self.note("  filter:", conditions)
+        expected = self.expected(conditions)
+        page = await self.api("GET", f"{PATH}/records", limit=10_000, **conditions)
+        assert places(page["messages"]) == expected
+        export = await self.app.request("GET", f"{PATH}/export?raw=1&{urlencode(conditions)}")
+        assert places(export.lines()) == expected
+        read = [record async for record in self.client.topic(TOPIC).read(**conditions)]
+        assert sorted((record.partition, record.offset, record.text) for record in read) == expected
