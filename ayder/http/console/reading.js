@@ -1,10 +1,12 @@
 // Paginated readers that merge the records of one or more partitions by timestamp.
+//
+// A `filter` holds the query parameters `key`, `key_prefix` and `header`, or is null to read all records.
 
 import { get, getLines } from "./api.js";
 import { decodeMessages } from "./schema_values.js";
 
 const PAGE = 50;
-const MAX_KEY_MATCHES = 2000;
+const MAX_MATCHES = 2000;
 
 /** Fetch a page of records. If retention has deleted the requested offset, start at the log start instead. */
 async function fetchPage(topic, partition, query, signal) {
@@ -71,35 +73,35 @@ class Backwards {
   static precedes = (a, b) => a.timestamp_ms > b.timestamp_ms;
 }
 
-/** Export the records of one partition that have a key. If retention has deleted `offset`, start at the log start instead. */
-async function exportKey({ topic, partition, key }, query, signal) {
+/** Export the matching records of one partition. If retention has deleted `offset`, start at the log start instead. */
+async function exportMatches({ topic, partition, filter }, query, signal) {
   try {
-    return await getLines(["broker", "topics", topic, "export"], { query: { partition, key, raw: 1, ...query }, signal });
+    return await getLines(["broker", "topics", topic, "export"], { query: { partition, ...filter, raw: 1, ...query }, signal });
   } catch (error) {
     if (error.status !== 416) throw error;
-    return exportKey({ topic, partition, key }, { ...query, from: null, offset: error.payload.log_start_offset }, signal);
+    return exportMatches({ topic, partition, filter }, { ...query, from: null, offset: error.payload.log_start_offset }, signal);
   }
 }
 
-/** Like `Forwards`, but the node selects the records that have `key`. */
-class KeyForwards extends Forwards {
+/** Like `Forwards`, but the node selects the records that match `filter`. */
+class FilteredForwards extends Forwards {
   async fill(signal) {
-    this.buffer = await exportKey(this, { ...this.begin, limit: this.size }, signal);
+    this.buffer = await exportMatches(this, { ...this.begin, limit: this.size }, signal);
     this.ended = this.buffer.length < this.size;
     if (!this.ended) this.begin = { offset: this.buffer.at(-1).offset + 1 };
   }
 }
 
-/** Like `Backwards`, but the node selects the records that have `key`. The range of offsets grows while it has no match. */
-class KeyBackwards extends Backwards {
-  span = MAX_KEY_MATCHES;
+/** Like `Backwards`, but the node selects the records that match `filter`. The range of offsets grows while it has no match. */
+class FilteredBackwards extends Backwards {
+  span = MAX_MATCHES;
 
   async fill(signal) {
     while (!this.buffer.length && !this.ended) {
       const offset = Math.max(this.start, this.end - this.span);
-      const found = await exportKey(this, { offset, end_offset: this.end, limit: MAX_KEY_MATCHES + 1 }, signal);
-      if (found.length > MAX_KEY_MATCHES) {
-        this.span = Math.max(MAX_KEY_MATCHES, Math.floor((this.end - offset) / 4)); // the newest matches were cut off
+      const found = await exportMatches(this, { offset, end_offset: this.end, limit: MAX_MATCHES + 1 }, signal);
+      if (found.length > MAX_MATCHES) {
+        this.span = Math.max(MAX_MATCHES, Math.floor((this.end - offset) / 4)); // the newest matches were cut off
         continue;
       }
       if (!found.length) this.span *= 8;
@@ -113,18 +115,18 @@ class KeyBackwards extends Backwards {
  * Merges several partitions by timestamp, fetching `size` records at a time.
  *
  * With `from` set to "latest" it reads backwards. With "earliest" it reads forwards, and with "offset" or "time" forwards from
- * `at`. If `key` is not empty, only records with that key are read. `info` is the API's description of the topic.
+ * `at`. `info` is the API's description of the topic.
  */
 export class MergedRecords {
-  constructor(info, partitions, { from, at, key = "", size = PAGE }) {
+  constructor(info, partitions, { from, at, filter = null, size = PAGE }) {
     this.info = info;
-    const [backwards, forwards] = key ? [KeyBackwards, KeyForwards] : [Backwards, Forwards];
+    const [backwards, forwards] = filter ? [FilteredBackwards, FilteredForwards] : [Backwards, Forwards];
     const kind = from === "latest" ? backwards : forwards;
     const begin = { earliest: { from: "earliest" }, offset: { offset: at }, time: { from: `time:${at}` } }[from];
     this.precedes = kind.precedes;
     this.sources = partitions
       .filter((item) => item.high_watermark > item.log_start_offset)
-      .map((item) => Object.assign(new kind(info.topic, item, size, begin), { key }));
+      .map((item) => Object.assign(new kind(info.topic, item, size, begin), { filter }));
   }
 
   get ended() {
@@ -144,10 +146,10 @@ export class MergedRecords {
   }
 }
 
-/** Polls partitions for new records. If `key` is not empty, only records with that key are returned. */
+/** Polls partitions for new records. */
 export class Tail {
-  constructor(topic, partitions, key = "") {
-    Object.assign(this, { topic, key });
+  constructor(topic, partitions, filter = null) {
+    Object.assign(this, { topic, filter });
     this.next = new Map(partitions.map((item) => [item.partition, item.high_watermark]));
   }
 
@@ -161,8 +163,8 @@ export class Tail {
     const grown = partitions.filter((item) => item.high_watermark > this.next.get(item.partition)); // false if not followed
     const pages = await Promise.all(
       grown.map(async ({ partition, high_watermark: end }) => {
-        const offset = Math.max(this.next.get(partition), this.key ? 0 : end - PAGE);
-        const page = await fetchPage(this.topic, partition, { offset, limit: PAGE, key: this.key }, signal);
+        const offset = Math.max(this.next.get(partition), this.filter ? 0 : end - PAGE);
+        const page = await fetchPage(this.topic, partition, { offset, limit: PAGE, ...this.filter }, signal);
         this.next.set(partition, page.next_offset);
         return page.messages;
       }),

@@ -50,6 +50,13 @@ class Records {
       spellcheck: "false",
     });
     this.key = h("input", { type: "text", title: "Finds all records with exactly this key", spellcheck: "false" });
+    this.keyPrefix = h("input", { type: "text", title: "Finds all records whose key starts with this", spellcheck: "false" });
+    this.header = h("input", {
+      type: "text",
+      placeholder: "name:value,prefix*",
+      title: "Finds all records whose header has one of these values; a final * matches any rest",
+      spellcheck: "false",
+    });
     this.live = h("input", { type: "checkbox", role: "switch" });
     this.list = h("div.records", { "aria-label": "Records" });
     this.state = h("p.quiet", { "aria-live": "polite" });
@@ -66,6 +73,8 @@ class Records {
       this.offsetField,
       this.timeField,
       field("Key", this.key),
+      field("Key prefix", this.keyPrefix),
+      field("Header", this.header),
       field("Contains", this.search),
       h("label.switch", {}, this.live, "Live"),
     );
@@ -83,6 +92,8 @@ class Records {
       from: this.from,
       offset: this.offset,
       key: this.key,
+      key_prefix: this.keyPrefix,
+      header: this.header,
       contains: this.search,
     })) {
       if (query.has(name)) control.value = query.get(name);
@@ -101,10 +112,17 @@ class Records {
     if (this.from.value === "offset") query.set("offset", this.offset.value);
     // The time is in UTC, so that the link shows the same records in every time zone.
     if (this.from.value === "time" && this.time.value) query.set("time", new Date(this.time.value).toISOString());
-    if (this.key.value) query.set("key", this.key.value);
+    for (const [name, value] of Object.entries(this.#filter() ?? {})) query.set(name, value);
     if (this.search.value) query.set("contains", this.search.value);
     if (this.live.checked) query.set("live", "1");
     return `${topicUrl(this.topic)}${query.size ? `?${query}` : ""}`;
+  }
+
+  /** Return the query parameters with which the node selects records, or null if there are none. */
+  #filter() {
+    const conditions = { key: this.key.value, key_prefix: this.keyPrefix.value, header: this.header.value };
+    const given = Object.entries(conditions).filter(([, value]) => value);
+    return given.length ? Object.fromEntries(given) : null;
   }
 
   #changed() {
@@ -124,9 +142,9 @@ class Records {
       const partitions = await this.#selectedPartitions(signal);
       this.reader = this.#createReader(partitions, this.search.value ? SEARCH_PAGE : ROWS);
       this.list.replaceChildren();
-      if (this.key.value) show(this.state, "Searching …");
+      if (this.#filter()) show(this.state, "Searching …");
       await this.#read(signal);
-      if (this.live.checked) await this.#follow(new Tail(this.topic, partitions, this.key.value), signal);
+      if (this.live.checked) await this.#follow(new Tail(this.topic, partitions, this.#filter()), signal);
     });
   }
 
@@ -138,7 +156,7 @@ class Records {
   /** Create a reader at the selected start position. */
   #createReader(partitions, size) {
     const at = this.from.value === "time" ? new Date(this.time.value).toISOString() : this.offset.value;
-    return new MergedRecords(this.info, partitions, { from: this.from.value, at, key: this.key.value, size });
+    return new MergedRecords(this.info, partitions, { from: this.from.value, at, filter: this.#filter(), size });
   }
 
   /** Run `task` until it finishes, the controls change or the view closes, and display any error. */
@@ -170,7 +188,8 @@ class Records {
     const shown = this.list.childElementCount;
     const searched = this.search.value ? ` found in ${count(scanned)} scanned` : "";
     const first = h("a", { href: topicUrl(this.topic, "produce") }, "Produce one");
-    const none = this.key.value ? "No records have this key." : ["No records found. ", first];
+    let none = ["No records found. ", first];
+    if (this.#filter()) none = this.key.value && !this.header.value ? "No records have this key." : "No records match this filter.";
     show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : none);
     this.save.hidden = !shown;
     this.more.hidden = this.reader.ended;

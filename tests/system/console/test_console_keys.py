@@ -1,4 +1,4 @@
-"""Finding records by key in the console."""
+"""Finding records by key, key prefix and header in the console."""
 
 from __future__ import annotations
 
@@ -38,3 +38,25 @@ def test_records_are_found_by_key_however_old(browser, node):
     browser.see("Live: 2 records shown.")
     node.produce("by-key", {"value": "live", "key": "ann", "partition": 0}, *[{"value": "x", "partition": 0}] * 60)
     browser.until(f"{SHOWN}.join() === 'live,newest,oldest'")
+
+
+def test_records_are_found_by_key_prefix_and_header(browser, node):
+    def event(key, kind):
+        return {"key": key, "headers": {"type": kind}, "value": f"{key} {kind}", "partition": 0}
+
+    node.produce("by-type", event("eu.ann", "order.made"), event("us.bob", "order.made"), event("eu.eve", "refund.made"))
+    sign_in(browser, node)
+    go(browser, "#/topics/by-type")
+    browser.until(f"{SHOWN}.length === 3")
+    browser.fill("Key prefix", "eu.")
+    browser.press("Enter")
+    browser.until(f"{SHOWN}.join() === 'eu.eve refund.made,eu.ann order.made'")
+    browser.fill("Header", "type:order.*")
+    browser.press("Enter")
+    browser.until(f"{SHOWN}.join() === 'eu.ann order.made' && location.hash.includes('key_prefix=eu.&header=type')")
+    go(browser, "#/topics/by-type?header=type:none&from=earliest")
+    browser.see("No records match this filter.")
+    go(browser, "#/topics/by-type?header=type:refund.*&live=1")
+    browser.see("Live: 1 record shown.")
+    node.produce("by-type", event("us.bob", "order.sent"), event("us.bob", "refund.sent"))
+    browser.until(f"{SHOWN}.join() === 'us.bob refund.sent,eu.eve refund.made'")

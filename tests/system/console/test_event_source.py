@@ -1,0 +1,53 @@
+"""The script in the guide to filtering, in a real browser."""
+
+import json
+import time
+
+import attrs
+import pytest
+
+from tests.support.ports import free_ports
+from tests.support.server import Server, by_serve
+from tests.system.console.chromium import CHROMIUM
+from tests.system.console.helpers import Node
+from tests.system.docs.pages import text_of
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("console in a browser"),
+    pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path (Debian: apt install chromium)"),
+]
+
+
+def at_port(port):
+    """Return a launch that keeps its port across restarts, so that the browser can reconnect."""
+
+    def command(data, settings):
+        return [f"127.0.0.1:{port}" if word == "127.0.0.1:0" else word for word in by_serve.command(data, settings)]
+
+    return attrs.evolve(by_serve, command=command)
+
+
+def test_a_page_gets_one_users_events_and_continues_after_its_ticket_has_expired(chromium, tmp_path):
+    script = text_of("guides/filtering.md").split("```js\n")[1].split("```")[0]
+    (port,) = free_ports(1)
+    with Server(tmp_path, at_port(port)) as server, chromium.visitor() as browser:
+        node = Node(server.start())
+        node.produce("t", *({"key": key, "value": f"{key} 1"} for key in ("ann", "bob")))
+        browser.open(node.url + "/health")
+        browser.until("location.pathname === '/health' && document.readyState === 'complete'")
+        url = "/broker/topics/t/records?key=ann"
+        second, first = (node.call("POST", "/tickets", {"url": url, "ttl_ms": ttl_ms}) for ttl_ms in (600_000, 3000))
+        browser.evaluate(f"""{{
+          {script}
+          window.urls = {json.dumps([first["url"], second["url"]])};
+          window.seen = [];
+          void subscribe(async () => urls.shift(), (record) => seen.push(record.value));
+        }}""")
+        browser.until("seen.join() === 'ann 1'")
+
+        time.sleep(max(0, first["expires_at_ms"] / 1000 - time.time()))
+        server.kill()
+        server.start()
+        node.produce("t", *({"key": key, "value": f"{key} 2"} for key in ("bob", "ann")))
+        browser.until("seen.join() === 'ann 1,ann 2' && urls.length === 0")
