@@ -20,6 +20,10 @@ def report_trace(job):
     job.dead_letter(f"{trace.get_current_span().get_span_context().trace_id:032x}")
 
 
+def report_partitions(job):
+    job.dead_letter(str(sorted(job.partitions)))
+
+
 def act(log, url, job):
     """Append the process id to ``log``, and then do what each word of the job says."""
     with open(log, "a") as file:

@@ -7,7 +7,8 @@ from datetime import timedelta
 import pytest
 
 from ayder.client import Invalid, job_source
-from tests.client.job_queues import queue_of
+from tests.client.job_queues import dead, queue_of
+from tests.client.process_handlers import report_partitions
 from tests.client.test_receiver import Traffic
 from tests.support.releases import released_source
 
@@ -43,8 +44,8 @@ def test_a_worker_drains_a_limited_queue_by_waiting_on_the_node(ayder, monkeypat
     texts = []
     work(queue, lambda job: texts.append(job.text), **options)
     assert texts == list("abc")
-    if order == "none" or work is not with_four_slots:  # slots without a partition poll until its owner has taken the jobs
-        assert len(traffic.requests["receive"]) <= 16
+    polling_slots = 4 if order == "partition" and work is with_four_slots else 1
+    assert len(traffic.requests["receive"]) <= 16 * polling_slots
 
 
 @pytest.mark.slow
@@ -101,3 +102,10 @@ def test_a_job_has_the_current_partitions_of_its_worker(ayder, work):
     seen.clear()
     work(queue_of(ayder, "a"), lambda job: seen.append(job.partitions), follow=False)
     assert seen == [None]
+
+
+@pytest.mark.slow
+def test_a_child_process_sees_the_partitions(ayder):
+    queue = queue_of(ayder, "a", order="partition", dead_letter="partitions.dead")
+    queue.run(report_partitions, processes=True, follow=False)
+    assert dead(queue) == {"a": "[0]"}

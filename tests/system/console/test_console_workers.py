@@ -49,3 +49,36 @@ def test_a_job_is_followed_from_the_list_of_queues_to_its_page(browser, node, tm
     browser.click("dialog button", "Delete")
     browser.see("Queue deleted, but")
     assert node.call("GET", "/broker/queues?topic=invoices")["queues"] == []
+
+
+def test_limits_and_a_filter_are_set_and_shown(browser, node, tmp_path):
+    queue = "/broker/queue/partner-calls/caller"
+
+    def fill(label, text):
+        field = f"[...document.querySelectorAll('label.field')].find((item) => item.firstChild.textContent === {label!r})"
+        browser.evaluate(f"{field}.querySelector('input').value = {text!r}")
+
+    node.produce("partner-calls", *[{"key": "eu.ann", "value": "job", "partition": 0}] * 5)
+    node.call("PUT", f"{queue}/limits", {"rate": 100})
+    browser.send("Emulation.setDeviceMetricsOverride", width=1280, height=1700, deviceScaleFactor=1, mobile=False)
+    sign_in(browser, node)
+    go(browser, "#/queues/partner-calls/caller")
+    browser.see("100 per 1 s")
+
+    browser.click("summary", "Limits")
+    fill("Concurrency", "1")
+    fill("Period (seconds)", "60")
+    browser.click("button", "Save limits")
+    browser.see("Limits saved")
+    assert node.call("GET", queue)["limits"] == {"concurrency": 1, "rate": 100, "period_ms": 60_000, "burst": 1}
+
+    browser.click("summary", "Filter")
+    fill("Key prefix", "eu.")
+    browser.click("button", "Save filter")
+    browser.see("Key prefix filter\neu.")
+    node.call("POST", f"{queue}/receive?lease_ms=600000")
+    browser.see("1 reached")
+    browser.screenshot(Path(os.environ.get("CONSOLE_SCREENSHOTS", tmp_path)) / "limited-queue.png")
+
+    go(browser, "#/queues")
+    browser.see("caller limited")
