@@ -193,7 +193,6 @@ MOVED_NAMES: Final = {
         "is_slip=is_typo meant_parameters=suggest_parameters meant_path=suggest_path"
     ),
     ("ayder.http.near_topics", "ayder.http.parsing.suggestions"): "with_near_topic=with_topic_suggestion",
-    ("ayder.http.openapi", "ayder.http.openapi.builder"): "DESCRIBED=OPERATIONS",
     ("ayder.http.openapi", "ayder.http.routes"): "ROUTES=DOCUMENT_ROUTES golden=formatted_document table",
     ("ayder.http.pacing", "ayder.http.fan_out.pacing"): "Encoded=EventBatch MEMO_BYTES=CACHE_BYTES Memo=BatchCache",
     ("ayder.http.parser", "ayder.http.connection.head_reader"): "Refusal=RequestError",
@@ -202,14 +201,10 @@ MOVED_NAMES: Final = {
     ("ayder.http.readiness", "ayder.runtime.poller"): "READERS_A_TURN=MAX_CALLBACKS_PER_ITERATION Readiness=Poller",
     ("ayder.http.receipts", "ayder.http.handlers.write_acks"): "Asked=AckOptions answer_at=WriteAck durability_facts=WriteAck",
     ("ayder.http.renewal", "ayder.http.reload"): "Renewals=CredentialReloader Renewed=Credential",
-    ("ayder.http.reply_schemas", "ayder.http.openapi.json_schema"): "Schema header integer query reference text",
-    ("ayder.http.reply_schemas", "ayder.http.openapi.response_schemas"): "REPLIES=RESPONSES",
     ("ayder.http.rocket", "ayder.http.handlers.produce.rocket"): (
         "take_lines=store_lines take_one=store_one take_records=store_records"
     ),
     ("ayder.http.routes", "ayder.http.router"): "Body Match Router Scope",
-    ("ayder.http.schemas", "ayder.http.openapi.json_schema"): "Schema header integer query reference text",
-    ("ayder.http.schemas", "ayder.http.openapi.response_schemas"): "REPLIES=RESPONSES",
     ("ayder.http.server", "ayder.http.connection.listener"): "turn_away=reject_client",
     ("ayder.http.specs", "ayder.http.handlers.streams.spec_body"): "decoded=decode_body refusing=spec_errors",
     ("ayder.interpreter", "ayder.runtime.gc_freeze"): "Survivors=SurvivorFreezer",
@@ -390,6 +385,10 @@ REMOVED_NAMES: Final = {
     "ayder.http.fronts.node_channel": "Handler NodeChannel",
     "ayder.http.fronts.streams": "Streams",
     "ayder.http.fronts.wire": "BEHIND JOIN LEAVE MAX_PACKET_BYTES PIECE ToFront ToNode WRITTEN",
+    "ayder.http.openapi": "DESCRIBED",
+    "ayder.http.openapi.webhook_schemas": "WEBHOOK_RESPONSES",
+    "ayder.http.reply_schemas": "REPLIES",
+    "ayder.http.schemas": "REPLIES",
     "ayder.http.sqs.catalog": "message_id_format",
     "ayder.http.sqs.errors": "xml_error",
     "ayder.runtime.platform": "has_packet_sockets packet_socketpair",

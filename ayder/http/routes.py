@@ -25,7 +25,6 @@ from ayder.http.handlers.queues import settings as queue_settings
 from ayder.http.handlers.streams import continuous, queries
 from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.openapi.builder import document
-from ayder.http.openapi.operations import completed
 from ayder.http.router import Route
 from ayder.http.sqs import route as sqs
 
@@ -41,7 +40,7 @@ DOCUMENT_ROUTES = (
 
 def table(*, with_console: bool = True) -> tuple[Route, ...]:
     """Return all routes, in the order in which the OpenAPI document lists them."""
-    routes = (
+    return (
         *produce.ROUTES,
         *consume_partition.ROUTES,
         *consume_topic.ROUTES,
@@ -70,7 +69,6 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *DOCUMENT_ROUTES,
         *(console.ROUTES if with_console else ()),
     )
-    return tuple(map(completed, routes))
 
 
 @cache

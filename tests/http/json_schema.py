@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from ayder.http.openapi.response_types import ResponseSchemas
+
 _TYPES = {
     "object": (dict,),
     "array": (list,),
@@ -14,6 +16,12 @@ _TYPES = {
     "boolean": (bool,),
     "null": (type(None),),
 }
+
+
+def matches_type(kind: Any, value: Any) -> bool:
+    """Return whether a decoded response has a type from ``ayder.http.api``."""
+    schemas = ResponseSchemas()
+    return matches(schemas.of_response(kind), value, schemas.components)
 
 
 def matches(schema: dict[str, Any], value: Any, components: dict[str, Any]) -> bool:

@@ -48,7 +48,7 @@ class ResponseChecker:
             return
         route = request.route.route
         is_declared = route.response is not None or route.template.endswith(_ROCKET_SUFFIX)
-        if not is_declared or isinstance(route.response, str):
+        if not is_declared:
             return
 
         fingerprint = hash((route.method, route.template, response.status, _POSITIVE_NUMBER.sub(b"1", response.body)))

@@ -21,14 +21,11 @@ from ayder import __version__
 from ayder.http.api.errors import Error
 from ayder.http.errors import STATUS
 from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, reference, text
-from ayder.http.openapi.operations import OPERATIONS, TableParameter, table_components
 from ayder.http.openapi.response_types import ResponseSchemas
 from ayder.http.parsing.parameter_types import Flag, Header, Integer, Limit, Parameter, Text
 from ayder.http.parsing.shared_parameters import FORWARD
 from ayder.http.router import Route
 from ayder.model.errors import ErrorCode
-
-__all__ = ["OPERATIONS", "document"]
 
 _JSON: Final = "application/json"
 _BYTES: Final = "application/octet-stream"
@@ -71,14 +68,13 @@ def document(routes: Iterable[Route]) -> Schema:
         paths.setdefault(path, {})[route.method.lower()] = _operation(route, alternatives, responses)
     if shared_names := request_components.keys() & responses.components.keys():
         raise TypeError(f"a request type and a response type have the same name: {shared_names}")
-    components = {**table_components(routes), **responses.components}
     return {
         "openapi": "3.1.0",
         "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
         "tags": [{"name": tag} for tag in dict.fromkeys(_tag(route) for route in routes)],
         "paths": paths,
         "components": {
-            "schemas": {**request_components, **dict(sorted(components.items()))},
+            "schemas": {**request_components, **dict(sorted(responses.components.items()))},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
@@ -102,8 +98,6 @@ def _request_schemas(kinds: list[Any]) -> tuple[dict[Any, Schema], dict[str, Sch
 def _parameter(parameter: Parameter) -> Schema:
     name, description = parameter.name, parameter.description
     match parameter:
-        case TableParameter():
-            return parameter.schema
         case Header():
             return header(name, text(description))
         case Flag(as_integer=True):
@@ -184,8 +178,7 @@ def _success(route: Route, schemas: ResponseSchemas) -> Schema:
     description = "Success"
     if route.response_media_types:
         description += f". With an Accept header, also available as {', '.join(route.response_media_types)}"
-    schema = reference(route.response) if isinstance(route.response, str) else schemas.of_response(route.response)
-    return {"description": description, "content": {_JSON: {"schema": schema}}}
+    return {"description": description, "content": {_JSON: {"schema": schemas.of_response(route.response)}}}
 
 
 def _responses(route: Route, schemas: ResponseSchemas) -> Schema:

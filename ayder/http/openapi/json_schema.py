@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 Schema = dict[str, Any]
-OK: Final = {"ok": {"type": "boolean", "const": True}}
-"""The field with which a successful response begins."""
-ANY_OBJECT: Final = {"type": "object", "additionalProperties": True}
-"""Without ``additionalProperties``, openapi-typescript would generate the type of an empty object."""
 
 
 def integer(description: str = "", *, minimum: int | None = None, maximum: int | None = None) -> Schema:
@@ -24,23 +20,6 @@ def text(description: str = "", *, choices: tuple[str, ...] = ()) -> Schema:
 def described(description: str, schema: Schema) -> Schema:
     """Return ``schema`` with a description, unless that is empty."""
     return {**schema, "description": description} if description else schema
-
-
-def boolean(description: str = "") -> Schema:
-    return described(description, {"type": "boolean"})
-
-
-def nullable(schema: Schema) -> Schema:
-    """Return a schema that also accepts null."""
-    return {**schema, "type": [schema["type"], "null"]}
-
-
-def array(items: Schema) -> Schema:
-    return {"type": "array", "items": items}
-
-
-def fields(required: dict[str, Schema], optional: dict[str, Schema] | None = None) -> Schema:
-    return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
 
 
 def reference(name: str) -> Schema:

@@ -26,10 +26,8 @@ _MAX_QUOTED_BYTES: Final = 40
 class KnownParameters:
     """The query parameters of one endpoint: the given ones, and those that every endpoint accepts."""
 
-    def __init__(self, parameters: Iterable[Parameter | str]) -> None:
-        formats = ("csv", "records", "ndjson", "jsonl", "json")
-        known = [Parameter(one, warn_unless=formats * (one == "format")) if isinstance(one, str) else one for one in parameters]
-        known += EVERYWHERE
+    def __init__(self, parameters: Iterable[Parameter]) -> None:
+        known = (*parameters, *EVERYWHERE)
         self._by_name = {parameter.name.encode(): parameter for parameter in known if not isinstance(parameter, Header)}
         pairs = [
             b"%b=(?:%b)" % (name, "|".join(parameter.warn_unless or ["[^&]*+"]).encode())

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 import ayder.http
 from ayder.http.parsing import params
+from ayder.http.parsing.parameter_types import Header
 from ayder.http.parsing.suggestions import PARAMETERS, is_typo, suggest_parameters, suggest_path
 from ayder.http.routes import table
 from tests.support.in_process import running
@@ -40,11 +41,12 @@ def test_unrelated_names_are_not_treated_as_typos(name: bytes) -> None:
 
 
 def test_no_parameter_is_mistaken_for_a_misspelling_of_another() -> None:
-    described = {parameter.name.encode() for route in table() for parameter in route.parameters}
+    declared = [parameter for route in table() for parameter in route.parameters if not isinstance(parameter, Header)]
+    described = {parameter.name.encode() for parameter in declared}
     read = r'\.(?:integer|flag|raw|text|refuse|require_value)\(\s*"(\w+)"'
     source = "".join(path.read_text(encoding="utf-8") for path in Path(ayder.http.__file__).parent.rglob("*.py"))
     names = described | {name.encode() for name in re.findall(read, source)}
-    assert [name for name in names - PARAMETERS if name.islower() and suggest_parameters(name)] == []
+    assert [name for name in names - PARAMETERS if suggest_parameters(name)] == []
 
 
 # -- parameters ---------------------------------------------------------------------------------------------------
