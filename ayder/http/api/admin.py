@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Annotated, Literal, TypedDict
 
-from ayder.http.api.common import (
+from ayder.http.api.fields import (
     Count,
     Ok,
 )

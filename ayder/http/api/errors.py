@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
-from ayder.http.api.common import Duplicate, LocalRead, Offset, Partition
+from ayder.http.api.fields import Duplicate, LocalRead, Offset, Partition
 from ayder.model.errors import ErrorCode
 
 WRITE_ERRORS: Final = (ErrorCode.NO_QUORUM, ErrorCode.STORAGE_FULL, ErrorCode.SHUTTING_DOWN, ErrorCode.COMMIT_TIMEOUT)

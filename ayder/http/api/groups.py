@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, NotRequired, TypedDict
 
-from ayder.http.api.common import BatchId, Count, HighWatermark, LogStartOffset, NextAfter, Offset, Ok, Partition, RocketEpoch
+from ayder.http.api.fields import BatchId, Count, HighWatermark, LogStartOffset, NextAfter, Offset, Ok, Partition, RocketEpoch
 
 _Unprocessed = Annotated[Count, "Records not yet processed"]
 _LagSeconds = Annotated[Count, "Age of the oldest of them; for a queue, the queue's lag"]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
-from ayder.http.api.common import (
+from ayder.http.api.fields import (
     Created,
     LocalRead,
     NextAfter,

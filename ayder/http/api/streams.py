@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
-from ayder.http.api.common import Changed, Count, Offset, Ok, Partition, Positive
+from ayder.http.api.fields import Changed, Count, Offset, Ok, Partition, Positive
 
 _State = Annotated[str, OneOf(("running", "paused", "failed"))]
 _Total = Annotated[Count, "Total since the stream was created"]

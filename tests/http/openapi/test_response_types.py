@@ -7,7 +7,7 @@ from typing import Annotated, Literal, NotRequired, Required, TypedDict
 import pytest
 
 from ayder.http.api.annotations import Named, OneOf
-from ayder.http.api.common import Offset
+from ayder.http.api.fields import Offset
 from ayder.http.openapi.response_types import ResponseSchemas
 
 INTEGER = {"type": "integer", "format": "int64"}

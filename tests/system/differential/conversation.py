@@ -178,6 +178,8 @@ POST /admin/snapshot
 POST /broker/erase?encoding=hex {"keys":["k"],"topics":"*"}
 POST /broker/erase {"keys":["k"],"topics":["jobs"]}
 GET /broker/erase/<id>
+PUT /broker/queue/jobs/q/limits {"concurrency":2}
+PUT /broker/queue/jobs/q/filter {"key_prefix":"k"}
 DELETE /broker/queue/jobs/q
 """
 _ABBREVIATIONS = {

@@ -19,20 +19,21 @@ VARYING = {
     "GET /streams/": "rules",
     "/tickets": "url ticket",
     "/ha/membership$": "state_hash",
-    "/metrics/history": "append_p50_ms append_p99_ms log_bytes",
+    "/metrics/history": "append_p50_ms append_p99_ms bytes_out log_bytes",
     "/admin/checkup": "release free_bytes busiest_share current newest",
     "/admin/feature-level": "feature_level previous_level",
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
 ADDED = {
-    "GET /broker/queue": "acked_attempts failed_attempts worker running_ms",
+    "GET /broker/queue": "acked_attempts failed_attempts worker running_ms limits limited filter",
+    "/receive": "partitions",
     r"GET /broker/queue/\w+/\w+($|\?)": "leased",
     "GET /broker/topics/t$": "had_schema",
     "DELETE /schemas": "warnings",
 }
 """The same for fields that the newest release does not have."""
-NEW_REQUESTS = "DELETE /broker/queue/"
+NEW_REQUESTS = "DELETE /broker/queue/|/limits |/filter "
 """Matches the requests that the newest release does not support. They come last in the conversation."""
 
 

@@ -24,7 +24,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
 from ayder.http.api import queries as api
-from ayder.http.api.common import LocalRead
+from ayder.http.api.fields import LocalRead
 from ayder.http.context import Context, read_with_consistency, wants_local
 from ayder.http.handlers.consume.group_reads import note_group_read
 from ayder.http.handlers.consume.partition import require_retained
