@@ -5,6 +5,7 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
+from urllib.parse import urlencode
 
 import asyncpg
 from fastapi import FastAPI, HTTPException, Request
@@ -35,7 +36,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
         handler = partial(ship, database)
         worker = asyncio.create_task(queue.run(handler, concurrency=100, timeout=JOB_TIMEOUT, lease=10, tracebacks=True))
         try:
-            yield {"database": database, "worker": worker}
+            yield {"ayder": ayder, "database": database, "worker": worker}
         finally:
             await ayder.close()  # stops the worker, if no signal has
             await worker
@@ -58,3 +59,19 @@ async def shipment(request: Request, order_id: str) -> dict[str, str]:
     if tracking_number is None:
         raise HTTPException(404, "the order has not been shipped")
     return {"tracking_number": tracking_number}
+
+
+@app.post("/parcels/{order_id}")
+async def report_scan(request: Request, order_id: str, location: str) -> None:
+    """The carrier calls this whenever it scans the parcel."""
+    await request.state.ayder.topic("orders.scanned").send(location, key=order_id)
+
+
+@app.get("/parcels/{order_id}")
+async def track_parcel(request: Request, order_id: str) -> dict[str, str | None]:
+    """Return the parcel's last location, and the URL of an event stream with its scans."""
+    ayder = request.state.ayder
+    last_scan = await ayder.kv("parcels").get(order_id)
+    query = urlencode({"key": order_id, "from": "earliest"})
+    ticket = await ayder.api("POST", "/tickets", {"url": f"/broker/topics/orders.scanned/records?{query}"}, repeatable=True)
+    return {"location": last_scan.text if last_scan else None, "scans": ticket.json()["url"]}

@@ -22,4 +22,4 @@ def bill(job: Job) -> None:
         job.dead_letter(str(error))
         return
     Invoice.objects.get_or_create(order=order, defaults={"payment": payment})
-    queues.ayder.topic("orders.billed").send({"order": order.id}, idempotency_key=order.id)
+    queues.ayder.topic("orders.billed").send({"order": order.id}, priority=order.priority, idempotency_key=order.id)

@@ -7,7 +7,12 @@ class Order(models.Model):
     id = models.SlugField(primary_key=True)
     item = models.CharField(max_length=100)
     card = models.CharField(max_length=100, help_text="The payment provider's token for the card.")
+    express = models.BooleanField(default=False)
     job_sent = models.BooleanField(default=False, db_index=True)
+
+    @property
+    def priority(self) -> int:
+        return 1 if self.express else 0
 
 
 class Invoice(models.Model):

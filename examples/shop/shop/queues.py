@@ -8,5 +8,5 @@ ayder = Client()
 
 def send_order(order: Order) -> None:
     """Send the job for an order that has been committed."""
-    ayder.topic("orders.placed").send({"order": order.id}, idempotency_key=order.id, timeout=5)
+    ayder.topic("orders.placed").send({"order": order.id}, priority=order.priority, idempotency_key=order.id, timeout=5)
     Order.objects.filter(id=order.id).update(job_sent=True)

@@ -28,6 +28,15 @@ class BillingTests(TransactionTestCase):
         assert Invoice.objects.count() == 1
         assert [record.json() for record in self.ayder.topic("orders.billed").read()] == [{"order": "1"}]
 
+    def test_an_express_order_is_billed_first(self):
+        self.client.post("/orders/1", {"item": "tea", "card": "visa"})
+        self.client.post("/orders/2", {"item": "tea", "card": "visa", "express": "true"})
+        billed = []
+        for job in self.queue.jobs(follow=False):
+            with job:
+                billed.append(job.json()["order"])
+        assert billed == ["2", "1"]
+
     def test_a_declined_card_is_not_retried(self):
         self.client.post("/orders/1", {"item": "tea", "card": "test-declined"})
         for job in self.queue.jobs(follow=False):

@@ -7,7 +7,7 @@ from django.views import View
 from shop import queues
 from shop.models import Order
 
-OrderForm = modelform_factory(Order, fields=["item", "card"])
+OrderForm = modelform_factory(Order, fields=["item", "card", "express"])
 
 
 class OrderView(View):

@@ -31,10 +31,10 @@ LIMIT_S = 120
 JOB_TIMEOUT_S = 3
 REMOTE_LIMIT = HttpConfig().max_connections_per_address
 SCOPES = {
-    "deploy": ["admin", "produce:orders.*", "consume:orders.*"],
+    "deploy": ["admin", "produce:orders.*", "consume:orders.*", "kv:parcels"],
     "web": ["produce:orders.placed"],
     "billing": ["consume:orders.placed", "produce:orders.billed"],
-    "shipping": ["consume:orders.billed"],
+    "shipping": ["consume:orders.billed", "produce:orders.scanned", "read:orders.scanned", "kv:parcels"],
 }
 _OVER_TLS = attrs.evolve(by_serve, url=re.compile(r"listens on (https://\S+)"))
 
@@ -159,6 +159,7 @@ class Shop:
 
         operator = Client(self.cluster.urls, token=self.cluster.tokens["deploy"], verify=self.cluster.tls, timeout=LIMIT_S)
         closing.enter_context(operator)
+        self.billed = operator.topic("orders.billed")
         self.billing_queue = operator.queue("orders.placed", "billing")
         self.shipping_queue = operator.queue("orders.billed", "shipping")
 
@@ -203,12 +204,12 @@ class Shop:
         with self.connect() as connection:
             return {value for (value,) in connection.execute(query)}
 
-    def order(self, card="visa"):
+    def order(self, card="visa", *, express=False):
         """Place an order as a customer does, who repeats a request that fails. Return its id."""
         order_id = f"{card}-{len(self.orders)}"
 
         def is_accepted():
-            status, _ = request(f"{self.web_url}/orders/{order_id}", {"item": "tea", "card": card})
+            status, _ = request(f"{self.web_url}/orders/{order_id}", {"item": "tea", "card": card, "express": express})
             return status in (200, 201)
 
         wait_for(is_accepted, f"order {order_id} was not accepted", LIMIT_S)

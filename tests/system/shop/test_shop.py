@@ -7,7 +7,9 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.request
 from contextlib import ExitStack, suppress
+from itertools import islice
 
 import pytest
 
@@ -62,6 +64,8 @@ def test_every_order_is_processed_with_bounded_threads_and_connections(tmp_path,
             redeploy_the_workers,
             kill_the_leader,
             give_up_the_failing_jobs,
+            bill_an_express_order_first,
+            track_a_parcel,
         ]
         with peak_usage(shop) as peaks:
             for step in steps:
@@ -164,6 +168,48 @@ def give_up_the_failing_jobs(shop):
     assert list(shop.shipping_queue.list_jobs("dead")) == []
 
 
+def bill_an_express_order_first(shop):
+    queue = shop.billing_queue
+    assert queue.info()["limits"]["rate"] == 100  # it has outlasted the updates and the change of leader
+    queue.limit(concurrency=1)  # so that orders are billed in the order of their delivery
+    queue.pause()
+    ordinary = [shop.order() for _ in range(5)]
+    express = shop.order(express=True)
+    send_unsent_orders(shop)
+    queue.resume()
+    wait_until_shipped(shop)
+    queue.limit(rate=100)
+
+    billed = {record.json()["order"]: record for record in shop.billed.read()}
+    assert billed[express].timestamp_ms <= min(billed[order_id].timestamp_ms for order_id in ordinary)
+    assert [order_id for order_id, record in billed.items() if record.partition == 1] == [express]
+
+
+def track_a_parcel(shop):
+    def report_scan(order_id, location):
+        assert request(f"{shop.shipping_url}/parcels/{order_id}?location={location}", {}) == (200, None)
+
+    def track(order_id):
+        status, parcel = request(f"{shop.shipping_url}/parcels/{order_id}")
+        assert status == 200
+        return parcel
+
+    assert track("mine")["location"] is None
+    report_scan("mine", "Oslo")
+    report_scan("other", "Lima")
+    url = shop.cluster.urls[0] + track("mine")["scans"]
+    subscription = urllib.request.Request(url, headers={"Accept": "text/event-stream"})
+    with urllib.request.urlopen(subscription, timeout=LIMIT_S, context=shop.cluster.tls) as stream:
+        report_scan("other", "Quito")
+        report_scan("mine", "Rome")
+        events = (json.loads(line.removeprefix(b"data:")) for line in stream if line.startswith(b"data:"))
+        scans = (event["value"] for event in events if "value" in event)
+        assert list(islice(scans, 2)) == ["Oslo", "Rome"]
+    assert request(url.replace("key=mine", "key=other"), tls=shop.cluster.tls)[0] == 401
+
+    poll(lambda: (track("mine")["location"], track("other")["location"]) == ("Rome", "Quito"), "the table is not up to date")
+
+
 def kill_the_billing_worker(shop):
     """An operator finds the worker of a job that hangs, and kills it. No child outlives it."""
 
@@ -261,7 +307,7 @@ def test_the_tests_of_the_example_pass(database):
         command, cwd=SHOP, env=os.environ | database.environment, capture_output=True, text=True, timeout=LIMIT_S
     )
     assert done.returncode == 0, done.stderr
-    assert "Ran 2 tests" in done.stderr
+    assert "Ran 3 tests" in done.stderr
 
 
 def test_the_code_in_the_guide_comes_from_the_example():

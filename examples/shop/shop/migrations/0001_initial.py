@@ -15,6 +15,7 @@ class Migration(migrations.Migration):
                 ("id", models.SlugField(primary_key=True, serialize=False)),
                 ("item", models.CharField(max_length=100)),
                 ("card", models.CharField(help_text="The payment provider's token for the card.", max_length=100)),
+                ("express", models.BooleanField(default=False)),
                 ("job_sent", models.BooleanField(db_index=True, default=False)),
             ],
         ),
