@@ -97,17 +97,9 @@ class Topic(Resource[W]):
         if has_metadata or (raw_key and not _fits_in_query(raw_key)):  # only the batch endpoint's JSON lines can carry these
             message = Message(value, key, headers, partition, timestamp_ms, delay, priority=priority, tombstone=tombstone)
             return self._send(batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout), [message])
+
         parameters = {"partition": partition, "key": raw_key, "ack": ack}
-        produce = Call(
-            "POST",
-            f"{self._path}/produce",
-            _receipt,
-            parameters,
-            as_bytes(value),
-            {"idempotency-key": request_key},
-            timeout=timeout,
-        )
-        return self._send(produce)
+        return self._send(_record_call(self._path, as_bytes(value), parameters, request_key, timeout))
 
     @call
     def send_batch(
@@ -292,6 +284,12 @@ class Topic(Resource[W]):
     def delete(self) -> Plan[None]:
         """Delete the topic and all its records."""
         return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
+
+
+def _record_call(
+    path: str, value: bytes, parameters: Mapping[str, object], request_key: str, timeout: float | None
+) -> Call[Receipt]:
+    return Call("POST", f"{path}/produce", _receipt, parameters, value, {"idempotency-key": request_key}, timeout=timeout)
 
 
 def _with_default_priority(message: Message, priority: int) -> Message:

@@ -292,7 +292,7 @@ def _is_utf8(body: bytes) -> bool:
 
 
 def _typed(line: bytes, form: RecordForm, number: int) -> bytes:
-    key = form.key.encode()
+    key = os.fsencode(form.key)
     if form.separator:
         key, separator, line = line.partition(form.separator)
         if not separator:

@@ -93,17 +93,17 @@ function newTopic() {
     "sealed",
   );
   const [age, size] = retentionFields("default");
-  const parts = h(
-    "div.fields",
-    {},
-    field("Name", name),
-    field("Partitions", partitions),
-    field("Priorities", priorities, "Instead of partitions"),
-    field("Storage", storage),
-    age.field,
-    size.field,
-  );
-  const sheet = form([parts], "Create topic", async () => {
+  const parts = [
+    h(
+      "div.fields",
+      {},
+      field("Name", name),
+      field("Partitions", partitions),
+      field("Priorities", priorities, "Instead of partitions"),
+    ),
+    h("div.fields", {}, field("Storage", storage), age.field, size.field),
+  ];
+  const sheet = form(parts, "Create topic", async () => {
     const body = { name: name.value, storage: storage.value, retention: { ttl_ms: age.value(), max_bytes: size.value() } };
     if (partitions.value) body.partitions = Number(partitions.value);
     if (priorities.value) body.priorities = Number(priorities.value);

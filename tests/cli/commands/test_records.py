@@ -43,6 +43,15 @@ def test_keys_headers_and_formats(cli: Cli) -> None:
     }  # fmt: skip
 
 
+def test_arguments_that_are_not_utf8(cli: Cli) -> None:
+    odd = os.fsdecode(b"\xff")
+    assert cli("produce", "odd", "-p", "0", "-k", odd, "single").code == 0
+    assert cli("produce", "odd", "-p", "0", "-k", odd, stdin=b"batch\n").code == 0
+    assert cli("produce", "odd", "-p", "0", "-K", odd, stdin=b"a\xffsplit\n").code == 0
+    assert cli("produce", "odd", "-p", "0", "-H", f"a={odd}", stdin=b"rejected\n").code == 2
+    assert cli("consume", "odd", "--format", "%k=%v ").out == b"\xff=single \xff=batch a=split "
+
+
 def test_files_are_records(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"one\ntwo\n")
     (tmp_path / "b").write_bytes(b"\x00\xff")

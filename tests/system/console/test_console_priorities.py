@@ -40,3 +40,6 @@ def test_a_topic_with_priorities_can_be_created_produced_to_and_scheduled(browse
     browser.press("Enter")
     browser.see("notices, priority 1")
     assert node.call("GET", "/schedules/digest")["priority"] == 1
+
+    browser.click("nav a", "Topics")
+    browser.until("document.querySelector('tbody .badge')?.textContent === 'priorities'")

@@ -393,7 +393,7 @@ def _form(options: Options) -> RecordForm:
     if options.tombstone and not (options.key or options.key_separator or options.key_field):
         raise UsageError("--tombstone needs the key to delete; pass --key, --key-separator or --key-field")
     headers = _headers(options)
-    separator = options.key_separator.replace("\\t", "\t").replace("\\0", "\0").encode()
+    separator = os.fsencode(options.key_separator.replace("\\t", "\t").replace("\\0", "\0"))
     if options.json and (options.key or separator or headers):
         raise UsageError('with --json, set "key" and "headers" in each input line instead of passing them as flags')
     if options.key and separator:
@@ -421,6 +421,10 @@ def _headers(options: Options) -> dict[str, str]:
         name, equals, value = text.partition("=")
         if not name or not equals:
             raise UsageError(f"--header {text}: expected NAME=VALUE")
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            raise UsageError("--header must be valid UTF-8") from None
         headers[name] = value
     if options.tombstone:
         headers.update(TOMBSTONE_HEADERS)
@@ -436,7 +440,7 @@ def _single(options: Options, form: RecordForm, value: bytes) -> Call:
     headers = {"Content-Type": "application/octet-stream"}
     headers |= {f"Ayder-Header-{name}": text for name, text in form.headers.items()}
     path = path_of("broker", "topics", options.topic, "produce")
-    return Call("POST", path, _parameters(options) | {"key": form.key or None}, value, headers, needs_key=True)
+    return Call("POST", path, _parameters(options) | {"key": os.fsencode(form.key) or None}, value, headers, needs_key=True)
 
 
 def _batch_call(options: Options, body: bytes, content_type: str) -> Call:
