@@ -29,7 +29,7 @@ def run(example: Example, prelude: Example, url: str, directory: pathlib.Path) -
     else:
         first = prelude.code.replace("http://127.0.0.1:1109", url)
         assert url in first
-        command = ["sh", "-eu", "-c", first + example.code]
+        command = ["sh", "-eu", "-c", first + example.code.replace("http://127.0.0.1:1109", url)]
     env = {**os.environ, "AYDER_URL": url} if example.language == "python" else None
     done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done

@@ -188,8 +188,8 @@ class Records {
     const shown = this.list.childElementCount;
     const searched = this.search.value ? ` found in ${count(scanned)} scanned` : "";
     const first = h("a", { href: topicUrl(this.topic, "produce") }, "Produce one");
-    let none = ["No records found. ", first];
-    if (this.#filter()) none = this.key.value && !this.header.value ? "No records have this key." : "No records match this filter.";
+    const noMatch = this.key.value && !this.header.value ? "No records have this key." : "No records match this filter.";
+    const none = this.#filter() ? noMatch : ["No records found. ", first];
     show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : none);
     this.save.hidden = !shown;
     this.more.hidden = this.reader.ended;

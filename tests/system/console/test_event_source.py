@@ -36,7 +36,7 @@ def test_a_page_gets_one_users_events_and_continues_after_its_ticket_has_expired
         node.produce("t", *({"key": key, "value": f"{key} 1"} for key in ("ann", "bob")))
         browser.open(node.url + "/health")
         browser.until("location.pathname === '/health' && document.readyState === 'complete'")
-        url = "/broker/topics/t/records?key=ann"
+        url = "/broker/topics/t/records?key=ann&from=earliest"
         second, first = (node.call("POST", "/tickets", {"url": url, "ttl_ms": ttl_ms}) for ttl_ms in (600_000, 3000))
         browser.evaluate(f"""{{
           {script}
