@@ -26,6 +26,7 @@ from ayder.cli.environment import environment
 from ayder.cli.exit_codes import UsageError
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.runner import value_of
+from ayder.runtime.executable import is_forwarded_copy
 from ayder.runtime.zombies import has_only_zombies
 
 _GRACE_MS: Final = 10_000
@@ -55,7 +56,13 @@ def add_grace_argument(parser: argparse.ArgumentParser) -> None:
 @contextmanager
 def handle_signals(handle: Callable[[int], object], *numbers: signal.Signals) -> Iterator[None]:
     """Call ``handle`` for the given signals inside the ``with`` block, then restore the previous handlers."""
-    before = {number: signal.signal(number, lambda got, _: handle(got)) for number in numbers}
+
+    def on_signal(number: int, _frame: object) -> None:
+        is_copy = number in (signal.SIGINT, signal.SIGTERM) and is_forwarded_copy(number)
+        if not is_copy:
+            handle(number)
+
+    before = {number: signal.signal(number, on_signal) for number in numbers}
     try:
         yield
     finally:

@@ -5,7 +5,7 @@ runs on a free loopback port for the whole session, ``ayder_node`` is that node,
 cluster.
 
 The nodes are subprocesses, so the server is not imported here. They exit when the test process does, even if it is killed.
-Their data is kept in ``/dev/shm`` where that exists.
+Their data is kept in ``/dev/shm`` where that exists. If only ``ayder-client`` is installed, they run the ``ayder`` on ``PATH``.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,22 @@ _SOURCE = str(Path(__file__).parents[2])
 """The directory that contains this package, so that the nodes run the same installation."""
 _PORTS = 10_000, 12_000
 _LISTENS = re.compile(r"listens on (http://\S+)")
+
+
+def _server() -> tuple[list[str], dict[str, str]]:
+    """Return the command and environment that run the server. Raises ``RuntimeError`` if none is installed."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("AYDER_", "RF_"))}  # noqa: TID251
+    if find_spec("ayder.__main__") is not None:
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [_SOURCE, environment.get("PYTHONPATH", "")]))
+        return [sys.executable, "-P", "-m", "ayder"], environment
+
+    program = shutil.which("ayder")
+    if program is None:
+        raise RuntimeError(
+            "these fixtures run the ayder server, but only ayder-client is installed and there is no `ayder` command on PATH; "
+            "put the ayder executable on PATH, or install ayder instead of ayder-client"
+        )
+    return [program], environment
 
 
 class Node:
@@ -74,10 +91,9 @@ class Node:
         """Start the node without waiting for it. Raises ``RuntimeError`` if it is already running."""
         if self.running:
             raise RuntimeError(f"{self.name} is already running")
+        program, environment = _server()
         flags = [part for name, value in self._settings.items() for part in ("--set", f"{name}={_setting(value)}")]
-        command = [sys.executable, "-P", "-m", "ayder", "serve", "--bind", f"127.0.0.1:{self._port}", "--stop-with-stdin"]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("AYDER_", "RF_"))}  # noqa: TID251
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [_SOURCE, environment.get("PYTHONPATH", "")]))
+        command = [*program, "serve", "--bind", f"127.0.0.1:{self._port}", "--stop-with-stdin"]
         with self._directory.with_suffix(".log").open("wb") as log:
             self._process = subprocess.Popen(  # noqa: S603 - our own program
                 [*command, "--data", str(self._directory), *flags],

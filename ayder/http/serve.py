@@ -46,6 +46,7 @@ from ayder.http.webhooks.registry import Webhooks
 from ayder.http.webhooks.secret_files import read_hooks
 from ayder.node.logs import set_up_logging
 from ayder.node.node import Node, open_node
+from ayder.runtime import executable
 from ayder.runtime.gc_freeze import freeze_survivors
 from ayder.runtime.process import tune_process
 from ayder.runtime.sighup import has_terminal
@@ -207,6 +208,9 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))
             task_status.started(server.urls)
             logger.info("stopping", extra={"signal": signal.Signals(await anext(signals)).name})
+            if executable.DIRECTORY is not None:
+                with trio.move_on_after(executable.FORWARDING_S):
+                    await anext(signals)  # after Ctrl-C, the launcher forwards a copy of the signal
             await served.begin_stop()
             nursery.start_soon(_second_signal, signals, nursery.cancel_scope)
             await server.drain()

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +31,23 @@ with Client() as client:
     topic = client.topic("greetings")
     topic.send("from the client", partition=0)
     print([record.value.decode() for record in topic.read()])
+"""
+
+APPLICATION_TEST = """
+import asyncio
+from ayder.client import AsyncClient
+
+pytest_plugins = ["ayder.client.testing"]
+
+def test_a_job(ayder, ayder_node):
+    async def send():
+        async with AsyncClient(ayder_node.url, token=ayder_node.token) as client:
+            await client.topic("jobs").send({"id": 1})
+
+    asyncio.run(send())
+    done = []
+    ayder.queue("jobs", "workers").run(lambda job: done.append(job.json()), follow=False)
+    assert done == [{"id": 1}]
 """
 
 
@@ -95,6 +113,40 @@ def node(installed: Path, tmp_path: Path) -> Iterator[str]:
         yield process.stdout.readline().split()[-1]
         process.stdin.close()
         assert process.wait(60) == 0
+
+
+@pytest.fixture(scope="module")
+def client_only(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A virtual environment with only the client's wheel, pytest, and a release of protobuf that the server cannot use."""
+    folder = tmp_path_factory.mktemp("client")
+    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder, cwd=ROOT / "release" / "client")
+    (wheel,) = folder.glob("ayder_client-*.whl")
+    run(sys.executable, "-m", "venv", "--without-pip", folder / "venv", cwd=folder)
+    programs = folder / "venv" / "bin"
+    pip = (sys.executable, "-m", "pip", "--python", programs / "python")
+    run(*pip, "install", "--quiet", "--no-compile", wheel, "pytest", "protobuf<6", cwd=folder)
+    return programs
+
+
+def test_the_client_requires_the_same_versions_as_the_server() -> None:
+    server = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    client = tomllib.loads((ROOT / "release" / "client" / "pyproject.toml").read_text())["project"]
+    assert set(client["dependencies"]) < set(server["dependencies"])
+    assert client["optional-dependencies"]["sql"] == server["optional-dependencies"]["sql"]
+    assert client["requires-python"] == server["requires-python"]
+
+
+def test_the_client_alone_can_import_all_its_modules(client_only: Path, tmp_path: Path) -> None:
+    modules = [f"ayder.client.{path.stem}" for path in (ROOT / "ayder" / "client").glob("[a-z]*.py")]
+    run(client_only / "python", "-c", f"import {', '.join(modules)}", cwd=tmp_path)
+    assert not (client_only / "ayder").exists()
+
+
+def test_the_clients_fixtures_run_the_ayder_on_the_path(client_only: Path, installed: Path, tmp_path: Path) -> None:
+    (tmp_path / "test_application.py").write_text(APPLICATION_TEST)
+    assert "1 passed" in run(client_only / "python", "-m", "pytest", cwd=tmp_path, PATH=str(installed))
+    with pytest.raises(AssertionError, match="there is no `ayder` command on PATH"):
+        run(client_only / "python", "-m", "pytest", cwd=tmp_path, PATH=str(tmp_path))
 
 
 def test_the_installed_node_cli_client_and_manual_work(installed: Path, node: str, tmp_path: Path) -> None:

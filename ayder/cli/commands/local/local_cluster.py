@@ -23,6 +23,7 @@ import trio
 
 from ayder.config.launch import module_command
 from ayder.config.settings import MemberConfig
+from ayder.runtime import executable
 
 HOST = "127.0.0.1"
 STOP_WITH_STDIN = "--stop-with-stdin"
@@ -134,6 +135,8 @@ class LocalCluster:
 
     async def _forward(self, signals: AsyncIterator[int], nursery: trio.Nursery) -> None:
         async for number in signals:
+            if executable.is_forwarded_copy(number):
+                continue
             if not self.stop_requested:
                 self.say(f"{signal.Signals(number).name}: stopping {', '.join(self.running)}")
                 nursery.start_soon(self._kill_late)
@@ -215,6 +218,7 @@ async def _start(node: LocalNode) -> trio.Process:
             stdout=log,
             stderr=subprocess.STDOUT,
             start_new_session=True,
+            env=executable.own_environment(),
         )
     finally:
         os.close(log)

@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 from ayder.cli.commands.local import manual
 from ayder.cli.runner import Options
 from ayder.formats.text_encoding import decode_text
+from ayder.runtime import executable
 
 IS_LOCAL = True
 _STATE: Final = "/var/lib/"
@@ -78,6 +79,8 @@ def _archive_directory(config: str) -> str | None:
 
 def _program() -> Sequence[str]:
     """Return the command that starts this installation of ayder."""
+    if executable.DIRECTORY is not None:
+        return (sys.executable,)
     called = os.path.abspath(sys.argv[0])
     return (called,) if os.path.basename(called) == "ayder" else (sys.executable, "-P", "-m", "ayder")
 
