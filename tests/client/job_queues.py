@@ -1,6 +1,26 @@
 """Helpers for the tests of ``Queue.run``."""
 
+import re
 import uuid
+from collections import defaultdict
+
+from ayder.client.connections import Connection
+
+
+class Traffic:
+    """Records the requests of workers, and the connections that carry them."""
+
+    def __init__(self, monkeypatch):
+        self.requests = defaultdict(list)
+        self.connections = set()
+
+        def exchange(connection, method, request, original=Connection.exchange):
+            if found := re.match(rb"POST /broker/queue/\w+/g/([\w-]+)", request):
+                self.requests[found[1].decode()].append(request)
+                self.connections.add(connection)
+            return original(connection, method, request)
+
+        monkeypatch.setattr(Connection, "exchange", exchange)
 
 
 def queue_of(client, values, **settings):

@@ -1,7 +1,6 @@
 """The requests that the slots of ``Queue.run`` share."""
 
 import os
-import re
 import socket
 import threading
 from collections import Counter, defaultdict
@@ -12,25 +11,8 @@ import anyio
 import pytest
 
 from ayder.client import AsyncClient, Client
-from ayder.client.connections import Connection
-from tests.client.job_queues import dead, queue_of
+from tests.client.job_queues import Traffic, dead, queue_of
 from tests.support.waiting import wait_for
-
-
-class Traffic:
-    """Records the requests of workers, and the connections that carry them."""
-
-    def __init__(self, monkeypatch):
-        self.requests = defaultdict(list)
-        self.connections = set()
-
-        def exchange(connection, method, request, original=Connection.exchange):
-            if found := re.match(rb"POST /broker/queue/\w+/g/([\w-]+)", request):
-                self.requests[found[1].decode()].append(request)
-                self.connections.add(connection)
-            return original(connection, method, request)
-
-        monkeypatch.setattr(Connection, "exchange", exchange)
 
 
 @pytest.fixture

@@ -75,12 +75,15 @@ async def test_a_filter_is_stored_again_for_a_recreated_topic_or_queue(tmp_path,
         assert (await node.client.get(QUEUE))["filter"] == {"key_prefix": "eu."}
 
 
-async def test_a_hook_sends_nothing_until_its_filter_is_stored(tmp_path, monkeypatch, out):
+@pytest.mark.parametrize("earlier_filter", [None, {}, {"key_prefix": "us."}])
+async def test_a_hook_sends_nothing_until_its_filter_is_stored(tmp_path, monkeypatch, out, earlier_filter):
     async def refuse(*_arguments):
         raise AyderError(ErrorCode.NOT_SUPPORTED, "a member is too old")
 
     async with receiving() as receiver, configured(tmp_path, "") as node:
         await keyed(node.client, ("us.bob", "unwanted"), ("eu.ann", "wanted"))
+        if earlier_filter is not None:
+            await node.client.call("PUT", f"{QUEUE}/filter", earlier_filter, ok=200)
         with monkeypatch.context() as patch:
             patch.setattr(type(node.client.node.queues), "set_filter", refuse)
             await node.reconfigure(out(receiver.url, filter_key_prefix="eu."))
