@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
-from ayder.http.api.common import BatchId, Count, Message, MessageFields, NextAfter, Offset, Ok, Partition, Positive
 from ayder.http.api.errors import Refusal
+from ayder.http.api.fields import BatchId, Count, Message, MessageFields, NextAfter, Offset, Ok, Partition, Positive
 from ayder.http.api.webhooks import QueueWebhook
 
 _JOB_STATES = ("waiting", "delayed", "leased", "retrying", "dead")

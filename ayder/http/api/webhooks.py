@@ -6,7 +6,7 @@ from typing import Annotated, NotRequired, TypedDict
 
 from ayder.config.webhook_settings import SCHEME_NAMES
 from ayder.http.api.annotations import Named, OneOf
-from ayder.http.api.common import Count, Ok
+from ayder.http.api.fields import Count, Ok
 
 
 class DeliveryStatus(TypedDict):
