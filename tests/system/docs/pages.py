@@ -15,7 +15,7 @@ FIRST = "reference/http/README.md"
 """The HTTP API overview, with the common rules and the endpoint index."""
 _GUIDES = (
     "topics producing consuming consumer-groups work-queues queue-limits priorities dead-letters transactions kv-store schemas "
-    "data-erasure rocket-topics"
+    "filtering data-erasure rocket-topics"
 )
 _ENDPOINTS = "admin cluster continuous-queries groups kv queries queues reading schedules schemas topics webhooks writing"
 SUBJECTS = (
