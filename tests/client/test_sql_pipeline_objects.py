@@ -73,10 +73,18 @@ def test_a_whole_record_in_an_envelope_keeps_its_fields(pipe):
 
 
 @pytest.mark.slow
-def test_nulls_that_the_statement_writes_stay(pipe):
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "{'name': patch['name'], 'mail': patch['mail']}",
+        "json_object('name', patch['name'], 'mail', patch['mail'])",
+        "struct_update(patch, mail := null)",
+    ],
+)
+def test_nulls_that_the_statement_writes_stay(pipe, expression):
     pipe.send({"patch": {"name": "Ann"}}, {"patch": {"mail": "m"}})
-    pipe.run("select {'name': patch['name'], 'mail': patch['mail']} as x, struct_update(patch, mail := null) as y from SRC")
-    assert pipe.output()[0] == {"x": {"name": "Ann", "mail": None}, "y": {"name": "Ann", "mail": None}}
+    pipe.run(f"select {expression} as x from SRC")
+    assert pipe.output()[0] == {"x": {"name": "Ann", "mail": None}}
 
 
 @pytest.mark.slow
