@@ -3,7 +3,9 @@
 A numeric cell becomes a number, an empty cell ``null``, and any other cell a string, with these exceptions:
 
 * In a column that contains codes such as ``007`` or ``A12``, integers remain strings, so that all its codes have the same
-  type.
+  type. Its other numbers, such as ``414.10``, get a warning.
+* A long number, such as ``1,234,567,890``, is a number if the request names the format, unless the column has nothing but IP
+  addresses. If the format was detected, the column must also have a shorter number with thousands separators.
 * A column that contains only true and false becomes boolean.
 * On request, a *marker* for a missing value, such as ``NA``, becomes ``null`` in a column of numbers or booleans. In a column of
   text it is kept, because it may be real data: NA is also the country code of Namibia.
@@ -14,11 +16,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from datetime import date, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ayder.formats.csv_numbers import number_formats
+from ayder.formats.csv_numbers import THOUSANDS, Decimals, long_number_format, number_formats, number_reader
 
 _CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
 _BOOLEANS: Final = {"true": True, "false": False}
@@ -37,27 +39,52 @@ _SERIAL: Final = re.compile(r"([1-6][0-9]{4})(?:[.,][0-9]+)?")
 _SERIAL_ZERO: Final = date(1899, 12, 30)
 _WITH_UNIT: Final = re.compile(r"-?[$€£¥] ?-?[0-9.,]{1,30}|-?[0-9.,]{1,30}\s?[$€£¥%]")
 _INTEGER_LIST: Final = re.compile(r"-?[0-9]+(?:,[0-9]+)+")
+_BYTE: Final = "(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5])"
+_PADDED_BYTE: Final = f"(?:0[0-9][0-9]|{_BYTE})"
+_IP_ADDRESS: Final = re.compile(rf"[1-9][0-9]?(?:\.{_BYTE}){{3}}|{_BYTE}(?:\.{_PADDED_BYTE}){{3}}")
+"""The IP addresses that are also long numbers: those whose last three parts are at least 100, and those padded with zeros."""
+_OTHER_GROUPING: Final = re.compile(r"(?:-?[1-9][0-9]?(?:,[0-9]{2})+|\+[1-9][0-9]{0,2}(?:,[0-9]{3})*),[0-9]{3}(?:\.[0-9]+)?")
+"""Numbers that stay text in every format: ``12,34,567`` as it is written in India, and ``+1,234,567``."""
 _MAX_QUOTED_CHARACTERS: Final = 40
 
-NumberReader = Callable[[str], str | None]
-"""Converts a cell to a number in JSON syntax, or returns ``None`` if it is text."""
+
+class _Shape(NamedTuple):
+    """The properties of a cell that affect its column. All cells of one shape are numbers, or all are text."""
+
+    formats: tuple[bool, bool]
+    """Whether it is a number with a decimal point, and with a decimal comma."""
+    has_only_digits: bool
+    has_comma: bool
+    has_point: bool
+    long_format: Decimals | None
+    """The format in which it is a long number."""
+    is_address: bool
+
+    @classmethod
+    def of(cls, cell: str) -> _Shape:
+        formats = number_formats(cell)
+        long_format = None if any(formats) else long_number_format(cell)
+        is_address = bool(long_format and _IP_ADDRESS.fullmatch(cell))
+        return cls(formats, cell.isdecimal(), "," in cell, "." in cell, long_format, is_address)
 
 
 class Column:
-    """Collects the kinds of cells in one column."""
+    """Collects the kinds of cells in one column. Call ``observe`` with all of them, and then ``set_format``."""
 
     def __init__(self, name: str, *, is_strict: bool, drops_markers: bool) -> None:
         """Create a column. ``is_strict`` turns off warnings, and ``drops_markers`` turns markers such as NA into ``null``."""
         self.name = name
         self._is_strict = is_strict
         self._drops_markers = drops_markers
-        self._examples: dict[tuple[bool, bool], str] = {}
-        """One cell of each kind, keyed by (is a number with a decimal point, with a decimal comma). No booleans or markers."""
+        self._examples: dict[_Shape, str] = {}
+        """The first cell of each shape, other than booleans and markers."""
         self._boolean = self._marker = self._serial = ""
         """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
         self._lists: dict[tuple[bool, bool], str] = {}
-        """Like ``_examples``, for the numbers that could also be lists of integers."""
-        self._has_codes = False
+        """The first number that could also be a list of integers, by ``_Shape.formats``."""
+        self._code = ""
+        """The first code, or an empty string."""
+        self._number = number_reader("json", reads_long_numbers=False)
         self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
 
     def observe(self, cells: Iterable[str]) -> None:
@@ -68,27 +95,43 @@ class Column:
             elif word in _MARKERS:
                 self._marker = self._marker or cell
             else:
-                formats = number_formats(cell)
-                self._examples.setdefault(formats, cell)
+                shape = _Shape.of(cell)
+                formats = shape.formats
+                self._examples.setdefault(shape, cell)
                 if "," in cell and any(formats) and formats not in self._lists and _INTEGER_LIST.fullmatch(cell):
                     self._lists[formats] = cell
                 if not any(formats):
-                    self._has_codes = self._has_codes or bool(_CODE.fullmatch(cell))
+                    if not self._code and _CODE.fullmatch(cell):
+                        self._code = cell
                 elif self._may_be_dates:
                     self._may_be_dates = bool(_SERIAL.fullmatch(cell))
                     self._serial = self._serial or cell
 
-    def _text(self, number: NumberReader) -> str:
+    def set_format(self, number_format: Decimals, *, is_detected: bool) -> None:
+        """Set the file's number format, and decide whether this column's long numbers are numbers."""
+        self._number = number_reader(number_format, reads_long_numbers=False)
+        long_shapes = [shape for shape in self._examples if shape.long_format == number_format]
+        if not long_shapes:
+            return
+        other_numbers = list(filter(self._number, self._examples.values()))
+        if is_detected:
+            reads_long_numbers = any(THOUSANDS[number_format] in cell for cell in other_numbers)
+        else:
+            reads_long_numbers = bool(other_numbers) or not all(shape.is_address for shape in long_shapes)
+        self._number = number_reader(number_format, reads_long_numbers=reads_long_numbers)
+
+    def _text(self) -> str:
         """Return an example of the text in this column, or an empty string if it has only numbers or only booleans."""
         mixed_boolean = self._boolean if self._examples else ""
-        return next((cell for cell in self._examples.values() if number(cell) is None), mixed_boolean)
+        return next((cell for cell in self._examples.values() if self._number(cell) is None), mixed_boolean)
 
-    def _has_missing_values(self, number: NumberReader) -> bool:
+    def _has_missing_values(self) -> bool:
         """Return whether the column has placeholders such as ``NA``, and otherwise only numbers or only booleans."""
-        return bool(self._marker and (self._examples or self._boolean) and not self._text(number))
+        return bool(self._marker and (self._examples or self._boolean) and not self._text())
 
-    def reader(self, number: NumberReader) -> Callable[[str], Any]:
-        """Return the function that converts this column's cells to JSON values. ``number`` parses a cell as a number."""
+    def reader(self) -> Callable[[str], Any]:
+        """Return the function that converts this column's cells to JSON values."""
+        number = self._number
 
         def plain(cell: str) -> Any:
             if not cell:
@@ -99,36 +142,50 @@ class Column:
         is_boolean = self._boolean and not self._examples
         if is_boolean and (self._drops_markers or not self._marker):
             return lambda cell: _BOOLEANS.get(cell.lower())
-        if self._drops_markers and self._has_missing_values(number):
+        if self._drops_markers and self._has_missing_values():
             return lambda cell: None if cell.lower() in _MARKERS else plain(cell)
-        if self._has_codes:
+        if self._code:
             return lambda cell: cell if cell.isdecimal() else plain(cell)
         return plain
 
-    def list_warning(self, number: NumberReader) -> str:
+    def list_warning(self) -> str:
         """Return a warning if a cell such as ``2,2`` becomes a number although it could be a list, or else an empty string."""
+        number = self._number
         cell = next(filter(number, self._lists.values()), "")
         return cell and (
             f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}: {cell!r} is read as the number {number(cell)}, but could be a list; "
             "pass decimal=json to keep such cells as text, or decimal=comma or decimal=point to confirm the format"
         )
 
-    def warnings(self, number: NumberReader) -> Iterator[str]:
+    def warnings(self) -> Iterator[str]:
         """Yield a warning for each way in which the column's values may be stored differently than a user expects."""
         if self._is_strict:
             return
         column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
-        has_numbers = any(number(cell) for cell in self._examples.values())
-        text = self._text(number)
-        if self._has_missing_values(number) and not self._drops_markers:
+        numbers = list(filter(self._number, self._examples.values()))
+        if self._code:
+            numbers = [cell for cell in numbers if not cell.isdecimal()]
+        text = self._text()
+        long_format = long_number_format(text)
+
+        if self._has_missing_values() and not self._drops_markers:
             yield (
                 f"{column}: {self._marker!r} looks like a missing value, and makes SQL treat the column as text; pass "
                 "missing=null to store it as null"
             )
-        elif has_numbers and not self._has_codes and text:
+        elif numbers and self._code:
+            yield (
+                f"{column} mixes codes such as {self._code[:_MAX_QUOTED_CHARACTERS]!r} with cells such as {numbers[0]!r}, which "
+                "become numbers, so 1.10 equals 1.1; if they are codes too, send the rows as JSON with the codes in quotes"
+            )
+        elif long_format and not _IP_ADDRESS.fullmatch(text):
+            yield f"{column} has cells such as {text!r}, which stay text; if they are numbers, pass decimal={long_format}"
+        elif numbers and text:
             yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so SQL will treat it all as text"
         elif _WITH_UNIT.fullmatch(text):
             yield f"{column} has amounts such as {text!r}, which stay text; remove the unit to get numbers"
+        elif len(text) <= _MAX_QUOTED_CHARACTERS and _OTHER_GROUPING.fullmatch(text):
+            yield f"{column} has cells such as {text!r}, which stay text; if they are numbers, remove their commas and plus signs"
         if self._may_be_dates and self._serial:
             day = _SERIAL_ZERO + timedelta(int(self._serial[:5]))
             yield f"{column} seems to hold spreadsheet dates ({self._serial} is {day}), which stay numbers; format it as dates"

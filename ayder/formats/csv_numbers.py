@@ -2,6 +2,9 @@
 
 ``12,50`` implies a decimal comma and ``12.50`` a decimal point, while ``1,250`` and ``1.250`` are ambiguous. A file uses one
 separator throughout. An ambiguous file is rejected, because a wrong guess would be off by a factor of 1000.
+
+A *long number* is a whole number with three or more thousands separators, such as ``1,234,567,890``. Lists and IP addresses can
+have the same form, so it never decides the format, and ``csv_columns`` decides for each column whether it is a number.
 """
 
 from __future__ import annotations
@@ -15,11 +18,15 @@ Decimals = Literal["point", "comma", "json"]
 """The number format: ``1,250.50``, ``1.250,50``, or strict JSON numbers with everything else treated as text."""
 DECIMALS: Final[tuple[Decimals, ...]] = get_args(Decimals)
 
+NumberReader = Callable[[str], str | None]
+"""Converts a cell to a number in JSON syntax, or returns ``None`` if it is text."""
+
 _MAX_NUMBER_CHARACTERS: Final = 64
 _JSON: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-][0-9]{1,3})?", re.ASCII)
 """A JSON number. The exponent must have a sign, as programs write it, because ``7e10`` may be an identifier."""
 _GROUPED: Final = "-?[1-9][0-9]{{0,2}}(?:(?:{0}[0-9]{{3}}){{1,2}}|(?:{0}[0-9]{{3}})+{1}[0-9]+)"
-"""A number with thousands separators. More than two separators require a fraction, so 192.168.100.200 is not a number."""
+"""A number with thousands separators, other than a long number."""
+_LONG: Final = re.compile(r"[-\u2212]?[1-9][0-9]{0,2}([.,])[0-9]{3}(?:\1[0-9]{3}){2,}")
 _PLAIN: Final = "-?(?:0|[1-9][0-9]*){1}[0-9]+(?:[eE][+-]?[0-9]{{1,3}})?"
 _SEPARATORS: Final[dict[str, tuple[str, str]]] = {"point": (",", r"\."), "comma": (r"\.", ",")}
 """Patterns for the thousands separator and the decimal separator of each format."""
@@ -27,7 +34,8 @@ _FORMATS: Final = {
     name: re.compile(f"{_GROUPED.format(*separators)}|{_PLAIN.format(*separators)}", re.ASCII)
     for name, separators in _SEPARATORS.items()
 }
-_THOUSANDS: Final = {"point": ",", "comma": "."}
+THOUSANDS: Final = {"point": ",", "comma": "."}
+"""The thousands separator of each format."""
 _SPACED: Final = re.compile("(?<=[0-9])[\u00a0\u2009\u202f'\u2019](?=[0-9]{3}(?![0-9]))")
 """Thousands separators in French and Swiss files. An ordinary space is excluded because it may be part of a string."""
 _SPACED_NUMBER: Final = re.compile("-?[1-9][0-9]{0,2}(?:[\u00a0\u2009\u202f'\u2019][0-9]{3})+(?:[.,][0-9]+)?", re.ASCII)
@@ -39,16 +47,24 @@ _SIGNED_FRACTION: Final = re.compile(r"\+[0-9]{0,3}[.,][0-9]{1,6}|\+[0-9]+[.,][0
 """A number with a plus sign. Integers are excluded, and so is ``+1.2025550100``, because they may be phone numbers."""
 
 
-def number_reader(
-    rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str, decimals: Decimals | None
-) -> Callable[[str], str | None]:
-    """Return a function that converts a cell to a JSON number, or to ``None`` if the cell is text.
+def number_reader(number_format: Decimals, *, reads_long_numbers: bool) -> NumberReader:
+    if number_format == "json":
+        return _json_number
+    return partial(_read_with_long_numbers if reads_long_numbers else _read, number_format)
 
-    If the format ``decimals`` is ``None``, it is inferred from the CSV ``delimiter`` and from ``rows``, each a line number with
-    its cells. Raises ``ValueError``, quoting a column from ``names``, if the decimal separator is ambiguous.
-    """
-    number_format = decimals or _detect_format(rows, names, delimiter)
-    return _json_number if number_format == "json" else partial(_read, number_format)
+
+def long_number_format(cell: str) -> Decimals | None:
+    """Return the format in which a cell is a long number, if there is one."""
+    match = _LONG.fullmatch(cell) if len(cell) <= _MAX_NUMBER_CHARACTERS else None
+    if match is None:
+        return None
+    return "point" if match[1] == THOUSANDS["point"] else "comma"
+
+
+def _read_with_long_numbers(number_format: str, cell: str) -> str | None:
+    if long_number_format(cell) == number_format:
+        return _regular(cell).replace(THOUSANDS[number_format], "")
+    return _read(number_format, cell)
 
 
 def _read(number_format: str, cell: str) -> str | None:
@@ -58,7 +74,7 @@ def _read(number_format: str, cell: str) -> str | None:
         return _json_number(cell)
     cell = _regular(cell)
     if _FORMATS[number_format].fullmatch(cell):
-        return cell.replace(_THOUSANDS[number_format], "").replace(",", ".")
+        return cell.replace(THOUSANDS[number_format], "").replace(",", ".")
     return None if "." in cell else _json_number(cell)
 
 
@@ -79,11 +95,12 @@ def _regular(cell: str) -> str:
     return _SPACED.sub("", cell) if _SPACED_NUMBER.fullmatch(cell) else cell
 
 
-def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
-    """Infer the number format from the cells that are unambiguous.
+def detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
+    """Infer the number format from the CSV ``delimiter`` and from ``rows``, each a line number with its cells.
 
     Informal numbers, such as ``+1.5`` and ``.5``, count only if no other number has a separator. If they do not settle the
-    format, the result is ``json``, in which they stay text. Any other ambiguity raises ``ValueError``.
+    format, the result is ``json``, in which they stay text. Any other ambiguity raises ``ValueError``, which quotes a column
+    from ``names``.
     """
     first: dict[str, str] = {}  # the location of the first cell of each kind: "point", "comma" or "either"
     informal: set[str] = set()

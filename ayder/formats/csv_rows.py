@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from ayder.formats.csv_columns import Column
-from ayder.formats.csv_numbers import Decimals, number_reader
+from ayder.formats.csv_numbers import Decimals, detect_format
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
@@ -87,14 +87,16 @@ def csv_objects(
     names, rows = _table(source, max_rows)
     columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers) for name in names]
     observed = _observed(rows, columns)
-    number = number_reader(observed, names, delimiter, decimals)
-    for _ in observed:  # the columns must see every row, even those that ``number_reader`` did not need
+    number_format = decimals or detect_format(observed, names, delimiter)
+    for _ in observed:  # the columns must see every row, even those that ``detect_format`` did not need
         pass
-    readers = [(column.name, column.reader(number)) for column in columns]
+    for column in columns:
+        column.set_format(number_format, is_detected=decimals is None)
+    readers = [(column.name, column.reader()) for column in columns]
     # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
     may_have_lists = decimals is None and (delimiter != ";" or source.has_quoted_list)
-    warnings = [warning for column in columns if may_have_lists and (warning := column.list_warning(number))]
-    warnings += [warning for column in columns for warning in column.warnings(number)]
+    warnings = [warning for column in columns if may_have_lists and (warning := column.list_warning())]
+    warnings += [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
     if len(warnings) > _MAX_WARNINGS:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 
 import pytest
@@ -54,3 +55,73 @@ def test_date_serials_get_a_warning(name, is_date):
     assert values == [46082, 46083.5]
     assert ("46082 is 2026-03-01" in warning) == is_date
     assert read(name, ["46082", "3"])[1] == ""
+
+
+def in_format(cell, number_format):
+    """Respell a cell that is written with a decimal point."""
+    return cell if number_format == "point" else cell.translate(str.maketrans(",.", ".,"))
+
+
+@pytest.mark.parametrize("number_format", ["point", "comma"])
+@pytest.mark.parametrize("sign", ["", "-", "\u2212"])
+@pytest.mark.parametrize("fraction", ["", ".5"])
+def test_numbers_of_every_length_are_read_in_a_given_format(number_format, sign, fraction):
+    for digits in range(1, 31):
+        for whole in (int("9" * digits), 2 * 10 ** (digits - 1)):
+            cell = in_format(f"{sign}{whole:,}{fraction}", number_format)
+            if cell == "200.000.000.000":  # also an IP address
+                continue
+            expected = json.loads(f"{'-' if sign else ''}{whole}{fraction}")
+            assert read("n", [cell], number_format) == ([expected], ""), cell
+
+
+@pytest.mark.parametrize("number_format", ["point", "comma"])
+def test_a_long_number_needs_a_shorter_one_if_the_format_is_detected(number_format):
+    short, long = (in_format(cell, number_format) for cell in ("931,800,000", "1,234,567,890"))
+    assert read("n", [short, long]) == ([931_800_000, 1_234_567_890], "")
+    assert read("n", [long, "NA", short], drops_markers=True) == ([1_234_567_890, None, 931_800_000], "")
+    assert "'12 kg'" in read("n", [long, short, "12 kg"])[1]
+
+    for others in ([], [7]):
+        values, warning = read("n", [long, *others])
+        assert values == [long, *others]
+        assert f"decimal={number_format}" in warning
+    assert read("n", [long], "json") == ([long], "")
+
+
+@pytest.mark.parametrize("decimals", [None, "point", "comma"])
+def test_ip_addresses_stay_text(decimals):
+    addresses = ["192.168.100.200", "10.255.255.255", "192.168.001.001", "10.0.0.1"]
+    assert read("ip", addresses, decimals) == (addresses, "")
+
+
+def test_a_number_that_resembles_an_ip_address_is_read_among_other_numbers():
+    assert read("n", ["1.200.100.100", "5"], "comma") == ([1_200_100_100, 5], "")
+    assert read("n", ["1.200.100.100", "1.234.567.890"], "comma") == ([1_200_100_100, 1_234_567_890], "")
+
+
+@pytest.mark.parametrize("cell", ["12,34,567", "-1,23,45,678.50", "+1,234,567", "+1,234.50"])
+def test_other_groupings_stay_text_with_a_warning(cell):
+    values, warning = read("n", [cell], "point")
+    assert values == [cell]
+    assert repr(cell) in warning
+
+
+@pytest.mark.parametrize("cell", ["1,2,3,4", "1,234,567,89", "0,123,456,789", "1,234.567,890", "1" + ",000" * 20])
+def test_cells_that_only_resemble_long_numbers_stay_text(cell):
+    assert read("n", [cell], "point") == ([cell], "")
+
+
+@pytest.mark.parametrize("code", ["V58.61", "E11", "007"])
+@pytest.mark.parametrize(("cell", "decimals"), [("414.10", None), ("414.100", "point"), ("414,10", "comma"), ("-1", None)])
+def test_a_number_among_codes_gets_a_warning_in_every_order(code, cell, decimals):
+    for cells in itertools.permutations([code, cell, "414", "038.9"]):
+        values, warning = read("code", cells, decimals)
+        assert {code, "414", "038.9"} < set(values)
+        assert repr(code) in warning
+        assert repr(cell) in warning
+
+
+def test_codes_that_all_stay_text_get_no_warning():
+    assert read("code", ["V58.61", "414", "038.9"]) == (["V58.61", "414", "038.9"], "")
+    assert read("code", ["V58.61", "414.10"], "comma") == (["V58.61", "414.10"], "")
