@@ -42,6 +42,7 @@ from ayder.client.sql.methods import MissingExtra, with_database
 from ayder.client.sql.pipeline_options import PipelineTotals
 from ayder.formats.printable import printable
 from ayder.formats.text_encoding import decode_text
+from ayder.runtime import executable
 
 if TYPE_CHECKING:
     from ayder.client.sql.database import Database
@@ -88,7 +89,10 @@ def run(options: Options) -> int:
             return _run_pipeline(client, query, options, progress)
         code: int = client.backend.run(with_database(client, partial(_print_result, query, options, progress), progress.add))
     except MissingExtra as error:
-        raise CommandExit(REFUSED, str(error)) from None
+        reason = str(error)
+        if executable.DIRECTORY is not None:
+            reason = "the single executable does not include SQL; install ayder with pip, with its `sql` extra"
+        raise CommandExit(REFUSED, reason) from None
     except Invalid as error:
         if error.code == "record_does_not_fit":
             raise CommandExit(REFUSED, f"{error.message} (see --dead-letter and --type)") from None
