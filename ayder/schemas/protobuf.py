@@ -40,6 +40,8 @@ _JSON_VALUE_BYTES: Final = LARGE_PAYLOAD_BYTES // _MAX_JSON_VALUES
 _MAX_JSON_FIELDS: Final = 2_000_000
 _SMALL_JSON_BYTES: Final = 10_000
 """JSON payloads up to this size are accepted without counting their values."""
+_MAX_FLOAT: Final = 3.4028235e38
+_MAX_FLOAT_DIGITS: Final = b"3.4028235"
 LIBRARY_ERRORS: Final = (
     message.DecodeError, json_format.Error, RecursionError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError,
 )  # fmt: skip
@@ -170,6 +172,15 @@ class ProtobufCodec:
             raise Undecodable(f"the payload has more than {max_values} values")
         if self._spellings:
             payload = json.dumps(self._respelled(json.loads(payload), value.DESCRIPTOR)).encode()
+        try:
+            self._parse_with_library(payload, value)
+        except json_format.ParseError:
+            if _MAX_FLOAT_DIGITS not in payload:
+                raise
+            value.Clear()
+            self._parse_with_library(json.dumps(json.loads(payload, parse_float=_quote_max_float)).encode(), value)
+
+    def _parse_with_library(self, payload: bytes, value: message.Message) -> None:
         json_format.Parse(
             payload,
             value,
@@ -257,6 +268,12 @@ class ProtobufCodec:
         names = {name: renamed[field.json_name] for field in fields for name in self._plain.names_of(field)}
         convert = self._plain.of_type(kind)
         return lambda value: {names.get(name, name): plain for name, plain in convert(value).items()}
+
+
+def _quote_max_float(text: str) -> float | str:
+    """Parse a JSON fraction. The library rejects its own spelling of the largest ``float``, unless that is in quotes."""
+    number = float(text)
+    return text if abs(number) == _MAX_FLOAT else number
 
 
 def _has_unknown_fields(value: message.Message, payload: bytes) -> bool:

@@ -12,7 +12,6 @@ Protocol Buffers, "ProtoJSON Format" and "Field Presence".
 from __future__ import annotations
 
 import base64
-import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ from google.protobuf import descriptor, descriptor_pool, json_format, message
 from ayder.schemas.decoding import ReadOptions
 from ayder.schemas.descriptors import WELL_KNOWN
 from ayder.schemas.errors import TooManyDefaults, Undecodable, scaled_limit
+from ayder.schemas.json_numbers import json_number
 from ayder.schemas.single_precision import shortest_decimal
 
 Converter = Callable[[Any], Any]
@@ -209,15 +209,6 @@ def _scalar(field: descriptor.FieldDescriptor) -> Converter | None:
     if field.cpp_type == _Field.CPPTYPE_FLOAT:
         return lambda value: json_number(shortest_decimal(value))
     return json_number if field.cpp_type == _Field.CPPTYPE_DOUBLE else None
-
-
-def json_number(value: float) -> float | str:
-    """Return the number, or a string for infinities and NaN, which JSON cannot represent."""
-    if math.isfinite(value):
-        return value
-    if math.isnan(value):
-        return "NaN"
-    return "Infinity" if value > 0 else "-Infinity"
 
 
 def _boolean_text(value: object) -> str:

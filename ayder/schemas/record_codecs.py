@@ -30,7 +30,15 @@ from ayder.schemas.history import MAX_WRITERS, NO_HISTORY, SchemaHistory
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.subjects import Registered
 from ayder.schemas.value_changes import value_changes
-from ayder.schemas.version_codecs import Candidate, FirstFit, VersionCodecs, is_newer, is_same_schema, needs_writer
+from ayder.schemas.version_codecs import (
+    Candidate,
+    FirstFit,
+    VersionCodecs,
+    has_names_in_values,
+    is_newer,
+    is_same_schema,
+    needs_writer,
+)
 
 Period = tuple[int, int, int]
 """Identifies records that are decoded alike: a topic's id, a period of its history, and one of the reader's versions."""
@@ -197,9 +205,15 @@ class RecordCodecs:
             return [self._registry.with_id(schema_id) or reader]
         if writers and decode.follow == "topic" and not is_same_schema(writers[0], reader):
             return [*writers, reader]
+        newer = []
         if decode.framing == "none" and self._versions.is_continuous:
-            return [*(writer for writer in writers if is_newer(writer, reader)), reader]
-        return [reader]
+            newer = [writer for writer in writers if is_newer(writer, reader)]
+        older = []
+        if has_names_in_values(decode) and decode.follow == "topic" and not self.has_old_rules:
+            # The reader may lack the name of a field. Only with framing does validation accept earlier versions.
+            possible = writers if decode.framing == "confluent" else writers[:1]
+            older = [writer for writer in possible if is_newer(reader, writer)]
+        return [*newer, reader, *older]
 
     def _find(self, names: Iterable[tuple[str, int]]) -> list[Registered]:
         found = (self._versions.schemas.find(name, version) for name, version in names)

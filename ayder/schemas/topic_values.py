@@ -23,8 +23,8 @@ from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable, scaled_limit
+from ayder.schemas.json_numbers import may_have_lost_numbers, with_json_numbers
 from ayder.schemas.protobuf import PartialMessage
-from ayder.schemas.protobuf_values import json_number
 from ayder.schemas.record_codecs import Period, RecordCodecs, topic_decode
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import Schemas
@@ -185,16 +185,7 @@ def _to_json(value: object) -> bytes:
 def _encode(value: object) -> bytes:
     """Encode a decoded value. NaN and the infinities become strings, where msgspec would write ``null``."""
     text = _to_json(value)
-    may_have_some = b"null" in text and ("nan" in (shown := repr(value)) or "inf" in shown)
-    return _to_json(_with_json_numbers(value)) if may_have_some else text
-
-
-def _with_json_numbers(value: object) -> object:
-    if isinstance(value, dict):
-        return type(value)({name: _with_json_numbers(item) for name, item in value.items()})
-    if isinstance(value, list):
-        return list(map(_with_json_numbers, value))
-    return json_number(value) if isinstance(value, float) else value
+    return _to_json(with_json_numbers(value)) if may_have_lost_numbers(value, text) else text
 
 
 def _encode_if_small(value: object) -> bytes | None:

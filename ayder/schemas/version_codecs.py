@@ -6,6 +6,7 @@ Results have the reader's fields wherever that is possible. If the reader is ver
 Writer                                 Schema of the result
 =====================================  ============================================================
 ``order`` 1 or 2                       the reader
+``order`` 1, as Protobuf JSON          version 1, which is tried only if the reader fails
 ``order`` 3, if the reader can read it the reader, except in a continuous query
 ``order`` 3, otherwise                 version 3 under the reader's names (``newer_versions.py``)
 another Avro schema that it can read   the reader
@@ -111,6 +112,8 @@ class VersionCodecs:
             return await build(writer.content)
 
         with suppress(SpecRefused):  # the two schemas cannot be resolved
+            if is_newer(reader, writer) and has_names_in_values(decode) and decode.follow == "topic":
+                return await build(writer.content)
             if await _resolves(reader, writer, decode):
                 return await build(reader.content)
             if decode.follow == "topic":
@@ -128,6 +131,11 @@ class VersionCodecs:
 def needs_writer(decode: Decode) -> bool:
     """Return whether decoding needs the writer's schema, and the values do not name it."""
     return decode.type == "avro" and decode.framing == "none"
+
+
+def has_names_in_values(decode: Decode) -> bool:
+    """Return whether values name their fields, and the schema has no aliases by which to match an earlier name."""
+    return decode.type == "proto" and decode.encoding == "json"
 
 
 def is_newer(writer: Registered, reader: Registered) -> bool:

@@ -63,7 +63,7 @@ class SqlMethods(Resource[W]):
 
         def run(database: Database) -> Plan[pa.Table]:
             relation = yield from database.execute(query, parameters)
-            _report(database.omissions, is_allowed=skip_undecodable)
+            _report(database, is_allowed=skip_undecodable)
             return (yield from database.table(relation))
 
         return with_database(self, run, progress)
@@ -147,7 +147,7 @@ class SqlMethods(Resource[W]):
 
         def run(database: Database) -> Plan[pa.RecordBatchReader]:
             reader = yield from database.stream(topic, metadata=metadata)
-            _report(database.omissions, is_allowed=skip_undecodable)
+            _report(database, is_allowed=skip_undecodable)
             return reader
 
         return with_database(self, run, progress)
@@ -192,8 +192,10 @@ def _import_database() -> Any:
     return import_module("ayder.client.sql.database")
 
 
-def _report(omissions: list[Invalid], *, is_allowed: bool) -> None:
-    for error in omissions:
+def _report(database: Database, *, is_allowed: bool) -> None:
+    for warning in database.warnings:
+        logger.warning("%s", warning)
+    for error in database.omissions:
         if not is_allowed:
             advice = "pass skip_undecodable=True to omit them, or select _value to read them"
             raise Invalid(f"{error.message}; {advice}", code=error.code, details=error.details)

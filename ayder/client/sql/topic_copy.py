@@ -29,6 +29,7 @@ from ayder.client.plans import Plan, Reply
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
 from ayder.client.sql.page_columns import PageColumns
+from ayder.client.sql.rounding import can_round, may_have_long_numbers, rounded_fields
 from ayder.client.sql.selection import EVERYTHING, Selection
 from ayder.client.sql.value_types import LOWER_CASE_TIME, TypeInference, ValueType, without_repeated_fields
 from ayder.client.sql.worker import Worker
@@ -127,6 +128,8 @@ class TopicCopy:
         """The topic's description from before it was first downloaded."""
         self.is_partial = False
         """Whether the selection made the copy skip any records."""
+        self.rounded: dict[str, str] = {}
+        """An example for each field that the query reads, and whose SQL type rounds some of its values."""
         self._selection = selection
         self._log_starts: dict[int, int] = {}
         self._policy = policy
@@ -315,6 +318,8 @@ class TopicCopy:
         if not hidden and columns.lines is not None and columns.count == page.records and self._is_parsing():
             decoded = self.inference.decode_lines(columns.lines, page.records)
             if decoded is not None:
+                if self._fields_to_check() and may_have_long_numbers(columns.lines):  # these fields have no timestamps
+                    self._note_rounding(columns.values)
                 self._write_parsed(decoded, self._metadata(columns, page, None))
                 return True
         values, rows = columns.values[: page.records], None
@@ -327,6 +332,7 @@ class TopicCopy:
             if rejected:
                 return False
             decoded = self.inference.decode(values) if self._is_parsing() else None
+        self._note_rounding(values)
         metadata = self._metadata(columns, page, rows)
         if decoded is not None:
             self._write_parsed(decoded, metadata)
@@ -355,6 +361,7 @@ class TopicCopy:
         columns, lines = PageColumns(page.body), decode_export(export)
         values = [bytes(line.value) for line in lines]
         rejected = set(self._add_types(values))
+        self._note_rounding([value for index, value in enumerate(values) if index not in rejected])
         kept = list(range(len(lines)))
         if rejected and "_value" not in self.metadata:
             kept = [index for index in kept if index not in rejected]
@@ -368,6 +375,15 @@ class TopicCopy:
         # The column ``_value``: the bytes of each undecodable record, and null for the others.
         stored = [(values[at] or columns.values[row]) if at in rejected else None for at, row in zip(kept, rows, strict=True)]
         self._write("json", {"json": objects, **self._metadata(columns, page, rows, stored)})
+
+    def _fields_to_check(self) -> dict[str, ValueType]:
+        """Return the fields that the query reads and SQL may round, other than those that are known to be rounded."""
+        read = {name: kind for name, kind in self.known_fields.items() if self.fields is None or name.lower() in self.fields}
+        return {name: kind for name, kind in read.items() if can_round(kind) and name not in self.rounded}
+
+    def _note_rounding(self, values: list[bytes]) -> None:
+        if fields := self._fields_to_check():
+            self.rounded |= rounded_fields(fields, values)
 
     def _add_types(self, values: list[bytes]) -> list[int]:
         """Pass the values to type inference, and return the indexes of those that are not JSON objects."""
