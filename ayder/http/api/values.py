@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, NotRequired, TypedDict
 
-from ayder.http.api.common import Ok
+from ayder.http.api.fields import Ok
 
 
 class DecodedValue(TypedDict, total=False):
