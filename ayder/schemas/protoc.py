@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from ayder.runtime import executable
 from ayder.schemas.errors import MAX_SCHEMA_BYTES, SchemaRefused
 
 _TIMEOUT_S: Final = 5.0
@@ -91,4 +92,5 @@ async def _kill(process: trio.Process) -> None:
 
 
 def _installed_protoc() -> str | None:
-    return shutil.which("protoc", path=str(Path(sys.executable).parent)) or shutil.which("protoc")
+    programs = Path(sys.executable).parent if executable.DIRECTORY is None else Path(executable.DIRECTORY, "bin")
+    return shutil.which("protoc", path=str(programs)) or shutil.which("protoc")
