@@ -28,6 +28,8 @@ class ExclusivePartition:
         self.records = records
         self.leasing = False
         """Whether an operation has been proposed but not applied. The next record is unknown until it is."""
+        self.is_only_skipping = False
+        """Whether that proposal leases nothing, so that the search for a new record is still going on."""
         self.delayed_offset: int | None = None
         """An unread record that is known to be delayed until the log time ``delayed_until_ms``."""
         self.delayed_until_ms = 0

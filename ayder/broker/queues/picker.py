@@ -250,46 +250,58 @@ class Picker:
             return False
         if exclusive.leasing:
             batch.stopped_early(Incomplete.COMMIT)
-            return batch.count > 0
+            return batch.count > 0 or exclusive.is_only_skipping
         if exclusive.next_kind(now_ms) is not kind or (options.one_per_partition and exclusive.is_busy(now_ms)):
             return False
 
-        before = len(batch.ops)
+        ops_before = len(batch.ops)
+        count_before = batch.count
         wanted = 1 if options.one_per_partition else selection.room()
-        if (available := exclusive.available_range(now_ms, wanted)) is not None:
-            self._redeliver(selection, number, *available)
-        elif limit := self._capacity.allowance(exclusive.records, wanted):
-            self._read_exclusive(selection, number, exclusive, limit)
-        if len(batch.ops) > before:
-            exclusive.leasing = True
-            batch.stopped_early(Incomplete.COMMIT)
+        try:
+            if (available := exclusive.available_range(now_ms, wanted)) is not None:
+                self._redeliver(selection, number, *available)
+            elif limit := self._capacity.allowance(exclusive.records, wanted):
+                self._read_exclusive(selection, number, exclusive, limit)
+        finally:
+            if len(batch.ops) > ops_before:
+                exclusive.leasing = True
+                exclusive.is_only_skipping = batch.count == count_before
+                batch.stopped_early(Incomplete.COMMIT)
         return False
 
     def _read_exclusive(self, selection: Selection, number: int, exclusive: ExclusivePartition, limit: int) -> None:
-        """Lease up to ``limit`` unread records and skip the ineligible ones before them. Raises ``CacheMiss``."""
+        """Lease up to ``limit`` unread records, and skip the ineligible ones before them. Raises ``CacheMiss``."""
         partition = self._topic.partitions[number]
-        page = self._pages.page(partition, exclusive.records.frontier, limit + exclusive.lookahead, selection.bytes_left)
         lease_ms = selection.options.lease_ms
-        offset = page.start_offset
-        skipped = 0
-        for is_eligible, count in self._eligible_ranges(exclusive, page, selection.now_ms):
-            if is_eligible:
-                op = QueueOp(QueueOpKind.LEASE, number, offset, min(count, limit), 0, lease_ms)
-                limit -= op.count
-                self._capacity.leases_left -= op.count
+        offset = exclusive.records.frontier
+        while True:
+            page = self._pages.page(partition, offset, limit + exclusive.lookahead, selection.bytes_left)
+            if has_constraints(page, exclusive.records, self._queue.filter):
+                ranges = self._eligible_ranges(exclusive, page, selection.now_ms)
             else:
-                op = QueueOp(QueueOpKind.SKIP, number, offset, count, 0, 0)
-                skipped += count
-            _add_unread(selection, op, page)
-            offset += count
-            if not limit:
-                break
-        exclusive.lookahead = min(2 * skipped, _MAX_SKIPPED)
+                ranges = [(True, page.count)]
+
+            skipped = 0
+            for is_eligible, count in ranges:
+                if is_eligible:
+                    op = QueueOp(QueueOpKind.LEASE, number, offset, min(count, limit), 0, lease_ms)
+                    limit -= op.count
+                    self._capacity.leases_left -= op.count
+                else:
+                    op = QueueOp(QueueOpKind.SKIP, number, offset, count, 0, 0)
+                    skipped += count
+                _add_unread(selection, op, page)
+                offset += op.count
+                if not limit:
+                    break
+            exclusive.lookahead = min(2 * skipped, _MAX_SKIPPED)
+
+            # Only skipped records are a reason to read on. Stopping after them would cost the new records their turn.
+            if not (skipped and limit and page.next_offset == offset < partition.next_offset and selection.wants_more()):
+                return
 
     def _eligible_ranges(self, exclusive: ExclusivePartition, page: Page, now_ms: int) -> list[tuple[bool, int]]:
         """Split ``page`` into ranges, as (whether to deliver, count), up to the first eligible record that is delayed."""
-        if not has_constraints(page, exclusive.records, self._queue.filter):
-            return [(True, page.count)] if page.count else []
         flags = []
         for offset, (until_ms, only_for) in enumerate(self._deliveries(page, exclusive.records), page.start_offset):
             is_eligible = not only_for or only_for == self._queue.group

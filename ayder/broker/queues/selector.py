@@ -98,7 +98,8 @@ class Selector:
 
     def _may_have_due(self, selection: Selection, number: int, shared: SharedPartition) -> bool:
         """Return whether a partition may have a due record that the queue can take."""
-        if not shared.is_complete or any(shared.may_have_available(selection.now_ms, kind) for kind in Kind):
+        may_have_read_one = not shared.is_complete or any(shared.may_have_available(selection.now_ms, kind) for kind in Kind)
+        if may_have_read_one and shared.records.size:  # the view keeps the due times of finished records for a while
             return True
         has_unread = shared.first_unread() < self._topic.partitions[number].next_offset
         return has_unread and self._capacity.allowance(shared.records, 1) > 0
@@ -211,8 +212,10 @@ class Selector:
     def _is_next(self, selection: Selection, number: int, kind: Kind) -> bool:
         """Return whether an exclusive partition's next record is of this kind, and may be due for the worker."""
         exclusive = self._views.exclusive_at(number)
-        if exclusive.records.owner != selection.options.worker or exclusive.leasing:
+        if exclusive.records.owner != selection.options.worker:
             return False
+        if exclusive.leasing:
+            return exclusive.is_only_skipping and kind is Kind.NEW
         now_ms = selection.now_ms
         return exclusive.has_due(now_ms, self._topic.partitions[number].next_offset) and exclusive.next_kind(now_ms) is kind
 
