@@ -1,0 +1,37 @@
+"""Limits, priorities and filters equal their model, alone and combined, through elections and restarts."""
+
+import pytest
+
+from tests.http.handlers.queues.routing_model import Model
+from tests.support.clocks import Clocks
+from tests.support.lives import living
+from tests.support.soak import in_soak
+
+CASES = [
+    ("limits", "none"),
+    ("priorities", "none"),
+    ("filter", "none"),
+    ("limits priorities filter", "none"),
+    ("limits filter", "key"),
+    ("limits filter", "partition"),
+]
+CACHES = [{"storage__tail_cache_bytes": 0, "storage__read_cache_bytes": 0}, {}]
+RESTARTS = 2
+STEPS = 80
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *map(in_soak, range(1, 40))])
+@pytest.mark.parametrize(("features", "order"), CASES)
+async def test_the_queue_matches_the_model(features, order, seed, tmp_path, monkeypatch):
+    model = Model(Clocks().use(monkeypatch), features.split(), order, seed)
+    steps = model.steps()
+    for life in range(RESTARTS + 1):
+        async with living(tmp_path, storage__segment_blocks=60, **CACHES[seed % 2]) as model.client:
+            await (model.restarted() if life else model.create())
+            for step in model.random.choices(list(steps), list(steps.values()), k=STEPS):
+                await step()
+            if life == RESTARTS:
+                await model.drain()
+    assert "limits" not in features or model.seen & {"rate", "concurrency"}
+    assert "priorities" not in features or "overtook a lower priority" in model.seen
