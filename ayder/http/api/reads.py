@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, NotRequired, TypedDict
 
-from ayder.http.api.common import (
+from ayder.http.api.fields import (
     Count,
     HighWatermark,
     LocalRead,
