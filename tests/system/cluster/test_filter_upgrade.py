@@ -36,6 +36,7 @@ def test_filtered_tickets_wait_for_level_5_and_the_client_filters_for_an_older_l
             cluster.make_leader(leader, 30)
             assert cluster.call("GET", f"{RECORDS}?key_prefix=nobody").json["count"] == count
             check_client(topic, FILTERS)
+            assert cluster.client("n3").get(f"{RECORDS}?key_prefix=nobody&consistency=local")["count"] == 0
             for name in ("n2", "n3"):  # a follower must not forward the request to a leader that would grant it
                 for query in QUERIES:
                     refusal = cluster.client(name).request("POST", "/tickets", ticket_body(query))

@@ -82,20 +82,23 @@ async def test_a_heartbeat_of_an_empty_partition_resumes_at_its_first_record(moc
 
 
 @pytest.mark.parametrize("path", [PARTITION, TOPIC])
-async def test_a_heartbeat_never_passes_a_match_that_was_not_sent(mock_clock, path):
-    """The client stalls while heartbeats become due, with matches between long stretches of other records."""
+async def test_a_heartbeat_never_passes_a_match_that_was_not_sent(mock_clock, monkeypatch, path):
+    """The scan is so slow that heartbeats are due between the matches."""
+    real = records.FanOut.matching
+
+    async def slow(*arguments, **named):
+        mock_clock.jump(5)
+        return await real(*arguments, **named)
+
     async with tails(mock_clock) as t:
-        subscriber = await t.subscribe(f"{path}?key=ann")
-        await t.client.produce("t", b"other")
-        subscriber.open = trio.Event()
-        await t.after(12)
         for number in range(3):
             await t.client.produce("t", *numbered(2500))
             await send(t.client, {"key": "ann", "value": str(number)})
-            await t.after(12)
-        subscriber.open.set()
-        await t.after(12)
+        with monkeypatch.context() as patch:
+            patch.setattr(records.FanOut, "matching", slow)
+            subscriber = await t.subscribe(f"{path}?key=ann")
         assert values(subscriber) == ["0", "1", "2"]
+        assert subscriber.heartbeats >= 2
         seen = 0
         for event in subscriber.events[1:]:
             seen += "data" in event
