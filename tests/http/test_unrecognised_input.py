@@ -64,7 +64,7 @@ async def test_an_invalid_value_is_named_in_an_error_or_a_warning() -> None:
                 if name in ("decimal", "missing"):
                     query += "&format=csv"
                 response = await client.ask(method, f"{path}?{query}", BODIES.get(template, b""), headers)
-                said = b"".join(text for header, text in response.headers if header == b"ayder-warning")
+                said = b"".join(text for header, text in response.all_headers if header == b"ayder-warning")
                 said += response.body if response.status >= 400 else b""
                 if name.lower().encode() not in said.lower() and b"n!" not in said:
                     ignored.append((method, template, name, response.status, response.body[:150]))
