@@ -13,6 +13,7 @@ from tests.system.aging.features.operations import Archive, Maintenance, Members
 from tests.system.aging.features.queries import Queries
 from tests.system.aging.features.records import Records
 from tests.system.aging.features.rocket import Rocket
+from tests.system.aging.features.routing import Routing
 from tests.system.aging.features.schedules import Schedules
 from tests.system.aging.features.schemas import Schemas
 from tests.system.aging.features.sqs import Sqs
@@ -20,7 +21,7 @@ from tests.system.aging.features.tables import Tables
 from tests.system.aging.features.webhooks import Webhooks
 from tests.system.aging.features.workers import Workers
 
-WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules, Workers, Tables, Filters)
+WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules, Workers, Tables, Filters, Routing)
 EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles, LostLogFiles)
 FEATURES = (*WORKLOADS, *EVENTS)
 
