@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final
 
 import msgspec
 
+from ayder.schemas.json_numbers import may_have_lost_numbers, with_json_numbers
 from ayder.streams.grouping import Group
 from ayder.streams.rules import Rules
 
@@ -18,6 +20,15 @@ _MAX_PLAIN_DIGITS: Final = 40
 encode = msgspec.json.Encoder(decimal_format="number").encode
 JoinedRecord = tuple[int, bytes]
 """One side of a join row: the event time and the projected record as JSON."""
+
+
+def encode_record(record: Any, rules: Rules) -> bytes:
+    """Encode a decoded record, or some of its fields, as JSON."""
+    text = encode_or_null(record)
+    with suppress(RecursionError):  # only plain JSON nests that deeply, and it has no such numbers
+        if rules.keeps_nan_in_rows and may_have_lost_numbers(record, text):
+            return encode_or_null(with_json_numbers(record))
+    return text
 
 
 def encode_or_null(value: Any) -> bytes:

@@ -27,7 +27,7 @@ from ayder.streams.event_time import Watermark
 from ayder.streams.expressions import column_getter, comparisons_in, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
-from ayder.streams.json_rows import JsonArrayBuilder, encode_or_null, group_row
+from ayder.streams.json_rows import JsonArrayBuilder, encode_record, group_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch, is_framed
 from ayder.streams.omissions import UnseenFields
 from ayder.streams.ordering import Sorter, column_getters, sort_key
@@ -286,7 +286,7 @@ class QueryMachine(QueryTally):
             record = self._project(record)
         elif self.decoder.is_json and not is_framed(batch.values[index]):
             return readable(batch.values[index]).strip(b" \t\r\n")  # return the stored bytes
-        return encode_or_null(record)
+        return encode_record(record, NEWEST)
 
     def _group(self, grouping: Grouping, record: dict[str, Any], timestamp_ms: int) -> None:
         time_ms, watermark = self._event_time(record, timestamp_ms), self._watermark

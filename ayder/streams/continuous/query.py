@@ -46,7 +46,7 @@ from ayder.streams.elements import elements_of
 from ayder.streams.expressions import MISSING, getter, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
-from ayder.streams.json_rows import encode_or_null, group_row, stored_text_of
+from ayder.streams.json_rows import encode_record, group_row, stored_text_of
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, is_framed
 from ayder.streams.omissions import UnseenFields
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
@@ -170,11 +170,11 @@ class ContinuousQuery(QueryTally):
             self.unseen_in_rows.observe((record,))
         stored = batch.values[index]
         if self._project is not None:
-            value = encode_or_null(self._project(record))
+            value = encode_record(self._project(record), self._rules)
         elif self.decoder.is_json and not is_framed(stored):
             value = readable(stored) if self._rules.repairs_copied_json else stored
         else:
-            value = encode_or_null(record)
+            value = encode_record(record, self._rules)
         parts = [get(record) for get in self._key_getters]
         texts = ["" if part is MISSING else stored_text_of(part, self._rules) for part in parts]
         key = key_of(texts).encode()
