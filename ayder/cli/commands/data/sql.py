@@ -187,6 +187,8 @@ def _print_result(query: str, options: Options, progress: Progress, database: Da
         _print_file(path, is_plain_csv=options.output == "csv")
     sys.stdout.flush()
     progress.clear()
+    for warning in database.warnings:
+        say(f"warning: {warning}")
     for omission in database.omissions:
         advice = "" if options.skip_undecodable else "; select _value to read such records, or pass --skip-undecodable"
         say(f"the result is incomplete: {omission.message}{advice}")
