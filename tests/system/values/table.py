@@ -1,0 +1,185 @@
+"""The value table: every value of every type, in every format, after every change, through every way out of a topic.
+
+A *cell* is named like ``avro_binary-renamed-export-long-max-old``: its format and change (``topics.py``), its way (``ways.py``),
+its type and value (``field_types.py``), and whether the record was written before the change or after it.
+
+A cell must equal the reference value, unless a row of ``DIFFERENCES`` gives it another outcome. The manual lists those rows.
+"""
+
+import enum
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from tests.system.values.topics import CHANGES, FORMATS, JSON_CHANGES
+
+
+class Outcome(enum.Enum):
+    EQUAL = "Equal"
+    REJECTED = "Rejected when produced"
+    ERROR = "Error"
+    """The record is not returned, and an error says so."""
+    WARNING = "Warning"
+    """The value differs, and a warning names its field."""
+    CHANGED = "Changed, without a warning"
+    """The value differs or is missing, and nothing says so."""
+
+
+class Cell(NamedTuple):
+    format: str
+    change: str
+    way: str
+    type: str
+    value: str
+    age: str
+
+    def __str__(self):
+        return "-".join(self)
+
+
+HISTORIES = [(name, change) for name in FORMATS for change in (JSON_CHANGES if name == "json" else CHANGES)]
+"""Each pair of a format and a change has one topic."""
+
+
+@dataclass(frozen=True)
+class Difference:
+    """A row of the manual's table."""
+
+    records: str
+    reader: str
+    outcome: Outcome
+    cells: tuple[str, ...]
+    """Patterns of the form ``FORMAT CHANGE WAY TYPE.VALUE AGE``. Each part is a list of alternatives, with wildcards."""
+
+    def covers(self, cell):
+        names = (cell.format, cell.change, cell.way, f"{cell.type}.{cell.value}", cell.age)
+        return any(all(map(_matches, names, pattern.split())) for pattern in self.cells)
+
+
+def _matches(name, alternatives):
+    return any(fnmatchcase(name, pattern) for pattern in alternatives.split(","))
+
+
+REJECTED, ERROR, WARNING, CHANGED = Outcome.REJECTED, Outcome.ERROR, Outcome.WARNING, Outcome.CHANGED
+_UNTYPED = "other_language,schema_removed"
+"""The changes after which SQL infers the types of the old records' fields."""
+_LONG_AVRO_DECIMALS = "decimal38.m*,record.extreme"
+_LONG_JSON_NUMBERS = "huge.digits,decimal.digits,decimal.odd,decimal.range,variant.digits"
+_NANOSECONDS = "timestamp_ns.fraction,timestamp_ns.m*,timestamp.fraction"
+
+DIFFERENCES = (
+    Difference(
+        "An Avro time after the year 9999",
+        "Any",
+        REJECTED,
+        ("avro* * * timestamp_ms.out_of_range *",),
+    ),
+    Difference(
+        "The same, stored before the topic had a schema",
+        "Any",
+        ERROR,
+        ("avro* first_schema * timestamp_ms.out_of_range old",),
+    ),
+    Difference(
+        "A value that a new version changes, as from `long` to `double`, or a Protobuf 0 whose field becomes `optional`",
+        "Any; the warning comes [at registration](#warnings-about-a-change)",
+        WARNING,
+        (
+            "avro* retyped * int.m*,long.m*,long.odd,string.*,bytes.*,enum.last old",
+            "proto* retyped * bool.*,int32.min,int64.*,uint32.*,uint64.max,sint64.m*,fixed??.max,string.*,bytes.*,enum.* old",
+            "proto* widened * int64.zero old",
+        ),
+    ),
+    Difference(
+        "Bytes that are not UTF-8, in a field that becomes a `string`",
+        "Any",
+        ERROR,
+        ("* retyped * bytes.all,bytes.high old",),
+    ),
+    Difference(
+        "Protobuf JSON whose field is renamed",
+        "Queries and joins, which miss the field; the warning comes at registration",
+        WARNING,
+        ("proto_json* renamed join * old", "proto_json_framed renamed query,continuous_query,typed_query * old"),
+    ),
+    Difference(
+        "A record of another schema, or one that the current version cannot read",
+        "`/encode`, or a pipeline or continuous query whose output has the current version",
+        ERROR,
+        (
+            "* other_language encode,typed_* * old",
+            "proto_json* field_removed,renamed,retyped encode,typed_* * old",
+            "proto_json field_removed,renamed typed_query * new",  # the query has failed before it reads them
+            "*_binary_framed retyped typed_query * old",
+        ),
+    ),
+    Difference(
+        "A time with nanoseconds",
+        "`ayder sql`, or a pipeline's subquery",
+        WARNING,
+        (f"* * sql,subquery_pipeline {_NANOSECONDS} *",),
+    ),
+    Difference(
+        "A number that a `DOUBLE` rounds, unless the current schema makes it a decimal of up to 38 digits",
+        "`ayder sql`",
+        WARNING,
+        (
+            "avro* * sql decimal50.m* *",
+            f"avro* {_UNTYPED} sql {_LONG_AVRO_DECIMALS} old",
+            f"avro_json retyped sql {_LONG_AVRO_DECIMALS} old",  # one record is read as plain JSON, which widens the columns
+            f"json * sql {_LONG_JSON_NUMBERS} *",
+        ),
+    ),
+    Difference(
+        "Such a number, NaN, an infinity, or a number or boolean in a text column",
+        "A pipeline's [subquery](sql-rules.md#exact-values)",
+        ERROR,
+        (
+            "* * subquery_pipeline decimal50.m*,*.nan,*infinity,union.boolean,union.long,enum.unnamed *",
+            f"avro* {_UNTYPED} subquery_pipeline {_LONG_AVRO_DECIMALS} old",
+            f"json * subquery_pipeline {_LONG_JSON_NUMBERS} *",
+            "proto* retyped subquery_pipeline * old",  # the enum has lost a name, so every record has a number there
+        ),
+    ),
+    Difference(
+        "A value that does not fit its [column's type](sql-rules.md#column-types), unless the current schema describes it",
+        "A pipeline",
+        ERROR,
+        (
+            "json * *pipeline variant.array,variant.digits,variant.string *",
+            "json other_language *pipeline huge.digits,int128.min,int128.uint64 old",
+            f"proto* {_UNTYPED},renamed *pipeline struct.mixed,uint64.max,fixed64.max,map.keys old",
+            "proto_json* retyped pipeline * old",
+        ),
+    ),
+    Difference(
+        "A value that the new topic's setting rejects or cannot decode",
+        "A copy through `ayder consume \\| ayder produce`",
+        ERROR,
+        (
+            "* encoding_switched,framing_switched,other_language,schema_removed copy * *",
+            "avro_binary field_added,reordered,widened copy * *",
+            "avro_binary,*_json field_removed,renamed copy * *",
+            "*_binary,*_json retyped copy * *",
+            "avro_binary,*_framed version_moved,other_schema copy * *",
+            "avro_binary*,avro_json_framed first_schema copy * *",
+        ),
+    ),
+    Difference(
+        "A binary value without framing that also fits the new topic's schema",
+        "A copy",
+        WARNING,
+        ("proto_binary other_schema,retyped copy * old",),
+    ),
+    Difference(
+        "Avro or Protobuf JSON without framing",
+        "A copy to a topic without a schema, which reads the same text as plain JSON",
+        CHANGED,
+        ("avro_json,proto_json schema_removed copy * old",),
+    ),
+)
+
+
+def difference_for(result):
+    """Return the row that allows a cell's outcome, if there is one."""
+    return next((row for row in DIFFERENCES if row.outcome is result.outcome and row.covers(result.cell)), None)
