@@ -1,0 +1,105 @@
+"""The recipes of docs/guides/logs-and-traces.md, with the real syslog-ng and OpenTelemetry exporter."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from ayder.client import Client
+from tests.support.examples import text_fits
+from tests.support.ports import free_ports
+from tests.support.server import Server
+from tests.support.waiting import wait_for
+from tests.system.docs.pages import ROOT, examples, text_of
+
+pytestmark = pytest.mark.slow
+_, LOGS, TRACES = text_of("guides/logs-and-traces.md").split("\n## ")
+
+
+@pytest.fixture
+def server(tmp_path):
+    (port,) = free_ports(1)  # a fixed port, so that syslog-ng finds the node again after a restart
+    with Server(tmp_path / "node", http__port=port) as server:
+        server.start()
+        yield server
+
+
+@pytest.fixture
+def directory(tmp_path):
+    directory = shutil.copytree(ROOT / "examples" / "telemetry", tmp_path / "run")
+    yield directory
+    with suppress(FileNotFoundError, ProcessLookupError):
+        os.kill(int((directory / "pid").read_text()), signal.SIGKILL)
+
+
+@pytest.fixture
+def run(server, directory):
+    """Return a function that runs a block of the guide, and compares its output with the one shown."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {"PATH": path, "HOME": str(directory), "PYTHONPATH": str(ROOT), "AYDER_URL": server.url, "AYDER_TOKEN": "dev"}
+    prelude = f'ayder() {{ "{sys.executable}" -m ayder "$@"; }}\n'
+
+    def run(block):
+        command = ["sh", "-eu", "-c", prelude + block.code]
+        done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, block.code + done.stderr
+        assert not block.shown or text_fits(block.shown, done.stdout), done.stdout
+
+    return run
+
+
+@pytest.mark.skipif(not shutil.which("syslog-ng"), reason="syslog-ng is not installed")
+def test_syslog_ng_ships_every_line_across_an_outage(server, directory, run):
+    *steps, stop = examples(LOGS)
+    for block in steps:
+        run(block)
+
+    lines = ['a "quoted" \\ caf\xe9', "00501", *(f"line {number}" for number in range(3000))]
+    server.terminate()
+    with (directory / "app.log").open("ab") as log:
+        log.write("\n".join(lines).encode() + b"\nnot UTF-8: \xff\n")
+    server.start()
+
+    with Client(server.url, token="dev") as client:
+
+        def messages():
+            return [json.loads(record.value)["message"] for record in client.topic("logs").read()]
+
+        wait_for(lambda: messages()[-1].startswith("not UTF-8"), interval=0.2)
+        assert messages()[2:-1] == lines
+    run(stop)
+
+
+def test_the_otlp_exporter_writes_spans_that_sql_reads(server, run):
+    exporter = pytest.importorskip("opentelemetry.exporter.otlp.proto.http.trace_exporter")
+    from opentelemetry.exporter.otlp.proto.http import Compression
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExportResult
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    for block in examples(TRACES):
+        run(block)
+
+    recorded = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(recorded))
+    for _ in range(512):
+        provider.get_tracer("test").start_span("full", attributes={f"attribute.{n}": n for n in range(16)}).end()
+    spans = recorded.get_finished_spans()
+    url = f"{server.url}/broker/topics/traces/produce"
+    sender = exporter.OTLPSpanExporter(url, headers={"Authorization": "Bearer dev"}, compression=Compression.Gzip)
+    assert sender.export(spans) is SpanExportResult.SUCCESS
+    sender.shutdown()
+
+    with Client(server.url, token="dev") as client:
+        rows = client.sql(
+            """select hex(from_base64(span.trace_id)) as trace, span.end_time_unix_nano as ended, len(span.attributes) as count
+               from (select unnest(resource_spans[1].scope_spans[1].spans) as span from traces) where span.name = 'full'"""
+        )
+    assert rows.to_pylist() == [{"trace": f"{span.context.trace_id:032X}", "ended": span.end_time, "count": 16} for span in spans]
