@@ -50,6 +50,7 @@ class Ticket(Ok):
     url: Annotated[str, "The stream's URL with the ticket"]
     ticket: str
     expires_at_ms: int
+    warning: NotRequired[Annotated[str, "Present if a parameter looks like a filter, but does not restrict the ticket"]]
 
 
 class ValueType(Ok):

@@ -41,7 +41,7 @@ def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, 
     path, _, query = quote(body.url, safe=_URL_PUNCTUATION).encode().partition(b"?")
     stream = _stream_at(path, Query(query))
     require_scope(request.principal, stream)
-    _reject_ignored_filters(stream, query)
+    warning = _ignored_filter_warning(stream, query)
     is_filtered = stream.route not in kv.ROUTES and bool(filter_parameters(query))
     digest = next((digest for digest, owner in context.authenticator.digests if owner is request.principal), None)
     if digest is None:
@@ -57,7 +57,10 @@ def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, 
         ticket = issue_ticket(key, digest, path, query, expires_at_ms)
         url = b"%b?%b%bticket=%b" % (path, query, b"&" if query else b"", ticket)
         fields = api.Ticket(ok=True, url=url.decode(), ticket=ticket.decode(), expires_at_ms=expires_at_ms)
-        return json_response(fields, headers=NO_STORE)
+        if not warning:
+            return json_response(fields, headers=NO_STORE)
+        fields["warning"] = warning
+        return json_response(fields, headers=(*NO_STORE, (b"ayder-warning", warning.encode())))
 
     return Work(run)
 
@@ -76,14 +79,17 @@ def _stream_at(path: bytes, query: Query) -> Match:
     )
 
 
-def _reject_ignored_filters(stream: Match, query: bytes) -> None:
-    """Raise ``AyderError`` if a parameter looks like a filter but would be ignored: the ticket would reveal everything."""
+def _ignored_filter_warning(stream: Match, query: bytes) -> str:
+    """Return a warning about the first parameter that looks like a filter but that the stream ignores, or an empty string."""
     for name, value in parse_query(query).items():
         if stream.route in kv.ROUTES:
-            if name in _FILTER_NAMES:
-                raise invalid("url", f"a KV watch has no parameter {name.decode()}; use prefix, or put the key in the path")
-        elif name not in _FILTER_NAMES and (meant := _filter_meant_by(name, value)):
-            raise invalid("url", f"there is no parameter {name.decode('utf-8', 'replace')}; did you mean {meant}?")
+            advice = "use prefix, or put the key in the path" if name in _FILTER_NAMES else ""
+        else:
+            meant = "" if name in _FILTER_NAMES else _filter_meant_by(name, value)
+            advice = f"did you mean {meant}?" if meant else ""
+        if advice:
+            return f"{quote(name[:40])} is not a parameter of this stream, so it does not restrict the ticket; {advice}"
+    return ""
 
 
 def _filter_meant_by(name: bytes, value: bytes) -> str:

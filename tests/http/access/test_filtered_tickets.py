@@ -67,14 +67,23 @@ async def test_the_holder_resumes_after_a_record_or_a_heartbeat(mock_clock):
             assert await keys_sent(t, url, {b"last-event-id": last_id}) == ["ann"] * count
 
 
-async def test_no_ticket_is_issued_for_a_filter_that_is_invalid_or_would_be_ignored():
-    misspelt = ("Key=ann", "keys=ann", "key[]=ann", "prefix=a", "keyPrefix=a", "key_prefx=a", "headers=a:b", "Header=a:b")
+async def test_no_ticket_is_issued_for_a_filter_that_the_stream_would_reject():
     async with running() as client:
-        for query in ("key=", "key_b64=YQ", "header=a", "key=a&key_prefix=a", *misspelt):
+        for query in ("key=", "Key=ann", "key_b64=YQ", "header=a", "key=a&key_prefix=a"):
             await client.post("/tickets", {"url": f"{RECORDS}?{query}"}, ok=400)
-        for query in ("key=ann", "key_prefix=a", "header=a:b"):
-            await client.post("/tickets", {"url": f"/kv/app?watch=1&{query}"}, ok=400)
-        await client.post("/tickets", {"url": f"{RECORDS}?headers=1&_=123"})
+
+
+async def test_a_filter_that_the_stream_would_ignore_gets_a_warning():
+    misspelt = ("keys=ann", "key[]=ann", "prefix=a", "keyPrefix=a", "key_prefx=a", "key_prefix%0A=a", "headers=a:b", "Header=a:b")
+    on_watches = [f"/kv/app?watch=1&{query}" for query in ("key=ann", "key_prefix=a", "header=a:b")]
+    async with running() as client:
+        for url in (*(f"{RECORDS}?{query}" for query in misspelt), *on_watches):
+            reply = await client.call("POST", "/tickets", {"url": url}, ok=200)
+            assert "does not restrict" in reply.json()["warning"]
+            assert reply.headers[b"ayder-warning"].decode() == reply.json()["warning"]
+            assert reply.json()["warning"].isprintable()
+        for url in (f"{RECORDS}?headers=1&_=123", f"{RECORDS}?key=a&header=a:b", "/kv/app?watch=1&prefix=a"):
+            assert "warning" not in await client.post("/tickets", {"url": url})
 
 
 async def test_only_a_ticket_with_a_filter_raises_the_feature_level():
