@@ -52,6 +52,27 @@ IGNORE_OUTCOME: Final[OpWaiter] = _Ignored()
 """The waiter for operations whose failure needs no handling."""
 
 
+@attrs.define(eq=False, repr=False)
+class NotifyingWaiter:
+    """Calls ``on_resolved`` once, whatever the outcome, before it passes the outcome on. Implements ``OpWaiter``."""
+
+    _waiter: OpWaiter
+    _on_resolved: Callable[[], None] | None
+
+    def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
+        self._notify()
+        self._waiter.applied(outcomes, log_index)
+
+    def failed(self, error: AyderError) -> None:
+        self._notify()
+        self._waiter.failed(error)
+
+    def _notify(self) -> None:
+        if self._on_resolved is not None:
+            self._on_resolved()
+            self._on_resolved = None
+
+
 class SingleRecordWaiter(Protocol):
     """Receives the outcome of a single-record acknowledgement, a single-record lease, or both in that order."""
 

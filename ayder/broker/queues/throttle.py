@@ -1,7 +1,9 @@
 """Enforce a queue's rate limit and concurrency limit.
 
 The *concurrency* limit counts unexpired leases. They are in the replicated state, so the limit holds through a failover. An
-expired lease does not count, although the state keeps it until its record is leased again.
+expired lease does not count, although the state keeps it until its record is leased again. The state machine refuses to extend
+it. An extension that was proposed in time may still be applied after the expiry, though, so the leases are counted as of the
+oldest extension that is not applied yet.
 
 The *rate* limit is a token bucket in the leader's memory. Each delivery takes a token, and none is refunded. The bucket gains
 ``rate`` tokens per ``period_ms`` of log time, up to ``burst``. It starts with one token, so that an election allows at most one
@@ -97,6 +99,8 @@ class Throttle:
         self._queue = queue
         self._bucket: TokenBucket | None = None
         """Kept if the rate limit is removed, so that setting it again does not refill the bucket."""
+        self.extensions: list[int] = []
+        """The log time at which each unapplied extension of leases was proposed, oldest first."""
 
     def advance(self, now_ms: int) -> TokenBucket | None:
         """Bring the token bucket up to date and return it, or return ``None`` if the queue has no rate limit."""
@@ -131,7 +135,7 @@ class Throttle:
     def next_room_ms(self, now_ms: int, proposed: int) -> int | None:
         """Return the log time at which the limit that is reached may next allow a delivery, unless a lease ends before then.
 
-        Return ``None`` if that is unknown, because all the leases are still only proposed.
+        Return ``None`` if that is unknown, because it depends on operations that are not applied yet.
         """
         if not self._free_slots(1, now_ms, proposed):
             return min(self._lease_expiries(now_ms), default=None)
@@ -140,14 +144,14 @@ class Throttle:
 
     def _free_slots(self, wanted: int, now_ms: int, proposed: int) -> int:
         """Return how many more leases the concurrency limit allows, up to ``wanted``."""
-        limits = self._queue.limits
-        if limits is None or not limits.concurrency or not wanted:
+        if not self._queue.concurrency or not wanted:
             return wanted
-        room = limits.concurrency - proposed
+        room = self._queue.concurrency - proposed
         if room - sum(records.leased for records in self._queue.in_flight.values()) >= wanted:
             return wanted  # it does not matter which leases have expired
-        for rows in self._leased_row_groups(now_ms):
-            unexpired, _ = rows.count_hidden(now_ms)
+        as_of_ms = self.extensions[0] if self.extensions else now_ms
+        for rows in self._leased_row_groups(as_of_ms):
+            unexpired, _ = rows.count_hidden(as_of_ms)
             room -= unexpired
         return max(0, min(wanted, room))
 

@@ -15,6 +15,7 @@ Invariants:
   continue from there.
 * In a queue ordered by partition, no record is leased while an earlier record of that partition is waiting.
 * A cancelled record is never leased. Of a cancellation and a lease, the one that comes first in the log wins.
+* In a queue with a concurrency limit, an expired lease cannot be extended, because another may have taken its place.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ import msgspec
 from ayder.broker.state.attempt_counts import AttemptCounts
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
+from ayder.broker.state.in_flight import ENDED, GIVEN_BACK, NOT_FOUND, TOO_EARLY, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import (
@@ -127,8 +128,13 @@ class Queue:
     """Whether the leader must not deliver records. Leases that were granted earlier can still be settled."""
     limits: QueueLimits | None = None
     filter: QueueFilter | None = None
-    """The leader enforces the limits and the filter when it selects records. Applying an operation depends on neither."""
+    """The leader enforces the limits and the filter when it selects records."""
     attempts: AttemptCounts = attrs.field(factory=AttemptCounts)
+
+    @property
+    def concurrency(self) -> int:
+        """The maximum number of unexpired leases, or 0 if there is no limit."""
+        return 0 if self.limits is None else self.limits.concurrency
 
 
 @attrs.define(slots=True, eq=False)
@@ -510,12 +516,14 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
             if state is not None and not state.lease and state.until_ms == op.lease:
                 records.release(offset, op.ms)
         return ()
+    if op.kind == QueueOpKind.EXTEND and queue.concurrency:
+        return _settle_in_parts(queue, records, op, now_ms, _refusals_unless_unexpired(records, op, now_ms))
     must_be_oldest = in_order and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER)
     if records.held(op.first, op.count, op.lease) and not (must_be_oldest and records.floor < op.first):
         _settle_held(queue, records, op, op.first, op.count, now_ms)
         return ()
     if not in_order:
-        return _settle_in_parts(queue, records, op, now_ms)
+        return _settle_in_parts(queue, records, op, now_ms, records.refusals(op.first, op.count, op.lease))
     rejected = []
     for offset in range(op.first, op.first + op.count):  # settling a record can change the outcome for the next
         if reason := records.refusal(offset, op.lease):
@@ -527,10 +535,16 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
     return tuple(rejected)
 
 
-def _settle_in_parts(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
-    """Apply an operation to those parts of its range that its lease still holds, and return the rejected receipts."""
+def _refusals_unless_unexpired(records: InFlightRecords, op: QueueOp, now_ms: int) -> list[str]:
+    """Return the refusal of each record in the operation's range, counting an expired lease as given back."""
+    reasons = enumerate(records.refusals(op.first, op.count, op.lease), op.first)
+    return [GIVEN_BACK if not reason and records.is_free(offset, now_ms) else reason for offset, reason in reasons]
+
+
+def _settle_in_parts(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int, reasons: list[str]) -> tuple[Refused, ...]:
+    """Apply an operation to the records of its range whose entry in ``reasons`` is empty, and return the rejected receipts."""
     rejected, first = list[Refused](), op.first
-    for reason, alike in groupby(records.refusals(op.first, op.count, op.lease)):
+    for reason, alike in groupby(reasons):
         count = len(list(alike))
         if reason:
             rejected += zip(range(first, first + count), repeat(reason))

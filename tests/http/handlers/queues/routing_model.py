@@ -177,6 +177,10 @@ class Model:
         job = self.random.choice(held)
         verb = self.random.choice(["ack", "ack", "nack", "nack", "nack", "release", "extend"])
         fields = {"nack": {"delay_ms": self.random.choice([0, 300])}, "extend": {"lease_ms": LEASE_MS}}.get(verb, {})
+        if verb == "extend" and job.until <= self.now and "concurrency" in self.limits:
+            refusal = await self.client.post(f"{QUEUE}/extend", {"receipts": [job.receipt]}, ok=409)
+            assert [one["reason"] for one in refusal["refused"]] == ["given_back"]
+            return
         assert (await self.client.post(f"{QUEUE}/{verb}", {"receipts": [job.receipt], **fields}))["refused"] == []
         if verb == "ack":
             self.records.remove(job)

@@ -8,13 +8,16 @@ import trio
 from ayder.broker.queues import shared_partition
 from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.queues.leased_batch import ReceiveOptions
+from ayder.broker.queues.op_batcher import IGNORE_OUTCOME
 from ayder.broker.state import in_flight
 from ayder.model.commands import GrowTopic, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOp, QueueOpKind, read_receipts
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
 from tests.http.handlers.queues.test_fairness import keep_on_disk
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
+from tests.support.sqs import Sqs
 
 ORDERS = ["none", "key", "partition"]
 WAIT = "worker=w&wait_ms=20000"
@@ -109,6 +112,46 @@ async def test_an_expired_lease_frees_its_slot(order):
         await receive(client, "worker=w&lease_ms=1500")
         (job,) = await woken_by(client, trio.lowlevel.checkpoint)
         assert (job["value"], job["attempt"]) == ("0", 2)
+
+
+@pytest.mark.parametrize("order", ORDERS)
+async def test_an_expired_lease_can_be_acknowledged_but_not_extended(order, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    async with limited(order=order, concurrency=2) as client:
+        held = await receive(client, "worker=w&lease_ms=100")
+        await client.post(f"{QUEUE}/extend", receipts(held[1:]))
+        clocks.pass_ms(100)
+        result = await client.post(f"{QUEUE}/extend", receipts(held))
+        assert result["extended"] == 1
+        assert [(one["receipt"], one["reason"]) for one in result["refused"]] == [(held[0]["receipt"], "given_back")]
+        assert (await client.post(f"{QUEUE}/ack", receipts(held)))["acked"] == 2
+
+
+async def test_sqs_cannot_extend_an_expired_lease_either():
+    async with running() as client:
+        sqs = Sqs(client)
+        await sqs.create("t")
+        await sqs.send("t", "job")
+        await client.call("PUT", "/broker/queue/t/sqs/limits", {"concurrency": 1}, ok=200)
+        (message,) = await sqs.receive("t", VisibilityTimeout=1)
+        await trio.sleep(2)
+        error = await sqs.error("ChangeMessageVisibility", "t", ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=60)
+        assert error == "MessageNotInflight"
+        assert await sqs.bodies("t") == ["job"]
+
+
+async def test_a_lease_keeps_its_slot_until_the_outcome_of_its_extension_is_known(monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    async with limited(concurrency=1) as client:
+        (held,) = read_receipts(receipts(await receive(client, "lease_ms=100"))["receipts"])
+        queues, topic = client.node.queues, client.node.broker.topic("t")
+        queue = queues.find(topic, "g")
+        queues.settle(queue, topic, [QueueOp(QueueOpKind.EXTEND, *held, 60_000)], IGNORE_OUTCOME)
+        clocks.pass_ms(100)
+        assert queues.limited(queue) == "concurrency"
+        # The extension gets a log time after the expiry, so it is refused, and that must wake the worker.
+        with trio.fail_after(1):
+            assert values(await receive(client, WAIT)) == ["0"]
 
 
 async def test_jobs_that_wait_for_a_retry_do_not_fill_the_limit():
