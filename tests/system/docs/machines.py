@@ -1,8 +1,8 @@
 """Fake machines for the operations pages, with stubs for ``ssh``, ``systemctl`` and other programs, and real nodes.
 
-The machines node-1 to node-4 (10.0.0.1 to 10.0.0.4) each have a directory tree and an ``ayder`` service, which runs its
+The machines node-1 to node-5 (10.0.0.1 to 10.0.0.5) each have a directory tree and an ``ayder`` service, which runs its
 unit's ``ExecStart`` and is restarted on failure. ``Machines.run`` executes a page's code block as a shell script, after
-substituting local addresses, ports and directories.
+substituting local addresses, ports and directories. Nothing is sent to the addresses that a page shows.
 """
 
 from __future__ import annotations
@@ -27,33 +27,42 @@ from ayder.config.loading import token_hash
 from tests.support.contained_failures import check_log, watch_log
 from tests.support.forked import Forked
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 from tests.system.deploy_files import DEPLOY, LIMIT_S, ROOT
 
-__all__ = ["NAMES", "TOKEN", "Machines"]
+__all__ = ["NAMES", "TOKEN", "TOKENS", "Machines"]
 
-NAMES = ("node-1", "node-2", "node-3", "node-4")
+NAMES = ("node-1", "node-2", "node-3", "node-4", "node-5")
 TOKEN = "an-operator-of-the-manual"
-_TOKENS = f'[[auth.tokens]]\nname = "operator"\nsha256 = "{token_hash(TOKEN)}"\n'
+TOKENS = f'[[auth.tokens]]\nname = "operator"\nsha256 = "{token_hash(TOKEN)}"\n'
 _LOOKS_EVERY_MS = 50
 """Interval, in milliseconds, between checks for failed services."""
 
 _PATHS = {
-    "/opt/ayder/bin/": "", "/etc/": "$MACHINE_ROOT/etc/", "/var/lib/": "$MACHINE_ROOT/var/lib/", "sleep 1": "sleep 0.1",
-}  # fmt: skip
+    "/opt/ayder/bin/": "",
+    "/etc/": "$MACHINE_ROOT/etc/",
+    "/var/lib/": "$MACHINE_ROOT/var/lib/",
+    "/usr/local/bin/": "$MACHINE_ROOT/usr/local/bin/",
+    "sleep 1": "sleep 0.1",
+}
 """Path prefixes in a code block, and their replacements in a machine's shell."""
 
 _PROGRAMS = {
-    "journalctl": 'cat "$MACHINE_ROOT/log"',
+    "journalctl": 'case "$*" in *"-n 1"*) tail -n 1 "$MACHINE_ROOT/log" ;; *) cat "$MACHINE_ROOT/log" ;; esac',
     "ayder": 'PYTHONPATH="{source}" exec "{python}" -m ayder "$@"',
     "ssh": """
+caller=$MACHINE_ROOT
 export MACHINE=$1 MACHINE_ROOT={machines}/$1; shift
-cd "$MACHINE_ROOT/home" && exec sh -euc "$*"
+command=$(printf %s "$*" | sed "s#$caller/#$MACHINE_ROOT/#g")  # paths that the caller's shell has expanded
+cd "$MACHINE_ROOT/home" && exec sh -euc "$command"
 """,
     "scp": """
 for last; do :; done
 path=${last#*:}
 case $path in "$MACHINE_ROOT"/*) path=${path#"$MACHINE_ROOT"/} ;; *) path=home/$path ;; esac
-while [ $# -gt 1 ]; do cp "$1" "{machines}/${last%%:*}/$path"; shift; done
+target={machines}/${last%%:*}
+while [ $# -gt 1 ]; do cp "$1" "$target/$path"; shift; done
+find "$target/etc" -name '*.toml' -exec sed -i "s#$MACHINE_ROOT/#$target/#g" {} +  # paths in the copied settings
 """,
 }
 _ASKS_THIS_PROCESS = """
@@ -84,6 +93,10 @@ class Service:
     port: int
     process: Forked | _Installed | None = None
     wanted: bool = False
+    has_own_address: bool = False
+    """Whether the settings must give the client address. Otherwise the environment does."""
+    _log_start: int = 0
+    """The size of the log when the present process started."""
 
     def start(self) -> None:
         """Run the unit's ``ExecStart``, as systemd would."""
@@ -97,12 +110,30 @@ class Service:
         words = [word if word.startswith((f"{self.root}", "-")) else f"{self.root}{word}" for word in words]
         for file in (self.root / "etc/ayder").glob("*.toml"):  # a path inside a quoted string on the page
             file.write_text(file.read_text().replace("$MACHINE_ROOT", str(self.root)))
-        environment = {"PATH": os.environ["PATH"], "AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
+        environment = {"PATH": os.environ["PATH"]}
+        if not self.has_own_address:
+            environment |= {"AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
         with (self.root / "log").open("ab") as log:
+            self._log_start = log.tell()
             watch_log(self.root / "log")
             installed = self.root / "opt/ayder/bin/python"
             launch, python = (_Installed, installed) if installed.exists() else (Forked, sys.executable)
             self.process = launch([str(python), "-m", "ayder", "serve", *words], stdout=log, stderr=log, env=environment)
+
+    def wait_until_listening(self) -> bool:
+        """``Type=notify``: wait until the node listens, and return ``False`` if it exits instead."""
+        process = self.process
+        assert process is not None
+
+        def has_started_or_exited() -> bool:
+            return process.poll() is not None or b" listens on " in (self.root / "log").read_bytes()[self._log_start :]
+
+        wait_for(has_started_or_exited, "the node neither listens nor exits", LIMIT_S)
+        return process.poll() is None
+
+    def reload(self) -> None:
+        assert self.process is not None
+        os.kill(self.process.pid, signal.SIGHUP)
 
     def stop(self) -> None:
         self.wanted = False
@@ -129,7 +160,7 @@ class Machines:
             name: Service(self.machines / name, f"127.0.0.{number}", clients) for number, name in enumerate(NAMES, 1)
         }
         for name in (*NAMES, "operator"):
-            for path in ("home", "etc/ayder", "etc/systemd/system", "var/lib"):
+            for path in ("home", "etc/ayder", "etc/systemd/system", "usr/local/bin", "var/lib"):
                 (self.machines / name / path).mkdir(parents=True)
         self.instead = {"10.0.0.": "127.0.0.", "1109": str(clients), "1108": str(peers)}
         """Addresses and ports on a page, and their local replacements."""
@@ -176,15 +207,19 @@ class Machines:
     # -- nodes ----------------------------------------------------------------------------------------------------------------
     def configure(self, name: str, text: str = "") -> None:
         """Write ``/etc/ayder/ayder.toml``, as a page would show it, and a token."""
-        (self.machines / name / "etc/ayder/ayder.toml").write_text(self.real(text) + _TOKENS)
+        (self.machines / name / "etc/ayder/ayder.toml").write_text(self.real(text) + TOKENS)
 
-    def start(self, *names: str, more: str = "") -> None:
-        """Start a standalone node or a cluster on these machines, and wait until all nodes are ready."""
+    def start(self, *names: str, more: str = "", election_timeout_ms: int | None = None) -> None:
+        """Start a standalone node or a cluster on these machines, and wait until all nodes are ready.
+
+        ``more`` is appended to the settings. In a cluster, it continues the section ``[cluster]``.
+        """
         hosts = {name: f"10.0.0.{NAMES.index(name) + 1}" for name in names}
         members = "".join(f'  {{ id = "{name}", host = "{host}", raft_port = 1108 }},\n' for name, host in hosts.items())
         cluster = f'[cluster]\nname = "orders"\nnodes = [\n{members}]\n\n' if len(names) > 1 else ""
+        timeout = f"election_timeout_ms = {election_timeout_ms}\n" if election_timeout_ms else ""
         for name in names:
-            self.configure(name, f'[raft]\nnode_id = "{name}"\n\n{cluster}{more}')
+            self.configure(name, f'[raft]\nnode_id = "{name}"\n{timeout}\n{cluster}{more}')
             self.services[name].start()
         for host in hosts.values():
             self.run(f"until curl -sf -o ready http://{host}:1109/ready; do sleep 1; done")
@@ -212,7 +247,10 @@ class Machines:
             service.stop()
         if verbs & {"start", "restart"} or (verbs == {"enable"} and "--now" in words):
             service.start()
-        return 0 if verbs <= {"start", "stop", "restart", "enable", "disable", "daemon-reload"} else 1
+            return 0 if service.wait_until_listening() else 1
+        if verbs == {"reload"}:
+            service.reload()
+        return 0 if verbs <= {"stop", "reload", "enable", "disable", "daemon-reload"} else 1
 
     # -- pages ----------------------------------------------------------------------------------------------------------------
     def real(self, text: str) -> str:
@@ -221,14 +259,20 @@ class Machines:
             text = text.replace(shown, real)
         return text
 
-    def run(self, code: str) -> subprocess.CompletedProcess[str]:
-        """Run a code block, and remove local directory prefixes from its output."""
+    def run(self, code: str, *, as_terminal: bool = False) -> subprocess.CompletedProcess[str]:
+        """Run a code block, and remove local directory prefixes from its output.
+
+        With ``as_terminal``, ``stdout`` also has the standard error, in the order in which a reader would see it.
+        """
         code = self.real(code)
         for shown, real in _PATHS.items():
             code = code.replace(shown, real)
         root = self.machines / self.here
         path = f"{self._bin}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": str(root / "home"), "MACHINE": self.here, "MACHINE_ROOT": str(root)}
+        if as_terminal:
+            environment["PYTHONUNBUFFERED"] = "1"
+            code = f"exec 2>&1\n{code}"
         command = [shutil.which("sh") or "sh", "-eu", "-c", code]
         with subprocess.Popen(
             command, cwd=root / "home", env=environment | self.variables, text=True, process_group=0,

@@ -103,7 +103,7 @@ def test_the_examples_convert_a_standalone_node_to_a_cluster_and_back(tmp_path: 
     place = Place(tmp_path, first.port)
     try:
         blocks = list(examples(text_of(PAGE)))
-        assert [bool(block.shown) for block in blocks] == [False, True, True, True]
+        assert [bool(block.shown) for block in blocks] == [False, True, True, True, True]
         for block in blocks:
             if "remove" in block.code:
                 starts_again_and_is_a_member(first)

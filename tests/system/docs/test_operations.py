@@ -1,4 +1,7 @@
-"""The examples in docs/operations/ run in order on fake machines with real nodes, and produce the output shown."""
+"""The examples in docs/operations/ run in order on fake machines with real nodes, and produce the output shown.
+
+The output includes standard error. A line that begins with ``export`` also applies to the later examples of its page.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,26 @@ from pathlib import Path
 
 import pytest
 
+from ayder.config.loading import token_hash
 from tests.support.examples import documents, fits, text_fits
 from tests.support.nginx import NAME, NGINX, make_certificate, running_nginx
 from tests.support.ports import free_ports
 from tests.support.server import SMALL
+from tests.system.chaos.http_client import Blocking
 from tests.system.deploy_files import DEPLOY
 from tests.system.docs.kubectl import Kubectl
-from tests.system.docs.machines import Machines
+from tests.system.docs.machines import TOKEN, TOKENS, Machines
 from tests.system.docs.pages import DOCS, examples
+from tests.system.docs.queue_problems import create_queue_problems
 
 pytestmark = pytest.mark.slow
 
 
 def in_line(text: str) -> str:
-    """Normalise column widths and replication lag, which vary between runs."""
+    """Normalise what varies between runs: the findings about the machine, rates, replication lag and column widths."""
+    text = re.sub(r"(?m)^(ok|warning) +(clock|limits) .*\n", "", text)
+    text = re.sub(r"(?m)^warning( +space .* are free)\. Fix: .*", r"ok\1", text)
+    text = re.sub(r" · .*", "", text)  # the size and rate that a slow command adds to its summary
     return re.sub(r"(?<= ready )\d+", "0", re.sub(" +", " ", text))
 
 
@@ -43,6 +52,68 @@ def nothing(machines: Machines) -> None:
 def three(machines: Machines) -> None:
     """Start a cluster; the commands run on a separate machine."""
     machines.start("node-1", "node-2", "node-3")
+
+
+def require_openssl() -> None:
+    if not shutil.which("openssl"):
+        pytest.skip("openssl is not installed")
+
+
+def prepare(machines: Machines, code: str) -> None:
+    done = machines.run(code)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def stub_chown(machines: Machines) -> None:
+    """Only check the arguments, because the user ``ayder`` does not exist here."""
+    machines.program("chown", 'test "$1 $2" = "-R ayder" && test -d "$3"')
+
+
+def three_empty_machines(machines: Machines) -> None:
+    """Provide three machines without settings, and a stand-in for the single executable."""
+    require_openssl()
+    machines.variables.clear()
+    for service in machines.services.values():
+        service.has_own_address = True
+    machines.program("useradd", 'test "$*" = "--system ayder"')
+    stub_chown(machines)
+    prepare(machines, 'mkdir dist; cp "$(command -v ayder)" dist/')
+
+
+def three_with_certificates(machines: Machines) -> None:
+    """Start a cluster whose peers use TLS, as they must outside loopback."""
+    require_openssl()
+    prepare(machines, f"cp {DEPLOY}/make-secrets.sh .; sh make-secrets.sh secrets node-1 node-2 node-3")
+    prepare(machines, "for n in 1 2 3; do scp secrets/node-$n/*.pem node-$n:/etc/ayder/; done")
+    files = "".join(f'tls_{name} = "$MACHINE_ROOT/etc/ayder/{name}.pem"\n' for name in ("ca", "certificate", "key"))
+    stub_chown(machines)
+    (machines.machines / "operator/home/tokens.toml").write_text(TOKENS)
+    machines.start("node-1", "node-2", "node-3", more=f"forward = true\n{files}\n")
+
+
+def without_tokens(machines: Machines) -> None:
+    """Start a node with no settings, which accepts ``dev``. The shell has no token."""
+    machines.here = "node-1"
+    del machines.variables["AYDER_TOKEN"]
+    (machines.machines / "node-1/etc/ayder/ayder.toml").touch()
+    machines.services["node-1"].start()
+    prepare(machines, "until curl -sf -o ready http://127.0.0.1:1109/ready; do sleep 1; done")
+
+
+def with_a_mistyped_setting(machines: Machines) -> None:
+    """Start a cluster that has a token which may only produce, and mistype a setting that node-3 has not read yet."""
+    shop = f'[[auth.tokens]]\nname = "shop"\nsha256 = "{token_hash("the-shop")}"\nscopes = ["produce:orders"]\n\n'
+    machines.here = "node-1"
+    machines.start("node-1", "node-2", "node-3", more=shop, election_timeout_ms=3000)  # node-1 stays the leader under load
+    prepare(machines, "echo the-shop > shop-token; echo an-old-token > old-token; ayder produce orders -p 0 tea")
+    prepare(machines, """ayder api POST /ha/transfer -d '{"node_id":"node-1"}'""")
+    with (machines.machines / "node-3/etc/ayder/ayder.toml").open("a") as settings:
+        settings.write("\n[topics]\ndefault_partition = 4\n")
+
+
+def with_queue_problems(machines: Machines) -> None:
+    machines.start("node-1")
+    create_queue_problems(Blocking(machines.services["node-1"].port, TOKEN))
 
 
 def with_prometheus(machines: Machines) -> None:
@@ -83,8 +154,7 @@ def behind_nginx(machines: Machines) -> None:
 
 def in_kubernetes(machines: Machines) -> None:
     """Provide a checkout's ``deploy`` directory and a fake ``kubectl``."""
-    if not shutil.which("openssl"):
-        pytest.skip("openssl is not installed")
+    require_openssl()
     machines.variables.clear()
     home, clients = machines.machines / "operator/home", machines.services["node-1"].port
     (home / "deploy").symlink_to(DEPLOY)
@@ -99,11 +169,15 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "full-disk": full,
     "kubernetes": in_kubernetes,
     "lost-disk": three,
-    "membership": three,
+    "membership": three_with_certificates,
     "reverse-proxy": behind_nginx,
     "restore": three,
     "deployment": nothing,
     "monitoring": with_prometheus,
+    "queue-problems": with_queue_problems,
+    "security": without_tokens,
+    "three-machines": three_empty_machines,
+    "troubleshooting": with_a_mistyped_setting,
 }
 """The pages tested here, with their setup functions."""
 
@@ -118,13 +192,16 @@ def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: p
             (machines.machines / "node-1/var/lib").rmdir()
             (machines.machines / "node-1/var/lib").symlink_to(disk)
         PLACES[page](machines)
+        exports = ""
         for block in blocks:
-            done, where = machines.run(block.code), f"{page}.md line {block.line}"
+            where = f"{page}.md line {block.line}"
+            done = machines.run(exports + block.code, as_terminal=True)
+            exports += "".join(re.findall(r"(?m)^export .*\n", block.code))
             if "the clock was set" in done.stdout:
                 pytest.skip("somebody set the clock of this machine, and the nodes warn of it")
-            assert done.returncode == 0, f"{where}\n{done.stdout}{done.stderr}"
+            assert done.returncode == 0, f"{where}\n{done.stdout}"
             shown = machines.real(block.shown)
             if block.shown_as == "json":
                 assert fits(documents(shown), documents(done.stdout)), f"{where} printed\n{done.stdout}"
             elif block.shown_as:
-                assert text_fits(in_line(shown), in_line(done.stdout)), f"{where} printed\n{done.stdout}{done.stderr}"
+                assert text_fits(in_line(shown), in_line(done.stdout)), f"{where} printed\n{done.stdout}"

@@ -1,4 +1,4 @@
-"""The examples in operations/credential-rotation.md and troubleshooting.md run in order on a node with TLS.
+"""The examples in operations/credential-rotation.md run in order on a node with TLS.
 
 Each ``sleep 1`` is replaced by SIGHUP, which reloads the credentials immediately.
 """
@@ -18,7 +18,7 @@ import trustme
 
 from ayder.config.loading import token_hash
 from tests.support.contained_failures import watch_log
-from tests.support.examples import documents, fits, text_fits
+from tests.support.examples import text_fits
 from tests.support.ports import free_ports
 from tests.system.docs.pages import ROOT, examples, text_of
 
@@ -44,10 +44,10 @@ def issue(folder: Path, authority: trustme.CA, days: int) -> None:
 
 
 @pytest.fixture
-def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
-    """Start a node and yield a shell environment for it. For the rotation page, its certificate is about to expire."""
+def machine(tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Start a node whose certificate is about to expire, and yield a shell environment for it."""
     etc, home, authority, (port,) = tmp_path / "etc/ayder", tmp_path / "home", trustme.CA(), free_ports(1)
-    issue(etc, authority, days=5 if page == "credential-rotation" else 90)
+    issue(etc, authority, days=5)
     issue(home / "renewed", authority, days=90)
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     (etc / "ayder.toml").write_text(SETTINGS.format(port=port, etc=etc, sha256=token_hash(TOKEN)))
@@ -83,24 +83,19 @@ def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
             node.kill()
 
 
-@pytest.mark.parametrize("page", ["credential-rotation", "troubleshooting"])
-def test_examples_produce_the_output_shown(page: str, machine: dict[str, str]) -> None:
+def test_examples_produce_the_output_shown(machine: dict[str, str]) -> None:
     kept: dict[str, str] = {}
-    for block in examples(text_of(f"operations/{page}.md")):
+    for block in examples(text_of("operations/credential-rotation.md")):
         code = block.code.replace("sleep 1", "kill -HUP $NODE; sleep 0.1")
         code = code.replace("/etc/", "$MACHINE/etc/").replace("/var/lib/", "$MACHINE/var/lib/")
         done = subprocess.run(
             ["sh", "-eu", "-c", code],
             cwd=machine["HOME"], env=machine | kept, capture_output=True, text=True, timeout=300, check=False,
         )  # fmt: skip
-        where = f"{page}.md line {block.line}"
+        where = f"line {block.line}"
         assert done.returncode == 0, f"{where}: {done.stdout}{done.stderr}"
-        if block.shown_as == "json":
-            assert fits(documents(block.shown), documents(done.stdout)), f"{where} printed\n{done.stdout}"
-        elif block.shown_as:
-            # ``ayder doctor`` rightly warns if the machine that runs this test has little free space.
-            printed = re.sub(r"(?m)^warning(  space .* are free)\. Fix: .*", r"ok     \1", done.stdout)
-            assert text_fits(block.shown, printed), f"{where} printed\n{done.stdout}{done.stderr}"
+        if block.shown_as:
+            assert text_fits(block.shown, done.stdout), f"{where} printed\n{done.stdout}{done.stderr}"
         for name, value in re.findall(r'^export (\w+)="\$\((.+)\)"$', block.code, re.MULTILINE):  # keep exports for later blocks
             found = subprocess.run(["sh", "-c", value], env=machine, capture_output=True, text=True, check=True)
             kept[name] = found.stdout.strip()

@@ -115,4 +115,4 @@ def test_examples_produce_the_output_shown(machines: Machines) -> None:
     for block in blocks:
         printed = machines.run(prelude.code + block.code)
         same_width = [re.sub(r" +", " ", text) for text in (block.shown, printed)]
-        assert not block.shown_as or text_fits(*same_width), f"{block.code}\n{printed}"
+        assert text_fits(*same_width), f"{block.code}\n{printed}"
