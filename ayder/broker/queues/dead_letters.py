@@ -117,7 +117,7 @@ class LeasedRecord:
         """Return whether this record of ``dead`` is a dead letter of ``topic``, and not of a deleted topic with its name."""
         if self.origin.get(TOPIC) != topic.name:
             return False
-        return dead.created_index > topic.created_index or self.number(TOPIC_CREATED) == topic.created_index
+        return dead.created_index >= topic.created_index or self.number(TOPIC_CREATED) == topic.created_index
 
     def number(self, name: str) -> int:
         """Return the origin header ``name`` as an integer, or 0 if it is missing or malformed."""

@@ -14,8 +14,9 @@ from ayder.broker.queues.op_batcher import OpBatcher
 from ayder.broker.state.queues import QueueTable
 from ayder.http.upstream.third_party import ThirdPartyClient
 from ayder.model.queue_ops import QueueOpKind
-from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, send
+from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send
 from tests.http.webhooks.hooks import SECRET, configured, entry, secret_file
+from tests.support.in_process import running
 from tests.support.soak import in_soak
 from tests.support.sqs import Sqs
 from tests.support.three_nodes import change_leader, three_nodes
@@ -112,7 +113,7 @@ CONSUMERS = [
 @pytest.mark.parametrize(("consumer", "order"), CONSUMERS)
 @pytest.mark.parametrize(
     ("limits", "expected_s"),
-    [({"concurrency": 3}, JOBS / 3 * JOB_S), ({"rate": 2}, (JOBS - 1) / 2 + JOB_S)],
+    [({"concurrency": 3}, JOBS / 3 * JOB_S), ({"rate": 3, "period_ms": 2000}, (JOBS - 1) / 1.5 + JOB_S)],
     ids=["concurrency", "rate"],
 )
 async def test_a_limit_holds_and_is_used_in_full_without_polling(
@@ -150,12 +151,29 @@ async def test_a_limit_holds_and_is_used_in_full_without_polling(
 
     assert sorted(map(int, done)) == list(range(JOBS))
     if "rate" in limits:
-        history.check_rate(rate=2, burst=1)
+        history.check_rate(rate=1.5, burst=1)
     else:
         assert history.peak == 3
     assert elapsed_s < expected_s + 2 * JOB_S
     # Workers that own partitions all wake for each event. Polling would take thousands of selections.
     assert history.selections < JOBS * (4 * WORKERS if order == "partition" else 6)
+
+
+@pytest.mark.parametrize("order", ["none", "partition"])
+@pytest.mark.parametrize("limits", [{"concurrency": 1}, {"rate": 1, "period_ms": 60_000}], ids=str)
+async def test_waiting_workers_do_not_poll_although_retries_are_due(limits, order, history):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": WORKERS})
+        await put(client, order=order)
+        await produce(client)
+        await client.post(f"{QUEUE}/nack", receipts(await receive(client, "worker=w0&limit=100"), delay_ms=0))
+        await client.call("PUT", f"{QUEUE}/limits", limits, ok=200)
+        assert len(await receive(client, "worker=w0")) == 1
+        history.selections = 0
+        async with trio.open_nursery() as nursery:
+            for number in range(WORKERS):
+                nursery.start_soon(receive, client, f"worker=w{number}&wait_ms=5000")
+        assert WORKERS <= history.selections <= 10 * WORKERS
 
 
 @pytest.mark.slow
