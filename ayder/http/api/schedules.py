@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, TypedDict
 
-from ayder.http.api.common import Count, Offset, Ok, Partition
+from ayder.http.api.fields import Count, Offset, Ok, Partition
 
 
 class ScheduledRecord(TypedDict, total=False):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
-from ayder.http.api.common import (
+from ayder.http.api.fields import (
     Changed,
     Count,
     Created,

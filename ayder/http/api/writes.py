@@ -1,10 +1,10 @@
-"""The responses to batches and transactions. The response to a single record is ``common.Receipt``."""
+"""The responses to batches and transactions. The response to a single record is ``fields.Receipt``."""
 
 from __future__ import annotations
 
 from typing import Annotated, NotRequired, TypedDict
 
-from ayder.http.api.common import (
+from ayder.http.api.fields import (
     Cas,
     Count,
     ExpiresAt,
