@@ -24,7 +24,7 @@ class Kind(enum.IntEnum):
 
 
 @attrs.define
-class Turns:
+class TurnTracker:
     _debt: int = 0
     _is_repaying: bool = False
 

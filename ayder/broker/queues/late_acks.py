@@ -63,7 +63,7 @@ def _is_unreceived(queues: QueueTable, dead: Topic, letter: LeasedRecord) -> boo
 
 @attrs.frozen
 class _Unreceived:
-    """The transaction condition that nobody has received any of these dead letters."""
+    """The transaction condition that no worker has received any of these dead letters."""
 
     dead: Topic
     letters: Sequence[LeasedRecord]
@@ -166,7 +166,7 @@ class LateAck:
             cursor = result.cursor
 
     async def _discard_unreceived(self, dead: Topic, progress: Queue, letters: Sequence[LeasedRecord]) -> None:
-        """Discard those of the dead letters, which ``progress`` has leased, that nobody has received."""
+        """Discard those of the dead letters, which ``progress`` has leased, that no worker has received."""
         state = self._broker.state
 
         def is_discardable(letter: LeasedRecord) -> bool:

@@ -74,7 +74,7 @@ class Selection:
     being_read: CacheMiss | None = None
     """A page that was not in memory, and is being prefetched."""
 
-    def room(self) -> int:
+    def remaining(self) -> int:
         """Return how many more records the current turn may add."""
         return min(self.batch.limit, self.turn_end) - self.batch.count
 
@@ -180,7 +180,7 @@ class Picker:
         now_ms = selection.now_ms
         while shared.may_have_available(now_ms, kind) and selection.wants_more():
             examined = shared.examined
-            available = shared.available_range(now_ms, selection.room(), kind)
+            available = shared.available_range(now_ms, selection.remaining(), kind)
             selection.skipped += shared.examined - examined
             if available is None:
                 continue
@@ -207,7 +207,7 @@ class Picker:
             end = self._views.key_order.read_limit(number, end)
 
         while shared.first_unread() < end and selection.wants_more():
-            limit = self._capacity.allowance(records, selection.room())
+            limit = self._capacity.allowance(records, selection.remaining())
             if not limit:
                 break
             # The page grows with the number of skipped records, so that a small limit does not make the scan slow.
@@ -256,7 +256,7 @@ class Picker:
 
         ops_before = len(batch.ops)
         count_before = batch.count
-        wanted = 1 if options.one_per_partition else selection.room()
+        wanted = 1 if options.one_per_partition else selection.remaining()
         try:
             if (available := exclusive.available_range(now_ms, wanted)) is not None:
                 self._redeliver(selection, number, *available)

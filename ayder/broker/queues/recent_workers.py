@@ -24,7 +24,7 @@ _Grant = tuple[str, int, int, int, int]
 
 
 class Holder(NamedTuple):
-    """Who holds a lease, and for how long. The field names are also JSON fields."""
+    """A lease's holder and duration. The field names are also JSON fields."""
 
     worker: str | None
     running_ms: int

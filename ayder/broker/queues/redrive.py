@@ -70,7 +70,7 @@ class RedriveCursor(NamedTuple):
 
 @attrs.frozen(slots=True)
 class RedriveOptions:
-    """What a redrive does with the dead letters that it selects."""
+    """The options for handling the dead letters that a redrive selects."""
 
     discard: bool = False
     """Mark them as handled without copying them."""

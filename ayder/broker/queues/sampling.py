@@ -50,7 +50,7 @@ class QueueSampler:
         self._next = 0
         """The position of the rotation among the queues that are not reported individually."""
         self._counters = dict.fromkeys(("dead", "removed", "acked_attempts", "failed_attempts"), 0)
-        """Those queues' counters, by ``QueueStats`` field. Unlike sums, they do not fall when a queue is deleted."""
+        """The counters of those queues, by ``QueueStats`` field. Unlike sums, they do not fall when a queue is deleted."""
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
         """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""

@@ -16,7 +16,7 @@ from typing import Final
 
 import attrs
 
-from ayder.broker.queues.fairness import Kind, Turns
+from ayder.broker.queues.fairness import Kind, TurnTracker
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch
 from ayder.broker.queues.limits import Capacity
 from ayder.broker.queues.page_source import CacheMiss, PageSource
@@ -63,10 +63,10 @@ class Selector:
     def __attrs_post_init__(self) -> None:
         self.next_partition = 0
         """The partition in which the search for new records begins."""
-        self.turns = Turns()
+        self.turns = TurnTracker()
         self._next_redelivery = 0
-        self._turns_by_owner: dict[str, Turns] = {}
-        self._turns_by_priority = [Turns() for _ in range(self._topic.priorities)]
+        self._turns_by_owner: dict[str, TurnTracker] = {}
+        self._turns_by_priority = [TurnTracker() for _ in range(self._topic.priorities)]
 
     def select(self, selection: Selection) -> Search | None:
         """Fill the selection's batch. Return the search for new records if the partitions rotate, for ``rotate``."""
@@ -105,7 +105,7 @@ class Selector:
         return has_unread and self._capacity.allowance(shared.records, 1) > 0
 
     # -- turns between the two kinds ------------------------------------------------------------------------------
-    def _fill(self, selection: Selection, turns: Turns, new: Search, due: Sequence[int], numbers: Sequence[int]) -> None:
+    def _fill(self, selection: Selection, turns: TurnTracker, new: Search, due: Sequence[int], numbers: Sequence[int]) -> None:
         """Add records of the partitions ``numbers``, letting the two kinds take turns until one of them runs out.
 
         ``due`` lists those that may have a redelivery.
@@ -134,7 +134,7 @@ class Selector:
             else:
                 turns.reset()
 
-            if selection.room() > 0:
+            if selection.remaining() > 0:
                 if search.must_wait or not selection.wants_more():
                     break  # the turn continues in the next batch
                 searches.remove(search)
@@ -169,12 +169,12 @@ class Selector:
                 break
         return selection.batch.count - before
 
-    def _turns_of(self, owner: str) -> Turns:
+    def _turns_of(self, owner: str) -> TurnTracker:
         """Return the turns of a worker that owns partitions. If all shared them, it could miss every turn of a kind."""
         if owner not in self._turns_by_owner:
             owners = {records.owner for records in self._queue.in_flight.values()}
             self._turns_by_owner = {name: turns for name, turns in self._turns_by_owner.items() if name in owners}
-            self._turns_by_owner[owner] = Turns()
+            self._turns_by_owner[owner] = TurnTracker()
         return self._turns_by_owner[owner]
 
     def _with_redeliveries(self, selection: Selection) -> list[int]:

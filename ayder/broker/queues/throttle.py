@@ -132,7 +132,7 @@ class Throttle:
         bucket = self.advance(now_ms)
         return RATE if bucket is not None and not bucket.tokens else ""
 
-    def next_room_ms(self, now_ms: int, proposed: int) -> int | None:
+    def next_allowed_ms(self, now_ms: int, proposed: int) -> int | None:
         """Return the log time at which the limit that is reached may next allow a delivery, unless a lease ends before then.
 
         Return ``None`` if that is unknown, because it depends on operations that are not applied yet.
@@ -146,14 +146,14 @@ class Throttle:
         """Return how many more leases the concurrency limit allows, up to ``wanted``."""
         if not self._queue.concurrency or not wanted:
             return wanted
-        room = self._queue.concurrency - proposed
-        if room - sum(records.leased for records in self._queue.in_flight.values()) >= wanted:
+        free = self._queue.concurrency - proposed
+        if free - sum(records.leased for records in self._queue.in_flight.values()) >= wanted:
             return wanted  # it does not matter which leases have expired
         as_of_ms = self.extensions[0] if self.extensions else now_ms
         for rows in self._leased_row_groups(as_of_ms):
             unexpired, _ = rows.count_hidden(as_of_ms)
-            room -= unexpired
-        return max(0, min(wanted, room))
+            free -= unexpired
+        return max(0, min(wanted, free))
 
     def _leased_row_groups(self, now_ms: int) -> Iterator[RowGroup]:
         """Yield the row groups that have an unexpired lease."""

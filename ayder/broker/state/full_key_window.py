@@ -46,7 +46,7 @@ class IdempotencyWindow:
         self._oldest: dict[bytes, Seen] = {}
         """The oldest generation (dictionary of keys), from which keys are being evicted."""
         self._oldest_keys: list[bytes] = []
-        """The keys of ``_oldest``, oldest last. Finding a dict's first key slows down as keys are deleted from its front."""
+        """The keys of ``_oldest``, oldest last. Finding a dict's first key slows down as keys are deleted from its start."""
         self._settled: tuple[dict[bytes, Seen], ...] = ()
         """The generations of keys between the oldest and the newest. They never change, so checkpoints can share them."""
         self._newest: dict[bytes, Seen] = {}

@@ -46,7 +46,7 @@ _RECORD_BYTES: Final = _RECORD.size
 _TIME: Final = struct.Struct("<48xQ4x")
 _FINGERPRINT: Final = struct.Struct("<I56x")
 _RECORD_KEY: Final = struct.Struct(f"<I{RECORD_KEY_BYTES - 4}s")
-"""What ``add_hashed`` receives for a key: the fingerprint, then the rest of the hash and the digest."""
+"""The layout of a key passed to ``add_hashed``: the fingerprint, then the rest of the hash and the digest."""
 _RECORD_OF_KEY: Final = struct.Struct("<I28sQQQI")
 """The same layout as ``_RECORD``, but with the hash and the digest divided as in ``_RECORD_KEY``."""
 _RUN_COUNT: Final = struct.Struct("<H")

@@ -45,7 +45,7 @@ class Timestamps:
         self.uncounted_ms = image.uncounted_ms
         """Suspected downtime that has not been added to log time yet, or ``None`` if there is none.
 
-        Log time stands still while all nodes are off, so until the gap is confirmed, it is only part of the correction. The value
+        Log time is paused while all nodes are off, so until the gap is confirmed, it is only part of the correction. The value
         is zero or negative if the wall clock was also set back.
         """
         self.correction_ms = self.stretches[-1].correction_ms if self.stretches else 0
