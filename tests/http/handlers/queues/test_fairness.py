@@ -3,8 +3,8 @@
 import pytest
 
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.page_source import CacheMiss, PageSource
 from ayder.model.errors import AyderError, ErrorCode
+from tests.http.handlers.queues.cold_partitions import keep_on_disk
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
@@ -100,25 +100,6 @@ async def test_a_job_that_is_released_forever_starves_no_retry(clocks):
             await client.post(f"{QUEUE}/release", receipts(held))
             offsets.add(held[0]["offset"])
         assert offsets == set(range(24))
-
-
-def keep_on_disk(client, monkeypatch, number):
-    """Make every delivery from a partition need a disk read."""
-    cold, page = client.node.broker.topic("t").partitions[number], PageSource.page
-
-    def page_if_loaded(source, partition, *bounds):
-        if partition is cold and source.loaded is None:
-            raise CacheMiss(partition, *bounds)
-        return page(source, partition, *bounds)
-
-    async def load_page(coordinator, dispatcher):
-        with monkeypatch.context() as patch:
-            patch.setattr(type(client.node.fetcher), "from_memory", lambda *_: None)
-            await load(coordinator, dispatcher)
-
-    load = QueueCoordinator._load_page
-    monkeypatch.setattr(PageSource, "page", page_if_loaded)
-    monkeypatch.setattr(QueueCoordinator, "_load_page", load_page)
 
 
 @pytest.mark.parametrize("cold", [0, 1])

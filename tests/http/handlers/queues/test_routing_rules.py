@@ -13,8 +13,8 @@ from ayder.broker.state import in_flight
 from ayder.model.commands import GrowTopic, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, read_receipts
+from tests.http.handlers.queues.cold_partitions import keep_on_disk
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
-from tests.http.handlers.queues.test_fairness import keep_on_disk
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
 from tests.support.sqs import Sqs
