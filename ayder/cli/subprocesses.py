@@ -4,7 +4,7 @@ A supervised program gets its own process group, so that signals also reach the 
 SIGTERM, a grace period, and then SIGKILL. ``Supervisor.run`` returns only when the whole group has exited, so the caller can
 then safely release the lock or lease.
 
-A separate group is outside the shell's job control, so the supervisor stands in for the shell: it forwards Ctrl-C and Ctrl-Z,
+A separate group is outside the shell's job control, so the supervisor acts as the shell: it forwards Ctrl-C and Ctrl-Z,
 and makes the group the terminal's foreground group once the program tries to use the terminal.
 """
 

@@ -32,7 +32,7 @@ class Limits:
     max_append_bytes: int = (1 << 20) - (64 << 10)
     """Maximum payload bytes per append; a single larger entry is sent on its own.
 
-    The default leaves room for headers within the smallest allowed value of ``cluster.max_frame_bytes``.
+    The default leaves space for headers within the smallest allowed value of ``cluster.max_frame_bytes``.
     """
     max_inflight_appends: int = 64
     max_inflight_bytes: int = 8 << 20

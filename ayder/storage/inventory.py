@@ -47,7 +47,7 @@ class Inventory:
     """The IDs of all segments in ascending order, including the missing ones that are in ``sealed``."""
     sealed: dict[int, SealedSegment] = attrs.Factory(dict)
     damage: dict[str, str] = attrs.Factory(dict)
-    """What is wrong with the segments whose trailer was corrected or derived, by file name."""
+    """The damage in the segments whose trailer was corrected or derived, by file name."""
     missing: dict[int, int] = attrs.Factory(dict)
     """For each segment in ``sealed`` that has no file, the first ID of the gap that it stands for."""
 
@@ -63,7 +63,7 @@ class _Start(NamedTuple):
 
 @attrs.define
 class _File:
-    """What can be read at the two ends of a segment's file."""
+    """The readable parts at the two ends of a segment's file."""
 
     segment_id: int
     size: int = 0
@@ -71,7 +71,7 @@ class _File:
     header: SegmentHeader | None = None
     """Read only if there is no trailer."""
     damage: str = ""
-    """What is wrong with the file, assuming that it was sealed."""
+    """The damage in the file, assuming that it was sealed."""
     gap_start: int = 0
     """If the file does not exist, the first of the consecutive missing IDs."""
 

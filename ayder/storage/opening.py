@@ -30,7 +30,7 @@ class Opened:
     dropped: DroppedSegments
     log: Recovered
     loss: str
-    """What a damaged member has lost and what the operator can do about it, or an empty string."""
+    """A description of a damaged member's loss and its remedy, or an empty string."""
 
 
 def loss_reasons(store: object) -> list[str]:

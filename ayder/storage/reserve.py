@@ -123,7 +123,7 @@ class Reserve:
                 wanted = max(configured, largest_segment_bytes + configured // 2)
             self._reclaiming_bytes = max(wanted, self._normal_bytes)
             if not self.reclaiming:
-                # Grow only if that takes at most half of the free space, so that a deletion leaves room for clients.
+                # Grow only if that takes at most half of the free space, so that a deletion leaves space for clients.
                 is_affordable = free >= 2 * (wanted - self.held_bytes)
                 self._normal_bytes = wanted if is_affordable else max(configured, min(self._normal_bytes, self.held_bytes))
             self.refill()

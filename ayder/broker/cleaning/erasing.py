@@ -72,7 +72,7 @@ class SegmentEraser:
         self._holds_erased: dict[SegmentInfo, bool] = {}
         """Whether each searched segment contains erased records. A merged segment has a new key, so it is searched again."""
         self._searched_for: tuple[Mask, int] | None = None
-        """What ``_holds_erased`` is valid for: the mask, and how often a snapshot had replaced this node's files."""
+        """The cache key of ``_holds_erased``: the mask, and how often a snapshot had replaced this node's files."""
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Try to remove the data that matches ``mask`` from the log up to index ``until``. Return whether all of it is gone."""

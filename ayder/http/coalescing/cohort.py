@@ -35,7 +35,7 @@ class Services:
 
 
 class Cohort(msgspec.Struct, eq=False, gc=False):
-    """What the requests that were accepted together have in common."""
+    """The state shared by requests that were accepted together."""
 
     services: Services
     route: Match

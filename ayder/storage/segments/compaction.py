@@ -260,7 +260,7 @@ def rewrite_into(
 ) -> tuple[Trailer, int]:  # fmt: skip
     """Write adjacent segments, oldest first, to the new file ``path`` and sync it. Returns its trailer and size.
 
-    Unretained records are dropped, and those that match ``mask`` are erased. ``preallocate`` bytes are allocated up front, so
+    Unretained records are dropped, and those that match ``mask`` are erased. ``preallocate`` bytes are allocated first, so
     that other programs cannot take the space on a nearly full disk in the meantime. Raises ``OSError``, or
     ``CorruptLog`` if a retained record is corrupt.
     """
