@@ -71,6 +71,9 @@ def compare(name, load, nodes, rounds):
         costs = f"{rate:7,.0f}/s ({rate_ratio:.2f} x), CPU {cpu_us:5.1f} µs ({cpu_ratio:.2f} x), {nodes[label].rss_mb():.0f} MB"
         print(f"{name:26}{label:13}{costs}", flush=True)
 
+    gain = median(compiled[0] / python[0] for compiled, python in zip(figures["accelerator"], figures["Python"], strict=True))
+    print(f"{name:26}the accelerator's rate is {gain:.2f} x that of Python", flush=True)
+
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
