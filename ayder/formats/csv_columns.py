@@ -14,9 +14,9 @@ A numeric cell becomes a number, an empty cell ``null``, and any other cell a st
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from datetime import date, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -48,24 +48,12 @@ _OTHER_GROUPING: Final = re.compile(r"(?:-?[1-9][0-9]?(?:,[0-9]{2})+|\+[1-9][0-9
 _MAX_QUOTED_CHARACTERS: Final = 40
 
 
-class _Shape(NamedTuple):
-    """The properties of a cell that affect its column. All cells of one shape are numbers, or all are text."""
-
-    formats: tuple[bool, bool]
-    """Whether it is a number with a decimal point, and with a decimal comma."""
-    has_only_digits: bool
-    has_comma: bool
-    has_point: bool
-    long_format: Decimals | None
-    """The format in which it is a long number."""
-    is_address: bool
-
-    @classmethod
-    def of(cls, cell: str) -> _Shape:
-        formats = number_formats(cell)
-        long_format = None if any(formats) else long_number_format(cell)
-        is_address = bool(long_format and _IP_ADDRESS.fullmatch(cell))
-        return cls(formats, cell.isdecimal(), "," in cell, "." in cell, long_format, is_address)
+def _shape(cell: str, formats: tuple[bool, bool]) -> Hashable:
+    """Return the properties of a cell that affect its column. All cells of one shape are numbers, or all are text."""
+    if any(formats):
+        return formats, cell.isdecimal(), "," in cell, "." in cell
+    long_format = long_number_format(cell)
+    return long_format and (long_format, bool(_IP_ADDRESS.fullmatch(cell)))
 
 
 class Column:
@@ -76,12 +64,12 @@ class Column:
         self.name = name
         self._is_strict = is_strict
         self._drops_markers = drops_markers
-        self._examples: dict[_Shape, str] = {}
+        self._examples: dict[Hashable, str] = {}
         """The first cell of each shape, other than booleans and markers."""
         self._boolean = self._marker = self._serial = ""
         """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
         self._lists: dict[tuple[bool, bool], str] = {}
-        """The first number that could also be a list of integers, by ``_Shape.formats``."""
+        """The first number that could also be a list of integers, by its ``number_formats``."""
         self._code = ""
         """The first code, or an empty string."""
         self._number = number_reader("json", reads_long_numbers=False)
@@ -95,9 +83,8 @@ class Column:
             elif word in _MARKERS:
                 self._marker = self._marker or cell
             else:
-                shape = _Shape.of(cell)
-                formats = shape.formats
-                self._examples.setdefault(shape, cell)
+                formats = number_formats(cell)
+                self._examples.setdefault(_shape(cell, formats), cell)
                 if "," in cell and any(formats) and formats not in self._lists and _INTEGER_LIST.fullmatch(cell):
                     self._lists[formats] = cell
                 if not any(formats):
@@ -110,14 +97,14 @@ class Column:
     def set_format(self, number_format: Decimals, *, is_detected: bool) -> None:
         """Set the file's number format, and decide whether this column's long numbers are numbers."""
         self._number = number_reader(number_format, reads_long_numbers=False)
-        long_shapes = [shape for shape in self._examples if shape.long_format == number_format]
-        if not long_shapes:
+        long_cells = [cell for cell in self._examples.values() if long_number_format(cell) == number_format]
+        if not long_cells:
             return
         other_numbers = list(filter(self._number, self._examples.values()))
         if is_detected:
             reads_long_numbers = any(THOUSANDS[number_format] in cell for cell in other_numbers)
         else:
-            reads_long_numbers = bool(other_numbers) or not all(shape.is_address for shape in long_shapes)
+            reads_long_numbers = bool(other_numbers) or not all(map(_IP_ADDRESS.fullmatch, long_cells))
         self._number = number_reader(number_format, reads_long_numbers=reads_long_numbers)
 
     def _text(self) -> str:
