@@ -15,14 +15,14 @@ from tests.system.docs.pages import ROOT, examples, text_of
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("page", "min_blocks"), [("reference/cli.md", 11), ("guides/schedules.md", 2)])
-def test_the_documented_examples_run(page: str, min_blocks: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_documented_examples_run(tmp_path: Path) -> None:
+    page = "reference/cli.md"
     program = tmp_path / "bin" / "ayder"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n')
     program.chmod(0o755)
     blocks = list(examples(text_of(page)))
-    assert len(blocks) >= min_blocks
+    assert len(blocks) >= 11
     with running_node() as node:
         environment = {"PATH": f"{program.parent}:{os.environ['PATH']}", "AYDER_URL": node.url, "HOME": str(tmp_path)}
         for block in blocks:

@@ -8,32 +8,58 @@ import pathlib
 import re
 import subprocess
 import sys
+import tempfile
 
-from tests.system.docs.pages import FIRST, SUBJECTS, Example, examples, text_of
+from tests.system.docs.pages import QUICK_START, Example, examples, text_of
 
-GUIDE = "getting-started/quickstart.md"
-PAGES = {name: list(examples(text_of(name))) for name in (FIRST, GUIDE, *SUBJECTS)}
-PRELUDES = {name: PAGES[name].pop(0) for name in (FIRST, GUIDE)}
-"""Shell code to run before each block. Endpoint pages use the prelude of the HTTP API overview."""
+API = next(examples(text_of(QUICK_START)))
+"""The block that defines the shell function ``api``."""
 ANYTHING = "…"
 VARYING = re.compile(r"batch_id|last_synced_batch_id|term|\w*index|timestamp_ms|\w+_us|sealed_bytes\w*")
 """Fields whose numeric values vary between runs."""
+_WRAPPERS = f"""
+ayder() {{ "{sys.executable}" -m ayder "$@"; }}
+python() {{ "{sys.executable}" "$@"; }}
+curl() {{ command curl --dump-header "$(mktemp "$RESPONSES/XXXXXX")" "$@"; }}
+"""
+"""Shell functions that run this checkout's programs, and save the status of every response that curl gets."""
 
 
-def run(example: Example, prelude: Example, url: str, directory: pathlib.Path) -> str:
-    """Run a block and return its output. It must exit with status 0 and write nothing to standard error."""
+def run(example: Example, url: str, directory: pathlib.Path) -> str:
+    """Run a block, and return what a reader would see: its standard output and standard error.
+
+    It must exit with status 0. Every error response that curl gets must be on the page, even if the block redirects it.
+    """
+    code = example.code.replace("http://127.0.0.1:1109", url)
     if example.language == "python":
         script = directory / "example.py"  # a file, so that a worker's child processes can import it
-        script.write_text(example.code, encoding="utf-8")
+        script.write_text(code, encoding="utf-8")
         command = [sys.executable, str(script)]
     else:
-        first = prelude.code.replace("http://127.0.0.1:1109", url)
-        assert url in first
-        command = ["sh", "-eu", "-c", first + example.code.replace("http://127.0.0.1:1109", url)]
-    env = {**os.environ, "AYDER_URL": url} if example.language == "python" else None
-    done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=30, check=False)
-    assert (done.returncode, done.stderr) == (0, ""), done
+        command = ["sh", "-eu", "-c", _WRAPPERS + API.code.replace("http://127.0.0.1:1109", url) + code]
+
+    with tempfile.TemporaryDirectory() as responses:
+        env = {**os.environ, "AYDER_URL": url, "HOME": str(directory), "RESPONSES": responses}
+        done = subprocess.run(
+            command, cwd=directory, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False
+        )
+        heads = "".join(path.read_text() for path in pathlib.Path(responses).iterdir())
+
+    assert done.returncode == 0, f"{code}exited with {done.returncode}: {done.stdout}"
+    errors = re.findall(r"^HTTP/\S+ ([45]\d\d)", heads, re.MULTILINE)
+    assert len(errors) == example.shown.count('"ok":false'), f"{code}got the error statuses {errors}: {done.stdout}"
     return done.stdout
+
+
+def output_fits(example: Example, got: str) -> bool:
+    """Return whether a block's output is the one shown. A block that is shown without output must print nothing."""
+    if example.shown_as != "json":
+        return text_fits(example.shown, got)
+    try:
+        responses = documents(got)
+    except json.JSONDecodeError:
+        return False
+    return fits(documents(example.shown), responses)
 
 
 def documents(text: str) -> list[object]:
@@ -64,5 +90,9 @@ def fits(shown: object, got: object, name: str = "") -> bool:
 
 
 def text_fits(shown: str, got: str) -> bool:
-    pattern = ".+?".join(re.escape(part) for part in shown.strip("\n").split(ANYTHING))
-    return re.fullmatch(pattern, got.strip("\n")) is not None
+    """Return whether a text matches the one shown. ``…`` stands for part of a line, or by itself for whole lines."""
+    patterns = [
+        "(?s:.+?)" if line == ANYTHING else ".+?".join(re.escape(part) for part in line.split(ANYTHING))
+        for line in shown.strip("\n").split("\n")
+    ]
+    return re.fullmatch("\n".join(patterns), got.strip("\n")) is not None

@@ -13,24 +13,25 @@ DOCS = ROOT / "docs"
 PACKAGE = ROOT / "ayder"
 FIRST = "reference/http/README.md"
 """The HTTP API overview, with the common rules and the endpoint index."""
-_GUIDES = (
-    "topics producing consuming consumer-groups work-queues queue-limits priorities dead-letters transactions kv-store schemas "
-    "filtering data-erasure rocket-topics"
-)
+QUICK_START = "getting-started/quickstart.md"
 _ENDPOINTS = "admin cluster continuous-queries groups kv queries queues reading schedules schemas topics webhooks writing"
 SUBJECTS = (
-    *(f"guides/{name}.md" for name in _GUIDES.split()),
     *(f"reference/http/{name}.md" for name in _ENDPOINTS.split()),
     "reference/errors.md",
     "reference/metrics.md",
 )
-"""The pages that document endpoints, or show examples of them."""
+"""The reference pages that document endpoints."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def text_of(name: str) -> str:
     return (DOCS / name).read_text(encoding="utf-8")
+
+
+def guides() -> list[str]:
+    """Return the quick start and the guides, in the order of the manual's index."""
+    return [QUICK_START, *re.findall(r"\]\((guides/[\w-]+\.md)\)", text_of("README.md"))]
 
 
 @attrs.frozen

@@ -23,7 +23,7 @@ from tests.system.sqs.deployments import WAIT_S, counts, deployed
 
 pytestmark = pytest.mark.slow
 GUIDE = text_of("guides/sqs.md")
-BOTO3_EXAMPLE, CELERY_EXAMPLE, CURL_EXAMPLE = examples(GUIDE)
+BOTO3_EXAMPLE, CELERY_EXAMPLE, *_ = examples(GUIDE)
 KINDS = ("serve", "hypercorn", "serve-nginx", "hypercorn-nginx")
 
 
@@ -38,8 +38,6 @@ def test_boto3(tmp_path, kind, capsys):
         exec(deployment.adapt(BOTO3_EXAMPLE.code), example)
         example["sqs"].close()
         assert capsys.readouterr().out == BOTO3_EXAMPLE.shown
-        if deployment.cluster is None:
-            assert subprocess.check_output(["sh", "-ec", deployment.adapt(CURL_EXAMPLE.code)], text=True) == CURL_EXAMPLE.shown
 
         dead = sqs.create_queue(QueueName="dead.fifo", Attributes={"FifoQueue": "true"})["QueueUrl"]
         attributes = {"FifoQueue": "true", "ContentBasedDeduplication": "true", "RedrivePolicy": redrive_policy("dead.fifo", 1)}

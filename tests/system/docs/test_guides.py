@@ -1,0 +1,89 @@
+"""A reader who follows the quick start and the guides sees the output shown, and no error that the pages do not show.
+
+The tests run the ``sh`` and ``python`` blocks. A ``bash`` block needs more than a node, such as a second terminal or
+a configuration file, so it is left to the tests of its feature.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import attrs
+import pytest
+
+from tests.cli.legacy_server import old_program
+from tests.support.examples import output_fits, run
+from tests.support.server import Server
+from tests.system.docs.pages import DOCS, QUICK_START, ROOT, examples, guides, text_of
+
+NOT_RUN = {
+    "guides/django-and-fastapi.md": "it quotes the shop, which tests/system/shop runs with PostgreSQL",
+    "guides/logs-and-traces.md": "test_logs_and_traces.py runs it with syslog-ng and OpenTelemetry",
+    "guides/spark.md": "it needs Spark and Java",
+}
+PAGES = [page for page in guides() if page not in NOT_RUN and any(examples(text_of(page)))]
+VARYING = {
+    "guides/kv-store.md": (r'"(cas|current|revision|next_since)":\d+', r'"\1":"…"'),  # all KV keys share one counter
+    "guides/schedules.md": (r"\d{4}-\d\d-\d\dT[\d:.]+Z", "…"),
+}
+"""Values that a page shows for illustration, as a pattern and its replacement."""
+THROUGHPUT = re.compile(r" · .*")
+"""What the command line adds to its summary if a command was slow."""
+Follow = Callable[[str], list[str]]
+
+needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="the examples are curl calls")
+
+
+@pytest.fixture
+def follow(tmp_path: Path) -> Iterator[Follow]:
+    """Start a node, and yield a function that runs a page against it and returns the differences."""
+    directory = tmp_path / "reader"
+    directory.mkdir()
+    (directory / "examples").symlink_to(ROOT / "examples")
+
+    with Server(tmp_path / "node", raft__node_id="node-1") as server, old_program() as old:
+        url = server.start()
+        old.fill("baskets", 0, [b"tea", b"milk"])
+        old.commits["baskets", "packing", 0] = 0
+
+        def follow(page: str) -> list[str]:
+            differences = []
+            for example in examples(text_of(page).replace("http://old:1109", old.url)):
+                got = run(example, url, directory)
+                shown = re.sub(*VARYING[page], example.shown) if page in VARYING else example.shown
+                if not output_fits(attrs.evolve(example, shown=shown), THROUGHPUT.sub("", got)):
+                    differences.append(f"{page} line {example.line} printed:\n{got}")
+            return differences
+
+        yield follow
+
+
+@pytest.mark.slow
+@needs_curl
+def test_the_guides_run_in_order_on_one_node(follow: Follow) -> None:
+    differences = [difference for page in PAGES for difference in follow(page)]
+    assert not differences, "\n".join(differences)
+
+
+@pytest.mark.soak
+@needs_curl
+@pytest.mark.parametrize("page", PAGES[1:])
+def test_a_guide_runs_by_itself(follow: Follow, page: str) -> None:
+    differences = follow(page)
+    assert not differences, "\n".join(differences)
+
+
+def test_every_guide_is_found_in_the_index() -> None:
+    files = [f"guides/{path.name}" for path in DOCS.glob("guides/*.md")]
+    assert sorted(guides()) == sorted([QUICK_START, *files])
+    assert NOT_RUN.keys() <= set(files)
+
+
+@pytest.mark.parametrize("page", guides())
+def test_no_example_discards_output(page: str) -> None:
+    """``run`` notices an error only if the command prints it or curl gets it."""
+    blocks = [example for example in examples(text_of(page)) if example.language == "sh"]
+    assert [example.line for example in blocks if re.search(r"2>|/dev/null", example.code)] == []
