@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 import sys
+import time
 from collections.abc import AsyncIterator
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 import trio
 
+from ayder.config.settings import HttpConfig
+from ayder.node.node import _FINAL_SYNC_S
 from tests.support.server import Launch, Server, ServerDied, by_hypercorn, by_hypercorn_alone, by_serve
 from tests.system.chaos.checker import check
 from tests.system.chaos.history import Completion, Receipt, Recorder
@@ -22,6 +27,8 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 LAUNCHES = pytest.mark.parametrize("launch", [by_serve, by_hypercorn], ids=lambda launch: launch.name)
 EXIT_CODES = pytest.mark.parametrize("launch", [by_serve, by_hypercorn_alone], ids=lambda launch: launch.name)
+SHUTDOWN_S = HttpConfig().drain_timeout_ms / 1000 + _FINAL_SYNC_S + 2
+"""The two timeouts of a shutdown, and a margin for the rest of its work."""
 FAILING_SYNC = """
 import os, sys
 TRIGGER = {trigger!r}
@@ -69,15 +76,27 @@ async def until_acknowledged(traffic: Traffic, count: int) -> None:
 
 
 # -- SIGTERM ----------------------------------------------------------------------------------------------------------
+def assert_stops_in_time(server: Server) -> None:
+    """Send SIGTERM, and check the exit status and the time until the node logs that it has stopped.
+
+    The time comes from the log because a busy machine also delays the exit of the interpreter, and of Hypercorn's parent process.
+    """
+    signalled_at = time.time()
+    assert server.terminate() == 0
+    (timestamp,) = re.findall(r"(?m)^(\S+ \S+) info +ayder\.node stopped ", server.stderr)
+    stopped_at = datetime.fromisoformat(timestamp).timestamp()
+    assert stopped_at - signalled_at < SHUTDOWN_S
+
+
 @LAUNCHES
 async def test_sigterm_under_load_is_a_clean_stop(launch: Launch, tmp_path: Path) -> None:
-    """The server exits with status 0, every response is correct, and no acknowledged write is lost."""
+    """The server exits with status 0 in time, every response is correct, and no acknowledged write is lost."""
     with Server(tmp_path, launch) as server:
         server.start()
         async with load(server, tmp_path) as traffic:
             await trio.sleep(0.3)
             await until_acknowledged(traffic, 100)
-            assert await trio.to_thread.run_sync(server.terminate) == 0
+            await trio.to_thread.run_sync(assert_stops_in_time, server)
             assert "Traceback" not in server.stderr
             traffic.server_dies()
             server.start()
@@ -89,7 +108,7 @@ async def test_sigterm_under_load_is_a_clean_stop(launch: Launch, tmp_path: Path
 
 @LAUNCHES
 def test_sigterm_closes_waiting_connections(launch: Launch, tmp_path: Path) -> None:
-    """Idle connections, long polls, event streams and incomplete uploads are ended by a shutdown, and do not prevent it."""
+    """Idle connections, long polls, event streams and incomplete uploads do not delay a shutdown beyond its timeouts."""
     with Server(tmp_path, launch) as server, contextlib.ExitStack() as connections:
         server.start()
         client = Blocking(server.port)
@@ -100,7 +119,7 @@ def test_sigterm_closes_waiting_connections(launch: Launch, tmp_path: Path) -> N
         tail.sendall(b"GET /broker/topics/t/0/records HTTP/1.1\r\nAccept: text/event-stream\r\n" + fields + b"\r\n")
         upload.sendall(b"POST /broker/topics/t/produce HTTP/1.1\r\nContent-Length: 9\r\n" + fields + b"\r\nhalf")
         assert b"200" in tail.recv(65536)
-        assert server.terminate() == 0
+        assert_stops_in_time(server)
         assert b"shutting_down" in until_the_end(tail)
         assert b'"messages":[]' in until_the_end(poll)
         assert until_the_end(idle) == b"" and b"HTTP/1.1 200" not in until_the_end(upload)

@@ -6,8 +6,29 @@ import json
 import time
 from pathlib import Path
 
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, local, produce
 from tests.system.cluster.local import Cluster
+
+_WAITS_TO_CAMPAIGN = """
+import os
+from ayder.raft.consensus import Consensus
+from ayder.raft.messages import RequestVote
+
+def step(self, message, step=Consensus.step):
+    step(self, message)
+    if isinstance(message, RequestVote):
+        with open({requests!r}, "a") as file:
+            print(message.sender, file=file)
+
+def campaign(self, campaign=Consensus.campaign):
+    if os.path.exists({gate!r}):
+        campaign(self)
+
+Consensus.step = step
+Consensus.campaign = campaign
+"""
+"""Makes a node list the senders of the vote requests that it has handled, and campaign only once the file ``gate`` exists."""
 
 
 def a_stale_node_does_not_win(directory: Path) -> None:
@@ -25,11 +46,17 @@ def a_stale_node_does_not_win(directory: Path) -> None:
         produce(cluster, missed)
         cluster.kill(first)
         cluster.kill(fresh)
-        # the stale node requests votes at least twice before the other one does
-        cluster.election_timeouts_ms |= {stale: 500, fresh: 3000}
-        cluster.start(stale)
-        cluster.start(fresh)
+
+        requests = directory / "vote-requests"
+        gate = directory / "may-campaign"
+        requests.touch()
+        cluster.mistakes[fresh] = cluster.mistake + _WAITS_TO_CAMPAIGN.format(requests=str(requests), gate=str(gate))
+        cluster.start(stale, fresh)
+        # Two requests, a pre-vote and a vote, are enough to win if they are granted.
+        wait_for(lambda: requests.read_text().split().count(stale) >= 2, "the stale node did not campaign")
+        gate.touch()
         assert cluster.wait_leader() == fresh
+
         assert linearizable(cluster) == before + missed
         assert produce(cluster, ["after"]) == [len(before + missed)], "an offset was given twice"
         cluster.wait_agreed()
