@@ -85,7 +85,7 @@ class Machine(RuleBasedStateMachine):
         return {"any": -1, "absent": 0, "right": held.version if held else 0, "wrong": self.model.revision + 7}[expected]
 
     def end_block(self, command: tuple[int, bytes], expected: object) -> None:
-        """Every command twice over in one block would hide nothing, so a block is one command and, now and then, a second."""
+        """Apply ``command`` in its own block, and check the result. ``expected`` may be a function, or ``None`` for any."""
         index = len(self.entries) + 1
         entry = LogEntry(index, 1, EntryKind.BLOCK, self.now_ms, encode_block([command]))
         self.entries.append(entry)
