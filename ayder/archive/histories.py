@@ -215,7 +215,7 @@ class Histories:
         return chosen
 
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
-        """Of the histories that cover ``timestamp_ms`` (``covering``), return the one in use then, or ``None`` if ambiguous."""
+        """Return the history in ``covering`` that was in use at ``timestamp_ms``, or ``None`` if that is ambiguous."""
         remaining = _not_superseded(covering)
         chosen = min(remaining, key=_write_order)  # the earliest, because a later history also covers the times it inherited
         earlier = [other for other in _not_superseded(self.all) if other.snapshots and other.name.began_ms <= timestamp_ms]

@@ -43,7 +43,7 @@ importing_handler = threading.Event()
 
 
 class Setup(NamedTuple):
-    """What a child needs to import the handler."""
+    """The settings with which a child process imports the handler."""
 
     pickled_handler: bytes
     argv: list[str]

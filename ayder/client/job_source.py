@@ -62,7 +62,7 @@ J = TypeVar("J", bound=LeasedJob)
 
 @dataclass
 class SourceOptions(Generic[J]):
-    """What the sources of one worker have in common."""
+    """The options that all sources of one worker share."""
 
     path: str
     lease: float

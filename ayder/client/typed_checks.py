@@ -65,7 +65,7 @@ _Path = tuple[tuple[type, str], ...]
 
 
 class _Traits(NamedTuple):
-    """What the checks need to know about a class."""
+    """The properties of a class that the checks depend on."""
 
     is_secret: bool
     sent_fields: list[str]

@@ -1,4 +1,4 @@
-"""Stands in for an internal of an earlier release that has no successor, so that a program that only imports it still starts."""
+"""A placeholder for an internal of an earlier release that has no successor, so that importing it still works."""
 
 from __future__ import annotations
 

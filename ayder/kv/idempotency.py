@@ -340,7 +340,7 @@ def apply_forget(store: InternalItems, payload: bytes, position: int, length: in
     maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)
     namespace = payload[position + _FORGET.size : position + length]
     first, end = _bounds(store, namespace)
-    window = Window(entries + 1, maximum_ms, minimum_s)  # ``keeps`` leaves room for a new key, but none is being added
+    window = Window(entries + 1, maximum_ms, minimum_s)  # ``keeps`` reserves a slot for a new key, but none is being added
     new_first = _forget(store, _ORDER + namespace, first, end, window, entry.log_time_ms, max_keys)
     if new_first != first:
         store.keep(HEADS + namespace, _WINDOW.pack(new_first, end))

@@ -49,7 +49,7 @@ _UNREADABLE: Final = frozenset((errno.EIO, errno.EACCES))
 
 
 class _Version(NamedTuple):
-    """What changes when a file is modified or replaced."""
+    """The attributes that change when a file is modified or replaced."""
 
     inode: int
     size_bytes: int

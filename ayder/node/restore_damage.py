@@ -44,7 +44,7 @@ class Source:
 
     path: str
     segments: Sequence[SealedSegment]
-    """Those up to the checkpoint."""
+    """The segments up to the checkpoint."""
     problems: Mapping[int, str]
     """The result of ``find_problems``."""
     last_index: LogIndex

@@ -48,7 +48,7 @@ _decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 
 @attrs.frozen(kw_only=True, cache_hash=True)
 class Given:
-    """What a caller knows about its values."""
+    """Options that describe the values to convert."""
 
     is_decoded: bool = False
     """They come from a decoder. Bytes are Base64, and a union prefers the branch that decodes to the same JSON."""

@@ -61,7 +61,7 @@ class _Choice(NamedTuple):
 
 
 _Key = tuple[Period | None, int | None]
-"""What selects a codec: the record's period, and the id in its Confluent header if that version is newer than the reader."""
+"""The key of a codec: the record's period, and the id in its Confluent header if that version is newer than the reader."""
 
 
 class VersionedCodec(SwitchingCodec):

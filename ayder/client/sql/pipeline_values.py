@@ -45,7 +45,7 @@ class Row(msgspec.Struct, gc=False):
 
 
 class Loss(IntEnum):
-    """What a value loses when it is converted to its SQL type, from the least serious to the most."""
+    """The kinds of loss in converting a value to its SQL type, from the least serious to the most."""
 
     NOTATION = 1
     """It is only written differently, as 0.10000000000000001 becomes 0.1."""

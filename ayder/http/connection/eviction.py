@@ -1,4 +1,4 @@
-"""Closes an idle connection to make room for a new client at the same address.
+"""Closes an idle connection to free a slot for a new client at the same address.
 
 After a burst, one program's connection pool may hold every connection that its machine is allowed. A client that arrives at a
 connection limit therefore *evicts* the connection of its own address that has been idle for longest. A connection is *idle* if

@@ -46,7 +46,7 @@ class HeadTemplate:
     __slots__ = ("is_delimited", "keep_alive", "length_group", "match", "memo", "method")
 
     def __init__(self, pattern: bytes, method: str, groups: dict[bytes, int], *, keep_alive: bool) -> None:
-        compiled = re.compile(pattern + b"()")  # the last group is empty and stands in for absent headers
+        compiled = re.compile(pattern + b"()")  # the last group is empty and represents absent headers
         self.match = compiled.match
         self.method = method
         self.keep_alive = keep_alive

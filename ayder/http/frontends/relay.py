@@ -111,7 +111,7 @@ class _Transport:
         self._was_between_requests = True
         self._ending: wire.Ending = ""
         self._idle_since: float | None = None
-        """What the frontend last reported. Only it knows whether the connection has been used since."""
+        """The value last reported by the frontend, which alone knows whether the connection has been used since."""
         self._evictions = trio.lowlevel.ParkingLot()
         self.connection = Connection(relay.server, self, peer)
         self.connection.open_request = relay.open_request

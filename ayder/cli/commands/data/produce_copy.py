@@ -94,7 +94,7 @@ class KeyCheck:
         self._is_done = False
 
     def check(self, batch: Batch, form: RecordForm) -> None:
-        """Check the keys of a batch, unless the command's options (``form``) choose the partitions anew.
+        """Check the keys of a batch, unless the command's options (``form``) reassign the partitions.
 
         Call this after the batch has been produced, so that the topic exists and the keys are known to be valid.
         """
