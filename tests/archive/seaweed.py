@@ -7,7 +7,6 @@ import os
 import shutil
 import signal
 import subprocess
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 __all__ = ["BUCKET", "PROGRAM", "SETTINGS", "running_seaweed"]
 
@@ -57,13 +57,16 @@ def running_seaweed(directory: Path) -> Iterator[str]:
 
 def _wait(url: str, process: subprocess.Popen[bytes], log: Path) -> None:
     """Wait until the service responds and can store an object."""
-    deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline and process.poll() is None:
+
+    def responds() -> bool:
+        assert process.poll() is None, log_tail()
         try:
             urllib.request.urlopen(f"{url}/status", timeout=2).close()
-            return
-        except urllib.error.HTTPError:
-            return
-        except OSError:
-            time.sleep(0.1)
-    raise AssertionError(log.read_text(errors="replace")[-4000:])
+        except OSError as error:
+            return isinstance(error, urllib.error.HTTPError)
+        return True
+
+    def log_tail() -> str:
+        return log.read_text(errors="replace")[-4000:]
+
+    wait_for(responds, log_tail, START_S, interval=0.1)

@@ -1,7 +1,6 @@
 """Batched acknowledgements and on-demand renewal threads, against a real node."""
 
 import threading
-import time
 import uuid
 from contextlib import nullcontext
 
@@ -13,6 +12,7 @@ from ayder.client.blocking_backend import BlockingBackend
 from ayder.client.blocking_transport import BlockingTransport
 from ayder.client.plans import Pause
 from ayder.client.testing import Node
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture
@@ -64,10 +64,8 @@ def test_a_slow_handler_does_not_delay_earlier_acknowledgements(queue: Queue) ->
     with queue.worker() as worker:
         for job in worker.jobs(follow=False, batch=6):
             with job:
-                deadline = time.monotonic() + 20
-                while job.text in "24" and unfinished(queue) != 6 - int(job.text):
-                    assert time.monotonic() < deadline
-                    time.sleep(0.01)
+                if job.text in "24":
+                    wait_for(lambda job=job: unfinished(queue) == 6 - int(job.text), "earlier jobs were not acknowledged", 20)
 
 
 @pytest.mark.usefixtures("no_timer")

@@ -4,11 +4,11 @@ import os
 import shutil
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.support.waiting import wait_for
 from tests.system.deploy_files import DEPLOY, LIMIT_S, run
 
 NGINX = shutil.which("nginx") or ""
@@ -37,16 +37,15 @@ def running_nginx(folder: Path, servers: str, port: int) -> Iterator[None]:
     config = folder / "nginx.conf"
     config.write_text(f"{user}pid {folder}/pid;\nevents {{}}\nhttp {{\naccess_log off;\n{scratch}\n{servers}\n}}\n")
     command = [NGINX, "-p", str(folder), "-e", "stderr", "-c", str(config), "-g", "daemon off;"]
+
+    def is_listening() -> bool:
+        assert process.poll() is None, "nginx has exited"
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
     with subprocess.Popen(command) as process:
         try:
-            deadline = time.monotonic() + LIMIT_S
-            while True:
-                try:
-                    socket.create_connection(("127.0.0.1", port)).close()
-                    break
-                except OSError:
-                    assert process.poll() is None and time.monotonic() < deadline, "nginx does not listen"
-                    time.sleep(0.05)
+            wait_for(is_listening, "nginx does not listen", LIMIT_S)
             yield
         finally:
             process.terminate()

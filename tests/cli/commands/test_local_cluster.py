@@ -7,7 +7,6 @@ import signal
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
@@ -27,6 +26,7 @@ from ayder.cli.commands.local.local_cluster import (
 )
 from ayder.config.loading import load_config
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 PLAY = """
 import os, signal, socket, sys
@@ -253,10 +253,8 @@ def test_nodes_exit_when_the_supervisor_is_killed(tmp_path: pathlib.Path) -> Non
         assert any(f"node-1 listens on http://127.0.0.1:{port}" in line for line in cluster.stdout)
         cluster.kill()
 
-    log, deadline = tmp_path / "node-1.log", time.monotonic() + 60
-    while "ayder.node stopped" not in log.read_text():
-        assert time.monotonic() < deadline, log.read_text()
-        time.sleep(0.05)
+    log = tmp_path / "node-1.log"
+    wait_for(lambda: "ayder.node stopped" in log.read_text(), log.read_text)
 
 
 # ---- member configuration ----

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,6 +16,7 @@ import pytest
 from ayder.cli.commands.data import consume
 from ayder.client import Record
 from tests.cli.conftest import Cli
+from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parents[3]
 pytestmark = pytest.mark.usefixtures("node")
@@ -236,10 +236,7 @@ def test_records_are_sent_before_the_input_ends(cli: Cli) -> None:
         assert producer.stdin is not None
         producer.stdin.write(b"first\n")
         producer.stdin.flush()
-        deadline = time.monotonic() + 30
-        while not cli("consume", "t11").lines:
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_for(lambda: cli("consume", "t11").lines, "the first line was not sent", 30, interval=0.05)
         producer.stdin.close()
         assert producer.wait(30) == 0
 

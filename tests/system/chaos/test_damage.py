@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ import pytest
 from ayder.storage.meta import MetaFile
 from tests.support.server import Launch, Server, ServerDied, by_hypercorn_alone, by_serve
 from tests.support.slots import newest_state
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.chaos.seeded import SEED
 
@@ -46,16 +46,13 @@ def left(tmp_path_factory: pytest.TempPathFactory) -> Left:
         client = Blocking(server.port)
         for n, value in enumerate(values):
             assert client.post("/broker/topics/t/produce?partition=0", value.encode())["offset"] == n
-        deadline = time.monotonic() + 30  # segments are sealed in the background
-        while client.get("/admin/sealed/status")["sealed_segments"] < 2 or len(server.checkpoints) < 2:
-            assert time.monotonic() < deadline, "no segment was sealed"
-            time.sleep(0.02)
+        wait_for(lambda: client.get("/admin/sealed/status")["sealed_segments"] >= 2, "too few segments were sealed", 30)
+        wait_for(lambda: len(server.checkpoints) >= 2, "too few checkpoints were written", 30)
         assert len(server.checkpoints) == 2
         segment = end_of_data(server.segments[-1].read_bytes())
         # the watermark is written periodically and when the node is idle
-        while newest_state(MetaFile, server.data / "log").watermark.position < segment:
-            assert time.monotonic() < deadline, "the synced watermark stands still"
-            time.sleep(0.02)
+        log = server.data / "log"
+        wait_for(lambda: newest_state(MetaFile, log).watermark.position >= segment, "the synced watermark does not advance", 30)
         server.kill()
         kept = directory / "kept"
         shutil.copytree(server.data, kept)
@@ -243,12 +240,13 @@ def test_a_standalone_node_finds_and_reports_corruption_by_scrubbing(left: Left,
         flip(checkpoint, checkpoint.stat().st_size // 2)
         server.start()
         client = Blocking(server.port)
-        deadline = time.monotonic() + 60
         # Both files are found, and the checkpoint is then replaced.
         metrics = (b"ayder_scrub_damages_total 2.0", b"ayder_scrub_damaged_files 1.0")
-        while not all(line in client.request("GET", "/metrics").body for line in metrics):
-            assert time.monotonic() < deadline, client.get("/ready")
-            time.sleep(0.1)
+        wait_for(
+            lambda: all(line in client.request("GET", "/metrics").body for line in metrics),
+            lambda: client.get("/ready"),
+            interval=0.1,
+        )
         status = client.get("/ready")
         assert status["ready"] is True
         assert segment.name in status["warnings"][0]

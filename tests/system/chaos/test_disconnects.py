@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.support.server import Launch, Server, by_hypercorn, by_serve
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -64,21 +64,14 @@ def _hold_and_hang_up(server: Server, client: Blocking, hold: Callable[[socket.s
     with contextlib.ExitStack() as connections:
         for _ in range(CLIENTS):
             hold(connections.enter_context(client.open()))
-        _wait(lambda: client.metric("ayder_http_active_connections") >= CLIENTS, f"{hold.__name__}: the clients are there")
+        wait_for(lambda: client.metric("ayder_http_active_connections") >= CLIENTS, f"{hold.__name__}: the clients are there", 30)
         if hold is upload:
-            _wait(lambda: client.metric("ayder_http_bodies_in_flight_bytes") > 0, "the bodies are counted")
+            wait_for(lambda: client.metric("ayder_http_bodies_in_flight_bytes") > 0, "the bodies are counted", 30)
     for name, most in (("http_active_connections", 2), ("http_bodies_in_flight_bytes", 0), ("stream_subscribers", 0)):
-        _wait(lambda name=name, most=most: client.metric(f"ayder_{name}") <= most, f"{hold.__name__}: {name} returns")  # type: ignore[misc]
+        wait_for(lambda name=name, most=most: client.metric(f"ayder_{name}") <= most, f"{hold.__name__}: {name} returns", 30)
     assert server.running
 
 
 def _resident(client: Blocking) -> float:
     """Return the resident memory, in bytes, of the serving process (under Hypercorn, a child process)."""
     return client.metric("process_resident_memory_bytes")
-
-
-def _wait(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)

@@ -19,6 +19,7 @@ from tests.support.ports import free_ports
 from tests.support.server import Server
 from tests.support.small_disks import resize
 from tests.support.soak import in_soak
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.cluster.calls import create
 from tests.system.cluster.local import Cluster
@@ -176,10 +177,8 @@ def test_deleting_records_is_enough_to_recover_from_a_full_disk(disk_of_30_mib: 
         before = len(acknowledged) - kept
         body = b'{"topic":"t","partition":0,"before_offset":%d}' % before
         assert client.request("POST", "/broker/delete-before", body).status == 200
-        deadline = time.monotonic() + PATIENCE_S
-        while free_bytes(disk_of_30_mib) < before * 20_000 - (10 << 20):
-            assert time.monotonic() < deadline, free_bytes(disk_of_30_mib)
-            time.sleep(0.1)
+        expected_free = before * 20_000 - (10 << 20)
+        wait_for(lambda: free_bytes(disk_of_30_mib) >= expected_free, lambda: free_bytes(disk_of_30_mib), PATIENCE_S)
         wait_writable(client, acknowledged)
         check_kept(client, acknowledged, start=before)
         server.kill()

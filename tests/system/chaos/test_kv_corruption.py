@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.server import Server
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.kv_workload import SETTINGS, Keys
 from tests.system.cluster.local import Cluster
@@ -33,18 +34,16 @@ def spoil(data: Path, text: bytes, page: bytes) -> int:
 
 def wait_written(*clients: Blocking) -> None:
     """Wait until all keys are flushed to LMDB. The most recent flush also stays in memory."""
-    deadline = time.monotonic() + PATIENCE_S
-    for client in clients:
-        while client.metric("ayder_kv_overlay_bytes"):
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+    wait_for(lambda: not any(client.metric("ayder_kv_overlay_bytes") for client in clients), "keys are not flushed", PATIENCE_S)
 
 
 def wait_without_warnings(client: Blocking) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while (ready := client.request("GET", "/ready")).json["warnings"]:
-        assert ready.status == 200 and time.monotonic() < deadline, ready
-        time.sleep(0.02)
+    def has_no_warnings() -> bool:
+        ready = client.request("GET", "/ready")
+        assert ready.status == 200 or not ready.json["warnings"], ready
+        return not ready.json["warnings"]
+
+    wait_for(has_no_warnings, lambda: client.request("GET", "/ready"), PATIENCE_S)
 
 
 @pytest.mark.parametrize("page", [bytes(PAGE), b"\xa5" * PAGE], ids=["zeros", "noise"])

@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.server import Server
 from tests.support.soak import in_soak
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -82,6 +83,10 @@ def delete(client: Blocking, kept: dict[int, bytes], numbers: list[int]) -> None
         del kept[number]
 
 
+def warnings(client: Blocking) -> list[str]:
+    return list(client.get("/ready")["warnings"])
+
+
 def wait_writable(client: Blocking, kept: dict[int, bytes]) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while (reply := client.request("PUT", "/kv/ns/0", b"again")).status != 200:
@@ -113,10 +118,7 @@ def test_the_kv_store_survives_a_full_disk(disk: Path, tmp_path: Path) -> None:
         (disk / "ballast").unlink()
         wait_writable(client, kept)
         check_kept(client, kept)
-        deadline = time.monotonic() + PATIENCE_S
-        while warnings := client.get("/ready")["warnings"]:
-            assert time.monotonic() < deadline, warnings
-            time.sleep(0.1)
+        wait_for(lambda: not warnings(client), lambda: warnings(client), PATIENCE_S, interval=0.1)
         assert server.stderr.count("cannot flush the KV store") <= 2, "one line for each time"
         assert not list((disk / "data").glob("kv.aside*"))
 
@@ -128,18 +130,12 @@ def test_deleting_keys_frees_space_when_only_the_kv_store_is_full(tmp_path: Path
         server.start(limit_file_bytes=2 << 20)
         client = Blocking(server.port)
         put_until_refused(client, kept)
-        deadline = time.monotonic() + PATIENCE_S
-        while not any("File too large" in warning for warning in client.get("/ready")["warnings"]):
-            assert time.monotonic() < deadline, "the failed flush is not reported"
-            time.sleep(0.1)
+        wait_for(lambda: "File too large" in str(warnings(client)), "the failed flush is not reported", PATIENCE_S, interval=0.1)
         check_kept(client, kept)
         delete(client, kept, list(range(0, len(kept), 2)))
         before = len(kept)
         wait_writable(client, kept)
-        deadline = time.monotonic() + PATIENCE_S
-        while client.metric("ayder_kv_overlay_bytes"):  # wait until the deletions are flushed
-            assert time.monotonic() < deadline
-            time.sleep(0.1)
+        wait_for(lambda: not client.metric("ayder_kv_overlay_bytes"), "the deletions are not flushed", PATIENCE_S, interval=0.1)
         put_until_refused(client, kept)
         assert len(kept) > before + 50
         check_kept(client, kept)

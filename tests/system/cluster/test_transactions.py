@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, local, produce
 from tests.system.cluster.local import SETTLE_S, Cluster
 
@@ -56,10 +56,13 @@ def test_a_killed_leader_leaves_all_of_a_transaction_or_nothing(tmp_path: Path) 
         try:
             for _ in range(KILLS):
                 leader, before = cluster.wait_leader(), sum(map(len, acknowledged))
-                deadline = time.monotonic() + SETTLE_S
-                while sum(map(len, acknowledged)) < before + 2 * CLIENTS and not failures:
-                    assert time.monotonic() < deadline, "nothing is acknowledged"
-                    time.sleep(0.003)
+                target = before + 2 * CLIENTS
+                wait_for(
+                    lambda target=target: sum(map(len, acknowledged)) >= target or failures,
+                    "nothing is acknowledged",
+                    SETTLE_S,
+                    interval=0.003,
+                )
                 cluster.kill(leader)
                 cluster.wait_leader()
                 cluster.start(leader)

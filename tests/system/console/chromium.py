@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, Self
 
+from tests.support.waiting import wait_for
+
 __all__ = ["CHROMIUM", "Browser"]
 
 CHROMIUM: Final = next((path for name in ("chromium", "chromium-browser", "google-chrome") if (path := shutil.which(name))), None)
@@ -151,11 +153,12 @@ class Browser:
 
     def until(self, expression: str) -> Any:
         """Poll an expression until it is truthy, and return its value."""
-        deadline = time.monotonic() + _TIMEOUT_S
-        while not (value := self.evaluate(expression)):
-            assert time.monotonic() < deadline, f"timed out waiting for: {expression}\n{self.text()}\n{self.errors}"
-            time.sleep(0.05)  # each poll forces a layout
-        return value
+        return wait_for(
+            lambda: self.evaluate(expression),
+            lambda: f"timed out waiting for: {expression}\n{self.text()}\n{self.errors}",
+            _TIMEOUT_S,
+            interval=0.05,  # each poll forces a layout
+        )
 
     def text(self) -> str:
         """Return the page's visible text."""

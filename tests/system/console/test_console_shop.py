@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -273,9 +272,8 @@ def test_records_up_to_the_size_limit_open(browser, shop, tmp_path, topic, value
     browser.click(".record summary")
     browser.see(shown)
     browser.click("button", "Save value")
-    file, deadline = tmp_path / "0-0.bin", time.monotonic() + 30
-    while not (file.exists() and file.stat().st_size == len(value)) and time.monotonic() < deadline:
-        time.sleep(0.05)
+    file = tmp_path / "0-0.bin"
+    wait_for(lambda: file.exists() and file.stat().st_size == len(value), "the value was not saved", 30)
     assert file.read_bytes() == value
 
 

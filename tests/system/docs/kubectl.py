@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shutil
 import sys
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from tests.support.waiting import wait_for
 from tests.system.deploy_files import LIMIT_S, read_documents, run
 from tests.system.kubernetes_files import Cluster, Pod, rendered
 
@@ -80,10 +80,7 @@ class Kubectl:
         assert {pod.stop() for pod in self._pods} == {0}
 
     def _wait(self) -> None:
-        deadline = time.monotonic() + LIMIT_S
-        while not all(pod.passes("readinessProbe") for pod in self._pods):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_for(lambda: all(pod.passes("readinessProbe") for pod in self._pods), "a pod is not ready", LIMIT_S, interval=0.05)
 
     def _restart(self) -> None:
         for pod in reversed(self._pods):

@@ -25,6 +25,7 @@ from types import SimpleNamespace
 import attrs
 
 from tests.support.server import Server
+from tests.support.waiting import wait_for
 from tests.system.limits import cases_webhooks
 from tests.system.limits.api import TIMEOUT_S, Api, all_headers
 from tests.system.limits.cases_costly import FILLERS
@@ -169,10 +170,13 @@ class CostRunner:
 
     def _wait_for_kv_flush(self) -> None:
         """Earlier changes are flushed in the background, and that memory must not be charged to the next request."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while not re.search(rb"(?m)^ayder_kv_overlay_bytes 0(\.0)?$", self.api.send("GET", "/metrics").body):
-            assert time.monotonic() < deadline, "the KV changes were not flushed"
-            time.sleep(0.05)
+        flushed = re.compile(rb"(?m)^ayder_kv_overlay_bytes 0(\.0)?$")
+        wait_for(
+            lambda: flushed.search(self.api.send("GET", "/metrics").body),
+            "the KV changes were not flushed",
+            TIMEOUT_S,
+            interval=0.05,
+        )
 
     def _send(self, wire: bytes, timeout_s: float) -> int:
         with socket.create_connection(("127.0.0.1", self._port), timeout_s) as connection:

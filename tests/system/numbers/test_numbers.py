@@ -79,10 +79,7 @@ def settles(measure, expected):
             if value != wanted.get(name):
                 yield f"{name} is {found.get(name)}, not {wanted.get(name)}"
 
-    deadline = time.monotonic() + 30
-    while wrong := list(differences()):
-        assert time.monotonic() < deadline, "\n".join(wrong)
-        time.sleep(0.5)
+    wait_for(lambda: not list(differences()), lambda: "\n".join(differences()), 30, interval=0.5)
 
 
 def fired(cluster):
