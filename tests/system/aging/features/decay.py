@@ -21,12 +21,24 @@ TOPIC = "decaying"
 PATH = f"/broker/topics/{TOPIC}"
 USERS = ("d1", "d2", "d3", "d4")
 SCRUB_HOURS = 0.02
-EXPECTED_ERRORS = (
-    "found a damaged file|disk is full|damaged partition|damaged segments|cannot read a record"
-    "|no snapshot is available|snapshot that is being sent is damaged|snapshot part"
-    "|snapshot upload failed|cannot write to the archive|cannot continue this archive history"
+
+DAMAGE_FOUND = "found a damaged file"
+DISK_FULL = "the disk is full"
+SNAPSHOT_ERRORS = (
+    "no snapshot is available",
+    "snapshot that is being sent is damaged",
+    "cannot read a snapshot part",
+    "snapshot part failed its checksum",
 )
-"""What a node may log while its files are damaged."""
+"""A leader with damaged files cannot send a snapshot, which only a member that has fallen behind needs."""
+ARCHIVE_ERRORS = ("snapshot upload failed", "cannot write to the archive", "cannot continue this archive history")
+"""The archive is written in the background, so it may need a damaged file at any time."""
+
+
+def expecting_damage(app, *errors):
+    """Return a context that tolerates the errors that any damage can cause in this run, and also ``errors``."""
+    archive_errors = ARCHIVE_ERRORS if "archive.url" in app.nodes.settings else ()
+    return app.errors.expecting("|".join([DAMAGE_FOUND, *archive_errors, *errors]))
 
 
 def read_file(path):
@@ -208,13 +220,23 @@ class Decay(Feature):
         await nodes.settle()
         self.applied = {}
         incarnations = {name: running.node.broker.store.incarnation for name, running in nodes.running.items()}
-        events = [self.be_away, self.lose_a_disk, self.restart_all, self.fill_a_disk, self.erase, self.read]
-        events = self.random.sample(events, self.random.randint(0, 4))
-        with self.app.errors.expecting(EXPECTED_ERRORS):
-            for event in events or [self.read]:
-                self.note(" ", event.__name__)
+        errors_by_event = {
+            self.be_away: SNAPSHOT_ERRORS,
+            self.lose_a_disk: SNAPSHOT_ERRORS,
+            self.restart_all: SNAPSHOT_ERRORS,
+            self.fill_a_disk: (DISK_FULL, *SNAPSHOT_ERRORS),
+            self.erase: (),
+            self.read: (),
+        }
+        events = self.random.sample(list(errors_by_event), self.random.randint(0, 4))
+        tolerated = []
+        for event in events or [self.read]:
+            self.note(" ", event.__name__)
+            tolerated += errors_by_event[event]  # an event's effects last until the cluster has healed
+            with expecting_damage(self.app, *tolerated):
                 await self.flip_bits()
                 await event()
+        with expecting_damage(self.app, *tolerated):
             await self.wait_until_healed()
             await self.produce(1)  # a member that has used its reserve may still log that its disk is full
             await nodes.settle()
@@ -223,14 +245,14 @@ class Decay(Feature):
             has_kept_its_log = running.node.broker.store.incarnation == incarnations[name]
             assert has_kept_its_log or self.lose_a_disk in events, f"flipped bits cost {name} its log"
         self.app.effects.update(["segment_repair", "record_copies"])
-        with self.app.errors.expecting("disk is full"):
+        with self.app.errors.expecting(DISK_FULL if self.fill_a_disk in events else None):
             await self.finish()
 
     async def damage_the_only_copy(self):
         await self.create_topic()
         uid = self.app.nodes.running[ENTRY].node.broker.state.catalogue.by_name[TOPIC].partitions[0].uid
         flip = self.flip_a_bit(ENTRY, lambda flip: {record[0] for record in flip.span.records} == {uid})
-        with self.app.errors.expecting(f"{EXPECTED_ERRORS}|records responded with 500"):
+        with expecting_damage(self.app, "records responded with 500"):
             if flip is not None:
                 first, last = min(flip.span.records)[1], max(flip.span.records)[1]
                 for event in self.random.sample([self.app.restart, self.erase], self.random.randint(0, 2)):

@@ -10,11 +10,13 @@ import trio
 
 from ayder.node.verify import verify
 from tests.system.aging.application import Feature
-from tests.system.aging.features.decay import EXPECTED_ERRORS, SCRUB_HOURS
+from tests.system.aging.features.decay import SCRUB_HOURS, SNAPSHOT_ERRORS, expecting_damage
 from tests.system.damage.files import damage_file, files_by_kind
 
 REPLICATED_KINDS = ("oldest_packed", "packed", "compacted", "sealed")
 DAMAGES = ("deleted", "empty", "truncated", "first_block", "last_block")
+READ_ERRORS = ("damaged partition", "damaged segments", "cannot read a record")
+"""Logged by retention, garbage collection and reads if the log store does not attribute the damage to a segment."""
 
 
 class LostLogFiles(Feature):
@@ -30,7 +32,7 @@ class LostLogFiles(Feature):
         await nodes.start()
         incarnations = self.incarnations()
         victims = self.random.sample(nodes.names, self.random.randint(1, 2) if nodes.is_cluster else 1)
-        with self.app.errors.expecting(EXPECTED_ERRORS):
+        with expecting_damage(self.app, *READ_ERRORS, *(SNAPSHOT_ERRORS if nodes.is_cluster else ())):
             if self.random.random() < 0.5:
                 await nodes.stop_all(is_orderly=True)
             for name in victims:
