@@ -50,6 +50,7 @@ class TopicSettings(TypedDict):
     retention: Retention
     schema: NotRequired[_Schema]
     priorities: NotRequired[_Priorities]
+    had_schema: NotRequired[Annotated[bool, "The topic's schema was removed, and still decodes its earlier records"]]
 
 
 class TopicSizes(TypedDict, total=False):
@@ -81,7 +82,6 @@ class TopicHistory(RocketEpoch):
 
     topic_id: Annotated[str, "Changes when the topic is deleted and recreated"]
     last_erasure: NotRequired[Annotated[int, "The newest erasure in any topic, for a transaction's `check`"]]
-    had_schema: NotRequired[Annotated[bool, "The topic's schema was removed, and still decodes its earlier records"]]
 
 
 class Topic(Ok, TopicSettings, TopicHistory):

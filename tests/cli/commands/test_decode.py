@@ -7,6 +7,7 @@ import json
 import pytest
 
 from ayder.client import Client
+from tests.support.server import Server
 
 
 def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
@@ -70,3 +71,19 @@ def test_sql_decodes_dead_letters_and_records_whose_schema_was_removed(cli, node
         client.api("POST", f"{queue}/nack", {"receipts": [job["receipt"]]})
     for topic in ("unions", "dead_unions"):
         assert cli("sql", f"select a from {topic}", "-o", "json").documents == [{"a": 1}]
+
+
+@pytest.mark.slow
+def test_a_copy_to_a_topic_without_a_schema_warns_only_if_some_topic_has_typed_json(cli, tmp_path):
+    def copy_warns(url):
+        consumed = cli("consume", "source", "-o", "json", "-s", url).out
+        return "may change their meaning" in cli("produce", "target", "--json", "-q", "-s", url, stdin=consumed).err
+
+    with Server(tmp_path) as server, Client(server.start(), token="dev") as client:
+        register(client, "union", "a")
+        client.topic("source").send(b'{"a":{"long":1}}')
+        assert not copy_warns(server.url)
+        client.api("PUT", "/broker/topics/source/schema", {"name": "union"})
+        assert copy_warns(server.url)
+        client.api("DELETE", "/broker/topics/source/schema")
+        assert copy_warns(server.url)

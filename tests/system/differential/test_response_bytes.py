@@ -29,7 +29,7 @@ ADDED = {
     "GET /broker/queue": "acked_attempts failed_attempts worker running_ms limits limited filter",
     "/receive": "partitions",
     r"GET /broker/queue/\w+/\w+($|\?)": "leased",
-    "GET /broker/topics/t$": "had_schema",
+    "GET /broker/topics": "had_schema",
     "DELETE /schemas": "warnings",
 }
 """The same for fields that the newest release does not have."""

@@ -60,7 +60,7 @@ def _matches(name, alternatives):
     return any(fnmatchcase(name, pattern) for pattern in alternatives.split(","))
 
 
-REJECTED, ERROR, WARNING, CHANGED = Outcome.REJECTED, Outcome.ERROR, Outcome.WARNING, Outcome.CHANGED
+REJECTED, ERROR, WARNING = Outcome.REJECTED, Outcome.ERROR, Outcome.WARNING
 _UNTYPED = "other_language,schema_removed"
 """The changes after which SQL infers the types of the old records' fields."""
 _LONG_AVRO_DECIMALS = "decimal38.m*,record.extreme"
@@ -174,7 +174,7 @@ DIFFERENCES = (
     Difference(
         "Avro or Protobuf JSON without framing",
         "A copy to a topic without a schema, which reads the same text as plain JSON",
-        CHANGED,
+        WARNING,
         ("avro_json,proto_json schema_removed copy * old",),
     ),
 )

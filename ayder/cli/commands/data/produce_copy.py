@@ -5,7 +5,8 @@ Three things can go wrong in such a copy:
 * The source may have *redriven* records: dead letters that were appended to it again, for redelivery to one queue only. In the
   new topic they would be ordinary records, and so duplicates.
 * A copied record keeps its partition number, but the new topic may put later records with the same key in another partition.
-* A copied value counts as written now, so a binary value without a Confluent header may be read with another schema.
+* A copied value counts as written now, so a binary value without a Confluent header may be read with another schema. In a
+  topic without a schema, Avro's or Protobuf's JSON encoding is read as plain JSON.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from ayder.cli.output.progress import records_text, say, warn
 from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm, has_consumed_records
+from ayder.cli.remote.listing import paginate
 from ayder.cli.remote.session import Node
 from ayder.client import AyderError
 
@@ -66,13 +69,27 @@ class MeaningCheck:
             warn(f"cannot check that the copied values keep their meaning in {self._topic}: {error}")
             return
 
-        is_bare_binary = setting is not None and setting["encoding"] == "binary" and setting["framing"] == "none"
-        if is_bare_binary and not self._is_only_version():
+        if setting is None:
+            if source := self._possible_typed_source():
+                warn(
+                    f"{self._topic} has no schema, so values that were written with one, as in {source}, are read as plain JSON "
+                    "and may change their meaning. If they were, give the topic that schema, or copy with a SQL pipeline"
+                )
+        elif _is_unframed(setting, "binary") and not self._is_only_version():
             warn(
                 f"{self._topic} reads the copied values with its current version of schema {setting['name']}, so values that "
                 "were written with another version or schema may change their meaning. To convert them instead, copy with a "
                 "SQL pipeline"
             )
+
+    def _possible_typed_source(self) -> str | None:
+        """Return a topic whose values may look like plain JSON but need a schema. The input does not name its topic."""
+        with suppress(AyderError):  # the token may not list them
+            for topic in paginate(self._node, "/broker/topics", "topics"):
+                setting = topic.get("schema")
+                if topic.get("had_schema") or (setting is not None and _is_unframed(setting, "json")):
+                    return str(topic["topic"])
+        return None
 
     def _is_only_version(self) -> bool:
         """Return whether the registry has nothing else that a value could be written with. The input does not name its topic."""
@@ -81,6 +98,10 @@ class MeaningCheck:
         except AyderError:  # the token may not list them
             return False
         return [schema["versions"] for schema in schemas] == [1]
+
+
+def _is_unframed(setting: Mapping[str, Any], encoding: str) -> bool:
+    return bool(setting["encoding"] == encoding and setting["framing"] == "none")
 
 
 class KeyCheck:
