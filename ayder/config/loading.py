@@ -28,6 +28,7 @@ from ayder.config.declaration import InvalidValue
 from ayder.config.misplaced_tokens import HIDDEN, is_secret, shown_name, token_hash
 from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, is_loopback, settings
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
+from ayder.model.matching import header_warning
 
 __all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]
 
@@ -134,7 +135,9 @@ def load_config(
     if errors:
         raise ConfigError(errors)
     origins = {path: sources.origins.get(path, "default") for path in TYPES}
-    config = attrs.evolve(config, origins=origins, warnings=(*legacy.warnings, *_token_name_warnings(config)))
+    config = attrs.evolve(
+        config, origins=origins, warnings=(*legacy.warnings, *_token_name_warnings(config), *_filter_warnings(config))
+    )
     return _with_dev_token(_with_member_address(config), bind_known)
 
 
@@ -167,6 +170,12 @@ def _member_warnings(config: Config, own: MemberConfig) -> Iterator[str]:
         )
     if len(config.cluster.nodes) > 1 and not config.auth.tokens and not is_loopback(config.http.host):
         yield "auth.tokens is empty, so each node generates its own token and rejects clients redirected from another node"
+
+
+def _filter_warnings(config: Config) -> Iterator[str]:
+    for at, hook in enumerate(config.webhooks.out):
+        if warning := header_warning(hook.filter_header):
+            yield f"webhooks.out[{at}].filter_header: {warning}"
 
 
 def _token_name_warnings(config: Config) -> Iterator[str]:

@@ -110,6 +110,15 @@ def parse_matcher(*, key: bytes = b"", key_prefix: str | bytes | None = None, he
     return Matcher(key, prefix, condition)
 
 
+def header_warning(header: str) -> str | None:
+    """Return a warning if a value of a header condition starts or ends with a space, as in ``type: order``."""
+    _, _, listed = header.partition(":")
+    for value in listed.split(","):
+        if value != value.strip(" "):
+            return f"the header filter's value {value!r} starts or ends with a space, so only headers with that space match"
+    return None
+
+
 def _checked(parameter: str, given: str | bytes, max_bytes: int) -> bytes:
     try:
         encoded = given.encode() if isinstance(given, str) else given

@@ -31,7 +31,7 @@ class Incomplete(enum.IntEnum):
 
     NO = 0
     LIMITED = 1
-    """A record is unread or due, but the queue has reached its rate limit or its concurrency limit."""
+    """A job is due, but the queue has reached its rate limit or its concurrency limit."""
     OTHER_WORKER = 2
     """A partition with due records belongs to a worker that is not processing it."""
     COMMIT = 3
@@ -56,6 +56,8 @@ class ReceiveOptions:
     """Whether the worker processes only one of the records and releases the others, so that the batch takes one token."""
     is_redrive: bool = False
     """Whether the records are only moved to another topic, so that the queue's limits do not apply."""
+    required_filter: QueueFilter | None = None
+    """If this is set, the receive fails with condition_failed as soon as the queue does not have this filter."""
 
 
 @attrs.define(slots=True, eq=False)

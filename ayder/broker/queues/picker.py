@@ -73,6 +73,14 @@ class Selection:
     """The first page that was not in memory, and is not being prefetched."""
     being_read: CacheMiss | None = None
     """A page that was not in memory, and is being prefetched."""
+    only_looks_ahead: bool = False
+    """Whether the queue's limits allow no lease, so that the selection ends at the first job that is due."""
+    has_found_job: bool = False
+
+    def end_at_job(self) -> None:
+        """End a selection that only looks ahead, because it has reached a job that is due."""
+        self.has_found_job = True
+        self.batch.limit = 0
 
     def remaining(self) -> int:
         """Return how many more records the current turn may add."""
@@ -141,6 +149,9 @@ class Picker:
             return self._add_exhausted(selection, records, Exhausted(number, first, count, is_erased=True))
         page = slice_page(page, first, count)
         if self._absolute_delays.is_premature(page):
+            return 0
+        if selection.only_looks_ahead:
+            selection.end_at_job()
             return 0
 
         batch.add(QueueOp(QueueOpKind.LEASE, number, first, count, 0, selection.options.lease_ms), page)
@@ -218,6 +229,8 @@ class Picker:
             before = batch.count
             if records.keyed or has_constraints(page, records, self._queue.filter):
                 self._offer(selection, shared, page, limit)
+            elif selection.only_looks_ahead:
+                selection.end_at_job()
             else:
                 page = slice_page(page, page.start_offset, min(limit, page.count))
                 batch.add(shared.offer_plain(page.count, selection.options.lease_ms), page)
@@ -231,8 +244,11 @@ class Picker:
         """Lease, park or skip the unread records in ``page`` until ``limit`` are leased."""
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
         constraints = list(self._deliveries(page, shared.records))
-        for op in shared.offer(keys, constraints, selection.now_ms, selection.options.lease_ms, self._queue.group, limit):
+        lease_ms = None if selection.only_looks_ahead else selection.options.lease_ms
+        for op in shared.offer(keys, constraints, selection.now_ms, lease_ms, self._queue.group, limit):
             _add_unread(selection, op, page)
+        if selection.only_looks_ahead and shared.next_unread < page.next_offset:
+            selection.end_at_job()
 
     # -- exclusive partitions -------------------------------------------------------------------------------------
     def from_exclusive(self, selection: Selection, number: int, kind: Kind) -> bool:
@@ -283,6 +299,9 @@ class Picker:
 
             skipped = 0
             for is_eligible, count in ranges:
+                if is_eligible and selection.only_looks_ahead:
+                    selection.end_at_job()
+                    return
                 if is_eligible:
                     op = QueueOp(QueueOpKind.LEASE, number, offset, min(count, limit), 0, lease_ms)
                     limit -= op.count

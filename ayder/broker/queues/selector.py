@@ -111,6 +111,8 @@ class Selector:
         ``due`` lists those that may have a redelivery.
         """
         batch = selection.batch
+        if selection.only_looks_ahead:
+            turns = TurnTracker()  # it delivers nothing, so it must not use up a turn
         if not due:
             turns.delivered_new(self._take(selection, new, batch.limit))
             return
@@ -139,7 +141,7 @@ class Selector:
                     break  # the turn continues in the next batch
                 searches.remove(search)
                 are_both_due = False
-        if redeliveries.has_begun and due[0] not in redeliveries.misses:
+        if redeliveries.has_begun and due[0] not in redeliveries.misses and not selection.only_looks_ahead:
             self._next_redelivery = due[0] + 1
 
     def _take(self, selection: Selection, search: Search, wanted: int) -> int:

@@ -424,12 +424,19 @@ class SharedPartition:
         return QueueOp(QueueOpKind.LEASE, self._partition, first, count, 0, lease_ms)
 
     def offer(
-        self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str, limit: int = -1
+        self,
+        keys: Sequence[bytes],
+        deliveries: Sequence[Delivery],
+        now_ms: int,
+        lease_ms: int | None,
+        group: str,
+        limit: int = -1,
     ) -> Iterator[QueueOp]:
         """Yield operations for the next unread records, whose keys are ``keys`` and whose delays are in ``deliveries``.
 
         A record is skipped if it is addressed to a group other than ``group``, parked (held back) if it must wait, and otherwise
-        leased. This stops once ``limit`` records are leased; -1 means no limit.
+        leased. This stops once ``limit`` records are leased; -1 means no limit. If ``lease_ms`` is ``None``, it stops before
+        the first record that it would lease.
         """
         keyed = self.records.keyed
         open_op: tuple[int, int] | None = None
@@ -441,11 +448,15 @@ class SharedPartition:
             number = key_hash(key) if keyed else 0
             if only_for and only_for != group:
                 kind, ms = QueueOpKind.SKIP, 0
-            elif self._enqueue(number, offset) and until_ms <= now_ms and not self._is_blocked_elsewhere(number, offset):
-                kind, ms = QueueOpKind.LEASE, lease_ms
-                limit -= 1
-            else:
+            elif until_ms > now_ms or number in self._heads or self._is_blocked_elsewhere(number, offset):
                 kind, ms = QueueOpKind.PARK, until_ms
+                self._enqueue(number, offset)
+            elif lease_ms is None:
+                break
+            else:
+                kind, ms = QueueOpKind.LEASE, lease_ms
+                self._enqueue(number, offset)
+                limit -= 1
             if open_op is not None and open_op != (kind, ms):
                 yield self._make_op(open_op, hashes, offset)
                 hashes = array("Q")

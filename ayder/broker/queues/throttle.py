@@ -18,7 +18,6 @@ from typing import Final
 
 from ayder.broker.state.in_flight import RowGroup
 from ayder.broker.state.queues import Queue
-from ayder.broker.state.topics import Topic
 from ayder.model.commands import QueueLimits
 from ayder.model.errors import AyderError, ErrorCode
 
@@ -169,10 +168,3 @@ class Throttle:
             for lease, until_ms in zip(rows.leases, rows.until, strict=True):
                 if lease and until_ms > now_ms:
                     yield until_ms
-
-
-def has_unread_or_due(queue: Queue, topic: Topic, now_ms: int) -> bool:
-    """Return whether the queue has a record that is unread, or that is neither leased nor delayed."""
-    if any(queue.in_flight[partition.uid].unread(partition.next_offset) for partition in topic.partitions):
-        return True
-    return any(rows.has_expired(now_ms) for records in queue.in_flight.values() for rows in records.row_groups)

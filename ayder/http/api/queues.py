@@ -97,6 +97,7 @@ class Limits(TypedDict, total=False):
 
 
 class QueueLimited(Ok, QueueName):
+    created: Annotated[bool, "Whether the queue did not exist before"]
     limits: Limits | None
     warning: NotRequired[Annotated[str, "Present if retention can delete jobs that the limits hold back"]]
 
@@ -107,7 +108,9 @@ class Filter(TypedDict, total=False):
 
 
 class QueueFiltered(Ok, QueueName):
+    created: Annotated[bool, "Whether the queue did not exist before"]
     filter: Filter | None
+    warning: NotRequired[Annotated[str, "Present if a value of `header` starts or ends with a space"]]
 
 
 class Problem(TypedDict):

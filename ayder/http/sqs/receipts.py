@@ -76,7 +76,9 @@ def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome, dead: Collecti
         return _expired(change.handle)
     if change.op.kind == QueueOpKind.ACK:  # as at Amazon, a repeated delete succeeds, and so does a late one in a standard queue
         return None
-    if reason in (TAKEN_OVER, GIVEN_BACK):
+    if reason == GIVEN_BACK:
+        return SqsError("MessageNotInflight", "The message's visibility timeout has ended, so it can no longer be changed.")
+    if reason == TAKEN_OVER:
         return SqsError("MessageNotInflight", "The message was received again, so this receipt handle has expired.")
     text = "Message does not exist or is not available for visibility timeout change."
     return invalid_parameter("ReceiptHandle", change.handle, text)

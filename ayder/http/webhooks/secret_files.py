@@ -15,6 +15,7 @@ import attrs
 from ayder.config.loading import ConfigError
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig, WebhooksConfig
 from ayder.formats.text_encoding import decode_text
+from ayder.model.commands import QueueFilter
 
 _MAX_FILE_BYTES: Final = 16 << 10
 _MIN_SECRET_BYTES: Final = 16
@@ -33,6 +34,14 @@ class OutboundHook:
     config: OutboundHookConfig
     keys: tuple[bytes, ...] = attrs.field(repr=False)
     headers: dict[bytes, bytes] = attrs.field(repr=False)
+
+    @property
+    def filter(self) -> QueueFilter | None:
+        """The filter that the hook's queue must have, or ``None`` if the hook's settings leave it open."""
+        config = self.config
+        if config.filter_key_prefix or config.filter_header:
+            return QueueFilter(config.filter_key_prefix, config.filter_header)
+        return None
 
 
 @attrs.frozen

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from ayder.http.webhooks import delivery, receiver_health
+from ayder.model.commands import QueueFilter
 from ayder.model.errors import AyderError, ErrorCode
 from tests.http.handlers.queues.queue_requests import QUEUE, keyed
 from tests.http.webhooks.hooks import SECRET, configured, entry, receiving, secret_file
@@ -101,3 +102,33 @@ async def test_a_hook_without_a_filter_keeps_that_of_its_queue(tmp_path, out):
         await node.reconfigure(out(receiver.url))
         await until(lambda: node.outbound()["pending"] == 0)
         assert receiver.bodies == [b"wanted"]
+
+
+async def test_the_filter_in_a_hooks_settings_cannot_be_changed_by_a_request(tmp_path, out):
+    async with receiving() as receiver, configured(tmp_path, out(receiver.url, filter_key_prefix="eu.")) as node:
+        await keyed(node.client, ("eu.ann", "wanted"))
+        for other in ({}, {"key_prefix": "us."}, {"key_prefix": "eu.", "header": "a:b"}):
+            error = await node.client.call("PUT", f"{QUEUE}/filter", other, ok=400)
+            assert "filter_key_prefix" in error.json()["message"]
+        await node.client.call("PUT", f"{QUEUE}/filter", {"key_prefix": "eu."}, ok=200)
+        await node.client.call("PUT", "/broker/queue/t/other/filter", {"key_prefix": "us."}, ok=200)
+        await node.reconfigure(out(receiver.url))
+        await node.client.call("PUT", f"{QUEUE}/filter", {}, ok=200)
+
+
+@pytest.mark.parametrize("other", [None, QueueFilter("us.", "")])
+async def test_a_waiting_hook_reads_nothing_under_another_filter(tmp_path, out, other):
+    """A request that was accepted just before a reload can still change the filter."""
+    async with receiving() as receiver, configured(tmp_path, out(receiver.url, filter_key_prefix="eu.")) as node:
+        await keyed(node.client, ("eu.ann", "first"))
+        await until(lambda: receiver.calls and node.outbound()["pending"] == 0)
+        topic = node.client.node.broker.state.catalogue.by_name["t"]
+        await node.client.node.queues.set_filter(topic, "g", other)
+        await keyed(node.client, ("us.bob", "unwanted"), ("eu.ann", "second"))
+        await until(lambda: node.outbound()["pending"] == 0)
+        assert receiver.bodies == [b"first", b"second"]
+
+
+async def test_a_space_in_a_hooks_header_filter_causes_a_warning(tmp_path, out):
+    async with receiving() as receiver, configured(tmp_path, out(receiver.url, filter_header="type: order")) as node:
+        assert any("filter_header" in warning and "space" in warning for warning in node.client.node.config.warnings)

@@ -21,7 +21,8 @@ from ayder.http.handlers.queues.routes import CONSUME, QUEUE_PATH, target
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Route
-from ayder.model.errors import ErrorCode
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.matching import header_warning
 
 
 class LimitsBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -53,8 +54,9 @@ def put_queue_limits(context: Context, request: Request, parameters: tuple[bytes
     limits = throttle.checked_limits(**msgspec.structs.asdict(decode_struct(LimitsBody, request.body)))
 
     async def run() -> Response:
+        is_new = context.queues.find(topic, group) is None
         queue = await context.queues.set_limits(topic, group, limits)
-        response = api.QueueLimited(ok=True, topic=topic.name, group=group, limits=limits_of(queue))
+        response = api.QueueLimited(ok=True, topic=topic.name, group=group, created=is_new, limits=limits_of(queue))
         if limits is not None and (ttl_ms := shortest_job_ttl_ms(context, topic)):
             response["warning"] = (
                 f"retention deletes records after {ttl_ms} ms, even if the limits have held them back; "
@@ -70,10 +72,21 @@ def put_queue_filter(context: Context, request: Request, parameters: tuple[bytes
     topic, group = target(context, parameters)
     body = decode_struct(FilterBody, request.body)
     wanted = checked_filter(key_prefix=body.key_prefix, header=body.header)
+    required = context.webhooks.required_filter(topic.name, group)
+    if required is not None and wanted != required:
+        raise AyderError(
+            ErrorCode.INVALID_REQUEST,
+            "the filter was not changed, because the queue's webhook sets it; change filter_key_prefix and filter_header "
+            "in the hook's [[webhooks.out]] entry on every node, and reload the configuration",
+        )
 
     async def run() -> Response:
+        is_new = context.queues.find(topic, group) is None
         queue = await context.queues.set_filter(topic, group, wanted)
-        return json_response(api.QueueFiltered(ok=True, topic=topic.name, group=group, filter=filter_of(queue)))
+        response = api.QueueFiltered(ok=True, topic=topic.name, group=group, created=is_new, filter=filter_of(queue))
+        if warning := header_warning(body.header or ""):
+            response["warning"] = warning
+        return json_response(response)
 
     return Work(run)
 

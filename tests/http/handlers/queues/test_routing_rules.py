@@ -17,7 +17,7 @@ from tests.http.handlers.queues.cold_partitions import keep_on_disk
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
-from tests.support.sqs import Sqs
+from tests.support.sqs import Sqs, error_name
 
 ORDERS = ["none", "key", "partition"]
 WAIT = "worker=w&wait_ms=20000"
@@ -135,8 +135,10 @@ async def test_sqs_cannot_extend_an_expired_lease_either():
         await client.call("PUT", "/broker/queue/t/sqs/limits", {"concurrency": 1}, ok=200)
         (message,) = await sqs.receive("t", VisibilityTimeout=1)
         await trio.sleep(2)
-        error = await sqs.error("ChangeMessageVisibility", "t", ReceiptHandle=message["ReceiptHandle"], VisibilityTimeout=60)
-        assert error == "MessageNotInflight"
+        change = {"QueueUrl": "t", "ReceiptHandle": message["ReceiptHandle"], "VisibilityTimeout": 60}
+        reply = await sqs.request("ChangeMessageVisibility", change)
+        assert error_name(reply) == "MessageNotInflight"
+        assert b"timeout has ended" in reply.body
         assert await sqs.bodies("t") == ["job"]
 
 
@@ -177,7 +179,7 @@ async def test_concurrent_single_receives_obey_a_limit_that_was_set_later(limits
         assert len(received) == 2
 
 
-async def test_a_limited_response_is_incomplete_only_while_a_job_is_unread_or_due():
+async def test_a_limited_response_is_incomplete_only_while_a_job_is_due():
     async with limited(jobs=2, rate=1, period_ms=60_000) as client:
         held = await receive(client)
 
@@ -192,6 +194,61 @@ async def test_a_limited_response_is_incomplete_only_while_a_job_is_unread_or_du
         assert await flags() == ("rate", False)
         await client.post(f"{QUEUE}/run-now", {"jobs": [{"partition": 0, "offset": 0}]})
         assert await flags() == ("rate", True)
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("limits", [{"rate": 1, "period_ms": 3_600_000}, {"concurrency": 1}])
+@pytest.mark.parametrize("rejected", [0, 1, 9000])
+@pytest.mark.parametrize("last", ["none", "delayed", "due"])
+async def test_a_limited_response_looks_past_records_that_are_not_due(order, limits, rejected, last):
+    async with filtered(order, key_prefix="eu.") as client:
+        await set_limits(client, **limits)
+        await send_keys(client, "eu.first")
+        held = await receive(client, "worker=w")
+        if rejected:
+            await send_keys(client, *["us"] * rejected)
+        if last != "none":
+            headers = {"ayder-deliver-after-ms": "86400000"} if last == "delayed" else {}
+            await send(client, {"key": "eu.last", "value": "last", "headers": headers})
+
+        page = await client.post(f"{QUEUE}/receive?worker=w")
+        assert not page["messages"] and page["limited"] in limits
+        assert page.get("incomplete", False) == (last == "due")
+
+        await client.post(f"{QUEUE}/ack", receipts(held))
+        await set_limits(client)
+        delivered = [(job["value"], job["attempt"]) for job in await receive(client, "worker=w")]
+        assert delivered == ([("last", 1)] if last == "due" else [])
+
+
+async def test_a_job_that_was_only_looked_at_does_not_block_its_key():
+    async with filtered("key", key_prefix="eu.") as client:
+        await set_limits(client, concurrency=1)
+        await send_keys(client, "eu.ann", "eu.bob", "eu.bob")
+        held = await receive(client)
+        assert (await client.post(f"{QUEUE}/receive"))["incomplete"]
+        await client.post(f"{QUEUE}/cancel", {"jobs": [{"partition": 0, "offset": 1}]})
+        await client.post(f"{QUEUE}/ack", receipts(held))
+        assert [job["offset"] for job in await receive(client)] == [2]
+
+
+@pytest.mark.parametrize("are_retries", [False, True])
+async def test_limited_receives_do_not_use_up_the_turn_of_a_partition(are_retries):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 2})
+        await put(client, backoff_ms=[])
+        for partition in (0, 0, 1, 1):
+            await client.call("POST", f"/broker/topics/t/produce?partition={partition}", b"job", ok=200)
+        if are_retries:
+            await client.post(f"{QUEUE}/nack", receipts(await receive(client)))
+        await set_limits(client, concurrency=1)
+        partitions = set()
+        for _ in range(2):
+            (job,) = await receive(client)
+            assert await receive(client, "limit=1") == []
+            await client.post(f"{QUEUE}/ack", receipts([job]))
+            partitions.add(job["partition"])
+        assert partitions == {0, 1}
 
 
 async def test_changing_the_limits_does_not_refill_the_bucket(monkeypatch):
