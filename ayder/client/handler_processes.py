@@ -3,6 +3,11 @@
 A child is a new interpreter that runs ``handler_child.py``. It is not forked, because it would inherit the application's database
 connections, and locks that other threads hold. It leads a process group, so killing it also kills its subprocesses.
 
+Each slot has its own child, and asks for a job only once that is ready. Otherwise the jobs that had waited for an import would
+start together, and exceed the queue's rate limit. At first one slot is *in use*. Whenever a job starts, more are added until
+there are twice as many as running jobs, so an idle worker has one child. In a queue ordered by partition, the first job adds all
+slots, because only those in use are assigned partitions.
+
 The worker sends a child its ``Setup``, and then one job at a time. After each, it serves the child's messages until ``done``:
 
 * ``("set", (name, value))`` changes an attribute of the job, as ``job.retry()`` does. The change thus survives a crash.
@@ -13,6 +18,7 @@ The worker sends a child its ``Setup``, and then one job at a time. After each, 
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import pickle
@@ -21,6 +27,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Pipe
@@ -32,12 +39,14 @@ from ayder.client.background import CLEANUP_TIMEOUT_S
 from ayder.client.errors import AyderError, OutcomeUnknown
 from ayder.client.failures import STOP_SIGNALS, ChildFailure
 from ayder.client.pool import POLL_S, Pool
+from ayder.client.receiver import Slot
 
 START_TIMEOUT_S = 120.0
 """Maximum time, in seconds, that a child may take to import the handler. It does not count towards a job's timeout."""
 RESTART_PAUSE_S = 1.0
 _BOOTSTRAP = "import sys; sys.path[:] = sys.argv[3:]; from ayder.client.handler_child import main; main()"
 
+logger = logging.getLogger("ayder.client")
 importing_handler = threading.Event()
 """Set in a child while it imports the handler. A module that started a worker then would create processes without end."""
 
@@ -80,12 +89,18 @@ class _Child:
     def is_alive(self) -> bool:
         return not self.is_killed and self._process.poll() is None
 
-    def exchange(self, message: object, timeout: float = math.inf) -> tuple[str, Any]:
-        """Send a message, and return the child's next one. Raises ``ChildFailure`` if the child dies or takes too long."""
+    def exchange(
+        self, message: object, timeout: float = math.inf, is_cancelled: Callable[[], bool] = lambda: False
+    ) -> tuple[str, Any]:
+        """Send a message, and return the child's next one. Raises ``ChildFailure`` if the child dies or takes too long.
+
+        The child is killed if ``is_cancelled`` returns true meanwhile.
+        """
         deadline = time.monotonic() + timeout
         with suppress(EOFError, OSError):
             self._connection.send(message)
-            while self.is_alive and time.monotonic() < deadline:  # a process that it has forked may keep the connection open
+            # A process that the child has forked may keep the connection open.
+            while self.is_alive and time.monotonic() < deadline and not is_cancelled():
                 if self._connection.poll(POLL_S):
                     kind, content = self._connection.recv()
                     return kind, content
@@ -128,7 +143,7 @@ def _describe_exit(status: int) -> str:
 
 
 class HandlerProcesses:
-    """The children of one pool. They are started when needed, so there is at most one for each slot."""
+    """The children of one pool, at most one for each slot."""
 
     def __init__(self, pool: Pool[Any]) -> None:
         if os.name != "posix":
@@ -138,51 +153,100 @@ class HandlerProcesses:
         self._pool = pool
         self._setup = _setup_for(pool.handler)
         self._lock = threading.Lock()
-        self._idle: list[_Child] = []
-        self._busy: dict[Attempt, _Child] = {}
+        self._idle: dict[Slot[Any], _Child] = {}
+        self._busy: dict[Attempt | Slot[Any], _Child] = {}
+        """The children that work on an attempt, or that a slot is preparing."""
+        self._demand_changed = threading.Condition(self._lock)
+        self._slots_in_use: set[Slot[Any]] = set()
+        self._slots_wanted = 1
+        self._may_add_slots = True
         self._has_imported = False
         self._is_closed = False
 
-    def call(self, attempt: Attempt) -> None:
-        """Call the handler in a child, and wait for it. Raises ``ChildFailure`` or ``NotStarted``."""
+    def prepare(self, slot: Slot[Any]) -> bool:
+        """Wait until the slot's child is ready or the pool stops. Return ``False`` if the slot ends without having been used."""
+        if slot.batch:  # nothing would renew the leases of its prefetched jobs meanwhile
+            return True
+        is_new = slot not in self._slots_in_use
+        if is_new:
+            self._wait_until_wanted(slot)
+
+        def is_cancelled() -> bool:
+            return self._pool.stopped.is_set or (is_new and not self._may_add_slots)
+
+        while not is_cancelled():
+            try:
+                self._ready_child(slot, slot, is_cancelled)
+                return True
+            except NotStarted as error:
+                if not is_cancelled():
+                    logger.warning("%s", error)
+            finally:
+                self._put_back(slot, slot)
+        return not is_new
+
+    def stop_adding_slots(self) -> None:
+        """End the slots that have not asked for a job yet, because another has found none or the pool is stopping."""
+        with self._lock:
+            self._may_add_slots = False
+            self._demand_changed.notify_all()
+
+    def call(self, slot: Slot[Any], attempt: Attempt) -> None:
+        """Call the handler in the slot's child, and wait for it. Raises ``ChildFailure`` or ``NotStarted``."""
         attempt.cancel = lambda: self._kill(attempt)
         try:
-            child = self._ready_child(attempt)
-            self._pool.start_timeout(attempt)
+            child = self._ready_child(slot, attempt, lambda: bool(attempt.outcomes))
             job: Any = attempt.job
+            self._add_slots(is_partitioned=job.partitions is not None)
+            self._pool.start_timeout(attempt)
             trace_headers = tracing.current_headers(job.record.headers)
             fields = (job.queue.group, job.record, job.receipt, job.attempt, job.partitions)
             kind, content = child.exchange((*fields, trace_headers))
             while kind != "done":
                 kind, content = child.exchange(self._serve(job, kind, content))
         finally:
-            self._put_back(attempt)
+            self._put_back(slot, attempt)
         if content is not None:
             raise content
 
     def close(self) -> None:
         """End all children. The idle ones get a moment to run their ``atexit`` handlers."""
+        self.stop_adding_slots()
         with self._lock:
             self._is_closed = True
             busy = list(self._busy.values())
+            idle = list(self._idle.values())
         for child in busy:
             child.kill()
-        for child in self._idle:
+        for child in idle:
             child.ask_to_exit()
 
         deadline = time.monotonic() + CLEANUP_TIMEOUT_S
         try:
-            for child in busy + self._idle:
+            for child in busy + idle:
                 child.wait(max(0.0, deadline - time.monotonic()))
         finally:
-            for child in self._idle:
+            for child in idle:
                 child.close()
 
-    def _ready_child(self, attempt: Attempt) -> _Child:
-        """Return a child that has imported the handler. If none has ever managed to, stop the pool."""
+    def _wait_until_wanted(self, slot: Slot[Any]) -> None:
+        with self._lock:
+            self._demand_changed.wait_for(lambda: len(self._slots_in_use) < self._slots_wanted or not self._may_add_slots)
+            self._slots_in_use.add(slot)
+
+    def _add_slots(self, *, is_partitioned: bool) -> None:
+        with self._lock:
+            running = sum(isinstance(user, Attempt) for user in self._busy)
+            wanted = len(self._pool.slots) if is_partitioned else 2 * running
+            if wanted > self._slots_wanted:
+                self._slots_wanted = wanted
+                self._demand_changed.notify_all()
+
+    def _ready_child(self, slot: Slot[Any], user: Attempt | Slot[Any], is_cancelled: Callable[[], bool]) -> _Child:
+        """Return the slot's child once it has imported the handler. If no child has ever managed to, stop the pool."""
         try:
-            child = self._take(attempt)
-            failure = None if child.is_ready else child.exchange(self._setup, START_TIMEOUT_S)[1]
+            child = self._take(slot, user, is_cancelled)
+            failure = None if child.is_ready else child.exchange(self._setup, START_TIMEOUT_S, is_cancelled)[1]
         except (ChildFailure, OSError) as error:
             failure = error
         if failure is None:
@@ -190,7 +254,7 @@ class HandlerProcesses:
             return child
 
         text = f"cannot load the handler in a child process: {failure}"
-        if not self._pool.stopped.is_set:
+        if not self._pool.stopped.is_set and not is_cancelled():
             time.sleep(RESTART_PAUSE_S)  # avoids a busy loop, and lets a signal that ended the child reach the worker too
         if not self._has_imported and not self._pool.stopped.is_set:
             fatal = RuntimeError(text)
@@ -198,23 +262,23 @@ class HandlerProcesses:
             self._pool.stop(fatal)
         raise NotStarted(text)
 
-    def _take(self, attempt: Attempt) -> _Child:
+    def _take(self, slot: Slot[Any], user: Attempt | Slot[Any], is_cancelled: Callable[[], bool]) -> _Child:
         with self._lock:
-            if self._is_closed or attempt.outcomes:
+            if self._is_closed or is_cancelled():
                 raise NotStarted("the worker is stopping")
-            while self._idle and not self._idle[-1].is_alive:
-                self._idle.pop().close()
-            child = self._idle.pop() if self._idle else _Child()
-            self._busy[attempt] = child
+            if slot in self._idle and not self._idle[slot].is_alive:
+                self._idle.pop(slot).close()
+            child = self._idle.pop(slot, None) or _Child()
+            self._busy[user] = child
             return child
 
-    def _put_back(self, attempt: Attempt) -> None:
+    def _put_back(self, slot: Slot[Any], user: Attempt | Slot[Any]) -> None:
         with self._lock:
-            child = self._busy.pop(attempt, None)
+            child = self._busy.pop(user, None)
             if child is None:
                 return
             if child.is_ready and child.is_alive and not self._is_closed:
-                self._idle.append(child)
+                self._idle[slot] = child
                 return
         child.close()
 

@@ -72,3 +72,25 @@ def act(log, url, job):
     }
     for word in job.text.split():
         actions[word]()
+
+
+class Gated:
+    """A handler whose import logs its process id in ``directory``, and then waits while the file ``closed`` exists there."""
+
+    def __init__(self, directory):
+        self.directory = directory
+
+    def __setstate__(self, state):
+        self.directory = state["directory"]
+        with open(self.directory / "imports", "a") as file:
+            print(os.getpid(), file=file)
+        while (self.directory / "closed").exists():
+            time.sleep(0.01)
+
+    def __call__(self, job):
+        if job.text == "crash":
+            (self.directory / "closed").touch()
+            os._exit(1)
+        (self.directory / f"started-{job.record.offset}").touch()
+        while job.text == "meet" and len(list(self.directory.glob("started-*"))) < 3:
+            time.sleep(0.01)

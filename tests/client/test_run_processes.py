@@ -13,7 +13,7 @@ import pytest
 from ayder.client import AsyncClient, Client
 from ayder.client.pool import Pool
 from tests.client.job_queues import dead, queue_of, remaining
-from tests.client.process_handlers import act, report_trace
+from tests.client.process_handlers import Gated, act, report_trace
 from tests.support.waiting import wait_for
 
 KILLED = "the handler's process was killed by signal 9 (SIGKILL)"
@@ -126,6 +126,39 @@ def test_no_process_outlives_the_worker(ayder, ayder_node, tmp_path, number):
             os.killpg(child, signal.SIGKILL)
     if number == signal.SIGTERM:
         assert remaining(queue) == "a"
+
+
+def imports(directory):
+    log = directory / "imports"
+    return list(map(int, log.read_text().split())) if log.exists() else []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "concurrency", "children"), [([], 8, 1), (["crash"], 1, 2)])
+def test_no_job_is_leased_during_an_import_and_a_stop_does_not_wait_for_it(ayder, tmp_path, first, concurrency, children):
+    queue = queue_of(ayder, [*first, "pass", "pass"])
+    if not first:
+        (tmp_path / "closed").touch()
+    with ThreadPoolExecutor() as threads, ayder:
+        running = threads.submit(queue.run, Gated(tmp_path), processes=True, concurrency=concurrency, grace=600)
+        wait_for(lambda: len(imports(tmp_path)) >= children, "no child is importing", 60)
+        states = [job.state for job in queue.list_jobs()]
+        ayder.close()
+        try:
+            running.result(20)
+        finally:
+            (tmp_path / "closed").unlink()
+    assert states == ["waiting"] * 2
+    assert [is_running(pid) for pid in imports(tmp_path)] == [False] * children
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("jobs", "most_children"), [(["pass"], 2), (["meet"] * 3, 6)])
+def test_children_are_added_as_jobs_need_them(ayder, tmp_path, jobs, most_children):
+    queue = queue_of(ayder, jobs)
+    queue.run(Gated(tmp_path), processes=True, concurrency=16, follow=False, timeout=60)
+    assert not list(queue.list_jobs()) and dead(queue) == {}
+    assert len(imports(tmp_path)) <= most_children
 
 
 @pytest.mark.slow
