@@ -44,6 +44,17 @@ class Action(NamedTuple):
     """Functions that each add one or more arguments to its parser, such as those that ``argument`` returns."""
 
 
+class Once(argparse.Action):
+    """Stores a flag's value, and rejects a second one, which would silently replace it. The default must be ``None``."""
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: object, option_string: str | None = None
+    ) -> None:
+        if getattr(namespace, self.dest) is not None:
+            raise argparse.ArgumentError(self, "must not be repeated")
+        setattr(namespace, self.dest, values)
+
+
 def argument(*flags: str, **settings: Any) -> Callable[[argparse.ArgumentParser], object]:
     """Define an argument that subcommands can share. The parameters are those of ``ArgumentParser.add_argument``."""
     return lambda parser: parser.add_argument(*flags, **settings)

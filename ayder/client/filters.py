@@ -37,6 +37,15 @@ class Filter:
         self._prefixes = tuple([value[:-1] for value in values if value.endswith(b"*")])
 
     @property
+    def warning(self) -> str | None:
+        """A warning if a header value starts or ends with a space, as in ``type: order``."""
+        _, _, listed = self._header.decode(errors="replace").partition(":")
+        for value in listed.split(","):
+            if value != value.strip(" "):
+                return f"the header filter's value {value!r} starts or ends with a space, so only headers with that space match"
+        return None
+
+    @property
     def parameters(self) -> dict[str, bytes]:
         """The query parameters of a read."""
         given = {"key": self._key, "key_prefix": self._key_prefix, "header": self._header}

@@ -182,13 +182,16 @@ class Topic(Resource[W]):
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
             ValueError: ``start`` is a time without a time zone, or the filter is invalid.
         """
+        record_filter = filter_of(key, key_prefix, header)
+        if record_filter is not None and record_filter.warning:
+            logger.warning("%s", record_filter.warning)
         options = Options(
             from_parameter(start, self._session.now()),
             follow,
             limit,
             partition_numbers(partition),
             idle_timeout=idle_timeout,
-            record_filter=filter_of(key, key_prefix, header),
+            record_filter=record_filter,
         )
         return Reader(self._session.policy, self.name, Record, options)
 

@@ -33,7 +33,7 @@ from ayder.cli.remote.offsets import Offsets, offsets_at, position_argument
 from ayder.cli.remote.session import Node
 from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
-from ayder.cli.runner import Options
+from ayder.cli.runner import Once, Options
 from ayder.cli.subprocesses import handle_signals
 from ayder.client import Client, Group, Invalid, OutcomeUnknown, Record, Refused, Topic, Unavailable
 from ayder.client.filters import filter_of
@@ -80,30 +80,19 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
     # A key can hold any bytes, so these keep the bytes of the command line.
     keys = parser.add_mutually_exclusive_group()
-    keys.add_argument("--key", metavar="KEY", type=os.fsencode, action=_Once, help="print only the records with this key")
+    keys.add_argument("--key", metavar="KEY", type=os.fsencode, action=Once, help="print only the records with this key")
     keys.add_argument(
-        "--key-prefix", metavar="PREFIX", type=os.fsencode, action=_Once, help="print only the records whose key starts with this"
+        "--key-prefix", metavar="PREFIX", type=os.fsencode, action=Once, help="print only the records whose key starts with this"
     )
     parser.add_argument(
         "--header",
         metavar="NAME:VALUES",
-        action=_Once,
+        action=Once,
         help="print only the records whose header NAME has one of these comma-separated values; a final * matches any rest",
     )
     parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {PLACEHOLDERS}".replace("%", "%%"))
     parser.add_argument("--decode", action="store_true", help="print values as JSON, decoded by the topic's schema")
     add_idle_timeout_argument(parser, "record")
-
-
-class _Once(argparse.Action):
-    """Stores a value, and rejects a second one, which would silently replace the first condition."""
-
-    def __call__(
-        self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: object, option_string: str | None = None
-    ) -> None:
-        if getattr(namespace, self.dest) is not None:
-            raise argparse.ArgumentError(self, "must not be repeated")
-        setattr(namespace, self.dest, values)
 
 
 def run(options: Options) -> None:

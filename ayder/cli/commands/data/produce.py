@@ -51,7 +51,7 @@ from ayder.cli.parsing.record_input import (
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import JSON, RECORDS, STANDARD_INPUT, Call, json_call, path_of
-from ayder.cli.runner import Options, value_of
+from ayder.cli.runner import Once, Options, value_of
 from ayder.client import AyderError, Forbidden, NotFound, Refused
 from ayder.client.records import TOMBSTONE_HEADERS
 from ayder.formats.record_files import InvalidFile
@@ -126,7 +126,11 @@ def _add_placement_arguments(parser: argparse.ArgumentParser) -> None:
         "-p", "--partition", metavar="N", type=int, help="partition to write to (default: chosen by key, or round-robin)"
     )
     parser.add_argument(
-        "--priority", metavar="N", type=int, help="priority in a topic with priorities; higher goes first (default: 0)"
+        "--priority",
+        metavar="N",
+        type=int,
+        action=Once,
+        help="priority in a topic with priorities; higher goes first (default: 0)",
     )
     parser.add_argument(
         "--repartition", action="store_true", help="with --json, place consumed records by key instead of keeping their partition"

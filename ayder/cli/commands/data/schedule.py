@@ -11,7 +11,7 @@ from ayder.cli.parsing.values import duration_ms, duration_text, rfc3339
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
-from ayder.cli.runner import Action, Options, argument, value_of
+from ayder.cli.runner import Action, Once, Options, argument, value_of
 from ayder.client.records import text_or_base64
 from ayder.formats.printable import printable
 
@@ -144,7 +144,7 @@ def _put_flags(parser: argparse.ArgumentParser) -> None:
         help="add a header; repeatable",
     )
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="partition (default: chosen by the key, or by NAME)")
-    parser.add_argument("--priority", metavar="N", type=int, help="priority in a topic with priorities (default: 0)")
+    parser.add_argument("--priority", metavar="N", type=int, action=Once, help="priority in a topic with priorities (default: 0)")
 
 
 _NAME = argument("name", metavar="NAME", help="name of the schedule")
