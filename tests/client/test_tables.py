@@ -4,6 +4,7 @@ import pytest
 
 from ayder.client import Client, Conflict, Incomplete, entries
 from ayder.client.erasures import Erasure
+from tests.support.waiting import wait_for
 
 
 def test_a_copy_follows_the_table_and_starts_again_after_an_erasure(ayder: Client, monkeypatch, caplog):
@@ -40,3 +41,19 @@ def test_waiting_for_an_incomplete_erasure_raises(ayder: Client):
     status = {"id": 7, "done": False, "members": {"n": True}, "incomplete": "rows could not be checked"}
     with pytest.raises(Incomplete, match="could not be checked"):
         Erasure(ayder._session, status).wait()
+
+
+def test_a_table_whose_topic_was_recreated_warns_and_can_be_created_again(ayder: Client, caplog):
+    topic, table = ayder.topic("replaced"), ayder.kv("replaced")
+    topic.send("old", key="ann")
+    table.keep_latest("replaced")
+    wait_for(lambda: table.get("ann"), "the table has no row", 20)
+    ayder.api("DELETE", "/broker/topics/replaced")
+    topic.send("new", key="ann")
+    wait_for(lambda: ayder.api("GET", "/streams/replaced").json()["state"] == "failed", "the query is still running", 20)
+    assert not table.keep_latest("replaced")
+    assert "has failed" in caplog.text and "create it again" in caplog.text
+
+    ayder.api("DELETE", "/streams/replaced")
+    assert table.keep_latest("replaced")
+    wait_for(lambda: table.get("ann").text == "new", "the row is outdated", 20)

@@ -9,11 +9,12 @@ recognised in other naming styles (``idempotencyKey``) and without their unit (`
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
+from ayder.broker.state.topics import TopicCatalogue, no_such_topic
 from ayder.http.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
 
@@ -138,17 +139,20 @@ def _is_parameter(segment: bytes) -> bool:
     return segment.startswith(b"{")
 
 
-def with_topic_suggestion(error: AyderError, topics: Iterable[str], principal: Principal) -> AyderError:
+def with_topic_suggestion(error: AyderError, catalogue: TopicCatalogue, principal: Principal) -> AyderError:
     """Add a suggestion to a topic_not_found error if a topic differs only by a typo or by case.
 
-    Only topics that the principal may describe are suggested. Other errors are returned unchanged.
+    Only topics that the principal may describe are suggested. The name of a deleted topic was no typo, so its error is
+    returned unchanged, as are other errors.
     """
     given = error.details.get("topic")
     if error.code is not ErrorCode.TOPIC_NOT_FOUND or not isinstance(given, str) or len(given) < _MIN_TOPIC_LETTERS:
         return error
+    if error.message != no_such_topic(given).message or any(name == given for _, name in catalogue.deleted):
+        return error
     wanted = given.lower().encode()
     ends = given[0].lower(), given[-1].lower()
-    for name in islice(topics, _MAX_TOPICS):
+    for name in islice(catalogue.by_name, _MAX_TOPICS):
         if abs(len(name) - len(given)) > 1 or (name[0].lower() != ends[0] and name[-1].lower() != ends[1]):
             continue  # a single typo leaves the first or the last letter unchanged
         candidate = name.lower().encode()

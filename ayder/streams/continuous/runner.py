@@ -91,6 +91,10 @@ STEP_S: Final = 0.1
 STEP_RECORDS: Final = 20_000
 _STEP_TIMEOUT_MS: Final = 10_000
 _RETRY_S: Final = 0.5
+_RECREATE_ADVICE: Final = (
+    "to read a new topic with that name, delete the query and create it again; if it has a table, the old rows stay until you "
+    "delete them"
+)
 _IDLE_S: Final = 1.0
 """Maximum time, in seconds, to wait for new records."""
 _IDLE_WITH_OPEN_WINDOWS_S: Final = 0.25
@@ -279,7 +283,7 @@ class StreamRunner:
     def _require_same_topics(self, inputs: list[Input]) -> None:
         topics_read = {whole_topic(key) for key in self.stream.next_offsets}
         if any(whole_topic(input_.offset_key) not in topics_read for input_ in inputs):
-            raise StreamFailed("an input topic was deleted and recreated")
+            raise StreamFailed(f"an input topic was deleted and recreated; {_RECREATE_ADVICE}")
 
     def _take_new_partitions(self, parts: _Parts) -> None:
         """Start reading newly added partitions from offset 0, unless the query lists its partitions explicitly."""
@@ -330,7 +334,7 @@ class StreamRunner:
         """Raise ``StreamFailed`` if a topic was deleted, or if retention deleted unread records that may not be skipped."""
         for input_ in parts.inputs:
             if not self.fetcher.is_live(input_.partition):
-                raise StreamFailed("an input topic was deleted")
+                raise StreamFailed(f"an input topic was deleted; {_RECREATE_ADVICE}")
             if input_.next_offset < input_.partition.log_start_offset:
                 if self.stream.reason != SKIP_LOST:
                     raise StreamFailed(

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -147,3 +148,20 @@ async def test_a_wrong_topic_id_does_not_suggest_the_same_topic():
         commit = {"topic": "orders", "group": "g", "partition": 0, "offset": 0, "topic_id": "1"}
         message = (await client.call("POST", "/broker/commit", commit, ok=404)).json()["message"]
         assert "topic_id" in message and "did you mean" not in message
+
+
+async def test_the_name_of_a_deleted_topic_is_not_taken_for_a_typo():
+    async def receive(topic, query=""):
+        messages.append((await client.call("POST", f"/broker/queue/{topic}/g/receive{query}", ok=404)).json()["message"])
+
+    messages = []
+    async with running() as client:
+        for topic in ("jobs1", "jobs2"):
+            await client.post("/broker/topics", {"name": topic, "partitions": 1})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(receive, "jobs1", "?wait_ms=5000")
+            await trio.sleep(1)
+            await client.call("DELETE", "/broker/topics/jobs1", ok=200)
+        await receive("jobs1")
+        await receive("jobs3")
+    assert ["did you mean" in message for message in messages] == [False, False, True]

@@ -51,3 +51,23 @@ def test_a_page_gets_one_users_events_and_continues_after_its_ticket_has_expired
         server.start()
         node.produce("t", *({"key": key, "value": f"{key} 2"} for key in ("bob", "ann")))
         browser.until("seen.join() === 'ann 1,ann 2' && urls.length === 0")
+
+
+def test_a_page_starts_again_after_its_topic_is_recreated(chromium, tmp_path):
+    script = text_of("guides/filtering.md").split("```js\n")[1].split("```")[0]
+    with Server(tmp_path, by_serve) as server, chromium.visitor() as browser:
+        node = Node(server.start())
+        node.produce("t", {"key": "ann", "value": "old"})
+        browser.open(node.url + "/health")
+        browser.until("location.pathname === '/health' && document.readyState === 'complete'")
+        ticket = node.call("POST", "/tickets", {"url": "/broker/topics/t/records?key=ann&from=earliest"})
+        browser.evaluate(f"""{{
+          {script}
+          window.seen = [];
+          void subscribe(async () => {json.dumps(ticket["url"])}, (record) => seen.push(record.value));
+        }}""")
+        browser.until("seen.join() === 'old'")
+
+        node.call("DELETE", "/broker/topics/t")
+        node.produce("t", {"key": "ann", "value": "new"})
+        browser.until("seen.join() === 'old,new'")
