@@ -201,6 +201,6 @@ def test_a_client_command_imports_no_server_code(words: list[str]) -> None:
     packages = {name.split(".")[1] for name in found if name.startswith("ayder.")}
     assert packages - {"client", "formats", "model", "runtime"} == {"__main__", "cli", "deprecated_imports"}
     shared = {name for name in found if name.startswith(("ayder.model.", "ayder.runtime."))}
-    assert shared <= {"ayder.model.work_meter", "ayder.runtime.zombies"}
+    assert shared <= {"ayder.model.work_meter", "ayder.runtime.executable", "ayder.runtime.zombies"}
     assert found & {"trio", "anyio", "asyncio", "h2", "attr", "cattrs", "lmdb", "hypercorn", "google.protobuf"} == set()
     assert len(found) < 280  # the standard library accounts for more in newer versions of Python

@@ -212,7 +212,7 @@ async def test_a_record_containing_nan_is_counted() -> None:
         assert answer["aggregates"][0]["count"] == 3 and answer["aggregates"][0]["avg"] == 2
         decode = {"type": "avro", "encoding": "json", "schema_text": json.dumps(avro)}
         answer = await client.post("/broker/query", body | {"source": SOURCE | {"decode": decode}})
-        assert answer["rows"] == [{"n": 1}, {"n": None}, {"n": 3}] and answer["aggregates"][0]["avg"] == 2
+        assert answer["rows"] == [{"n": 1}, {"n": "NaN"}, {"n": 3}] and answer["aggregates"][0]["avg"] == 2
 
 
 async def test_latest_status_per_ticket() -> None:
