@@ -139,7 +139,8 @@ async def test_a_waiting_receive_returns_as_soon_as_there_is_room(relief):
 async def test_a_setting_creates_the_queue_and_survives_other_changes(name):
     async with running() as client:
         await client.produce("t", b"a")
-        assert await store(client, name, SETTINGS[name]) == {"ok": True, "topic": "t", "group": "g", name: SETTINGS[name]}
+        response = await store(client, name, SETTINGS[name])
+        assert response == {"ok": True, "topic": "t", "group": "g", "created": True, name: SETTINGS[name]}
         await put(client, order="key")
         await client.post(f"{QUEUE}/purge")
         assert (await client.get(QUEUE))[name] == SETTINGS[name]
