@@ -232,23 +232,24 @@ async def test_a_job_that_was_only_looked_at_does_not_block_its_key():
         assert [job["offset"] for job in await receive(client)] == [2]
 
 
+@pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("are_retries", [False, True])
-async def test_limited_receives_do_not_use_up_the_turn_of_a_partition(are_retries):
+async def test_limited_receives_do_not_use_up_the_turn_of_a_partition(are_retries, count):
     async with running() as client:
-        await client.post("/broker/topics", {"name": "t", "partitions": 2})
+        await client.post("/broker/topics", {"name": "t", "partitions": count})
         await put(client, backoff_ms=[])
-        for partition in (0, 0, 1, 1):
+        for partition in [*range(count)] * count:
             await client.call("POST", f"/broker/topics/t/produce?partition={partition}", b"job", ok=200)
         if are_retries:
             await client.post(f"{QUEUE}/nack", receipts(await receive(client)))
         await set_limits(client, concurrency=1)
         partitions = set()
-        for _ in range(2):
+        for _ in range(count):
             (job,) = await receive(client)
             assert await receive(client, "limit=1") == []
             await client.post(f"{QUEUE}/ack", receipts([job]))
             partitions.add(job["partition"])
-        assert partitions == {0, 1}
+        assert partitions == set(range(count))
 
 
 async def test_changing_the_limits_does_not_refill_the_bucket(monkeypatch):
