@@ -84,7 +84,10 @@ class Call(Generic[T]):
     timeout: float | None = None
     """The time limit, in seconds, for all attempts together. ``None`` means the client's."""
     wait_s: float = 0.0
-    """Extra time, in seconds, that the node may spend on a long poll or slow work before it responds."""
+    """Extra time, in seconds, that the node may spend on a long poll or slow work before it responds.
+
+    Only the part that an attempt really used extends the time for retries, so prompt errors end the call after ``timeout``.
+    """
 
 
 class RetryPolicy:
@@ -112,7 +115,8 @@ class RetryPolicy:
 
     def execute(self, call: Call[T]) -> Plan[T]:
         """Send a request, retrying until a response is conclusive or time runs out. Raises ``AyderError``."""
-        deadline = self.now() + (self._timeout if call.timeout is None else seconds_of("timeout", call.timeout)) + call.wait_s
+        timeout_at = self.now() + (self._timeout if call.timeout is None else seconds_of("timeout", call.timeout))
+        deadline = timeout_at  # for starting an attempt
         unknown = False  # whether an earlier attempt may have taken effect
         untrusted: set[str] = set()  # nodes whose TLS certificate was rejected; if all are, retrying is pointless
         problem: AyderError = Unavailable("the timeout expired before the request could be sent")
@@ -124,11 +128,11 @@ class RetryPolicy:
                 level = logging.INFO if pause >= LOGGED_PAUSE_S else logging.DEBUG
                 logger.log(level, "%s %s will be retried in %.1f s: %s", call.method, call.path, pause, problem)
                 yield Pause(pause)
-            left = deadline - self.now()
-            if left <= 0:  # on a busy machine, a pause can overrun the deadline
+            sent_at = self.now()
+            if sent_at >= deadline:  # on a busy machine, a pause can overrun the deadline
                 raise self._final_error(call, problem, unknown=unknown)
             try:
-                reply = yield from self._attempt(call, node, left)
+                reply = yield from self._attempt(call, node, timeout_at + call.wait_s - sent_at)
             except Unreachable as error:
                 problem = Unavailable(f"{node} cannot be reached: {_ERRNO.sub('', str(error))}")
                 if error.is_certificate_error:
@@ -144,6 +148,8 @@ class RetryPolicy:
                 if unknown and not call.repeatable:
                     raise self._final_error(call, problem, unknown=True) from error
                 continue
+            finally:
+                deadline = max(deadline, timeout_at + min(call.wait_s, self.now() - sent_at))
             self._liveness.responded(node, reply.headers)
             if reply.status < 300 or reply.status == 304:
                 self._nodes.succeeded(node, reply.headers.get("ayder-leader", ""), self.now())

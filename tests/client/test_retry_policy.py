@@ -224,3 +224,24 @@ def test_a_load_balancer_is_enough_when_the_leaders_own_address_does_not_work(fa
         return answer(200, ayder_leader="http://b") if "forward" in parameters(asked) else names("http://b")
 
     assert send_three(FakeCluster(a=balancer, b=failure), "a").endswith("a a a")
+
+
+SLOW_READ = Call("GET", "/read", json_of, changes=False, wait_s=600)
+
+
+@pytest.mark.parametrize("failure", [BUSY, DOWN, LOST])
+def test_the_allowance_for_slow_work_is_not_spent_on_retries(failure: Reply | Exception) -> None:
+    nodes = FakeCluster(a=failure)
+    with pytest.raises(Unavailable):
+        nodes.run(nodes.policy(timeout=3).execute(SLOW_READ))
+    assert len(nodes.asked) > 1
+    assert nodes.now <= 1003.1
+
+
+def test_a_slow_request_that_fails_late_is_retried() -> None:
+    def fail_late_once(asked: object) -> Reply | Exception:
+        nodes.now += 100
+        return LOST if len(nodes.asked) == 1 else DONE
+
+    nodes = FakeCluster(a=fail_late_once)
+    assert nodes.run(nodes.policy(timeout=3).execute(SLOW_READ)) == {"done": 1}
