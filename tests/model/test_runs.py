@@ -4,6 +4,7 @@ import struct
 from itertools import accumulate
 from pathlib import Path
 
+import crc32c
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -193,8 +194,15 @@ def test_golden_erased_records_keep_their_sizes() -> None:
 def test_another_version_is_rejected() -> None:
     data = bytearray(encode_values(1, 0, [b"a"]))
     data[4] = 2
+    data[:4] = crc32c.crc32c(data[4:]).to_bytes(4, "little")
     with pytest.raises(CorruptLog, match="version 2"):
         Run(bytes(data))
+
+
+@pytest.mark.parametrize("filler", [b"\0", b"\xaa"])
+def test_an_overwritten_run_is_reported_as_damage_not_as_another_version(filler: bytes) -> None:
+    with pytest.raises(CorruptLog, match="fails its checksum"):
+        Run(filler * 100)
 
 
 def test_a_run_with_no_records_is_rejected() -> None:
