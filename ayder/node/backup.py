@@ -250,5 +250,5 @@ class Backups:
 def _refusal(damage: object) -> AyderError:
     return AyderError(
         ErrorCode.STORAGE_DAMAGED,
-        f"this node's data is damaged, so it was not copied: {damage}. Use another member, or delete the damaged records",
+        f"this node's data is damaged, so it was not copied: {damage}. Use another member, or see `ayder docs lost-disk`",
     )
