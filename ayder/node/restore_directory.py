@@ -8,6 +8,9 @@ no-ops, because the configuration names the new members. The KV store's database
 ``restore_damage.py`` deals with damage up to the checkpoint. Later damage needs ``--skip-damaged``: the log is then truncated
 (``storage/snapshots/salvaged_directory.py``), and ``restore_remainder.py`` saves what is readable after that point.
 
+A member that awaits repair needs that option too, as long as its own truncation can be undone (``storage/set_aside.py``). Once a
+leader has begun to refill its log, or if it started on a new disk, the log is restored as it is and reported as incomplete.
+
 The source is never written to. Everything here blocks.
 """
 
@@ -43,6 +46,7 @@ from ayder.node.restore_remainder import (
     without_members,
 )
 from ayder.node.verify import Findings, verify_files
+from ayder.storage import set_aside
 from ayder.storage.backends import log_store_backend
 from ayder.storage.files import REAL_FILES, Poison
 from ayder.storage.interface import LogStore
@@ -95,6 +99,8 @@ def restore_directory(
             path, losses = source, list[str]()
             if skip_damaged:
                 path, losses = opened.enter_context(salvaged_directory(source))
+            else:
+                _refuse_truncated_log(source)
             try:
                 log = opened.enter_context(open_stopped_log(path))
             except (LostBytes, FileNotFoundError) as lost:
@@ -102,6 +108,14 @@ def restore_directory(
             identity = new_identity(log.meta.cluster_id)
             restore = _Restore(source, path, log, config, identity, skip_damaged=skip_damaged, losses=losses)
             return Findings([line.replace(path, source) for line in restore.run()])
+
+
+def _refuse_truncated_log(source: str) -> None:
+    """Raise ``CorruptLog`` if the source's last start set part of the log aside, which only ``--skip-damaged`` reads."""
+    files, directory = ReadOnlyFiles(), f"{source}/{LOG}"
+    if set_aside.is_undoable(files, directory):
+        reason = set_aside.load_reason(files, directory) or "part of its log is set aside"
+        raise CorruptLog(f"{source} is incomplete: this member awaits repair ({reason}). {_SKIP_ADVICE}")
 
 
 @attrs.define
@@ -120,7 +134,7 @@ class _Restore:
     def run(self) -> list[str]:
         log = self.log
         if not log.recovered.last_index and not self.losses:
-            raise CorruptLog(f"{self.source} has an empty log: there is nothing to restore")
+            self._require_lost_log()
         start = self._newest_checkpoint()
         if not self._can_replay_from(start):
             start = _Position()
@@ -136,7 +150,21 @@ class _Restore:
             self.report += _report(self.source, log, start)
         finish = partial(self._finish, files.set, checkpointed, start)
         restore_archive(files, self.config.storage.data_dir, self.identity, without_membership, finish=finish)
+        if log.meta.damaged and ERASURE_WARNING not in self.report:
+            self.report += [
+                f"lost: any entries after {log.recovered.last_index} that the repair had yet to copy",
+                ERASURE_WARNING,
+            ]
         return self.report
+
+    def _require_lost_log(self) -> None:
+        """Accept an empty log only if it replaces a lost one and damage is skipped: the KV store may have survived."""
+        reason = set_aside.load_reason(ReadOnlyFiles(), f"{self.source}/{LOG}")
+        if not reason:
+            raise CorruptLog(f"{self.source} has an empty log: there is nothing to restore")
+        if not self.skip_damaged:
+            raise CorruptLog(f"{self.source} has an empty log ({reason}). {_SKIP_ADVICE}")
+        self.losses.append(reason)
 
     def _newest_checkpoint(self) -> _Position:
         """Return the position of the newest valid checkpoint, or the start of the log if there is none."""

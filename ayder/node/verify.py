@@ -23,9 +23,11 @@ from ayder.kv.exports import ExportReader
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.node.restore_keys import CheckpointedLog
-from ayder.storage.files import Files, list_if_exists, read_if_readable
+from ayder.storage import set_aside
+from ayder.storage.damage import salvage_advice
+from ayder.storage.files import Files, Poison, list_if_exists, read_if_readable
 from ayder.storage.json_files import load_clock, load_member
-from ayder.storage.meta import DroppedSegments
+from ayder.storage.meta import DroppedSegments, MetaFile
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments import verification
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
@@ -36,6 +38,7 @@ from ayder.storage.snapshots.backup_tar import Archive, ArchiveFiles
 from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint, read_keys_mark
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
 from ayder.storage.snapshots.stopped_directory import StoppedLog, locked_for_reading, open_stopped_log
+from ayder.storage.start_record import StartFile
 
 _LACKS_KEYS: Final = "a KV export is missing or damaged: the keys in the remaining files do not match the checkpoint"
 
@@ -90,6 +93,7 @@ def verify_directory(path: str) -> Findings:
     """
     with locked_for_reading(path):
         findings = verify_files(path)
+        _check_repair(path, findings)
         _check_other_files(path, findings)
         return findings
 
@@ -126,6 +130,22 @@ class _Checkpoint(NamedTuple):
 
 def _lacks_keys(log: CheckpointedLog, export: KvCopy) -> bool:
     return log.mark != 0 and not log.continues(export)
+
+
+def _check_repair(path: str, findings: Findings) -> None:
+    """Report a member that awaits repair. Its log looks intact, because its last start set the damaged part aside."""
+    files, directory = ReadOnlyFiles(), f"{path}/{LOG}"
+    with closing(MetaFile.open(files, directory, Poison())) as meta:
+        is_marked = meta.state.damaged
+    reason = set_aside.load_reason(files, directory)
+    # A backup that is restored for a rejoining member has the same mark, but is a complete copy until a node runs on it.
+    is_unused_restore = not reason and StartFile.file_name not in files.listdir(path)
+    if is_marked and not is_unused_restore:
+        findings.damages.append(
+            f"{path} is incomplete: this member awaits repair ({reason or 'its disk was replaced or restored, or lost data'}). "
+            "Put back any lost files and start it, so that the other nodes can repair it. If they cannot, "
+            + salvage_advice(directory)
+        )
 
 
 def _check_other_files(path: str, findings: Findings) -> None:

@@ -17,6 +17,7 @@ import trio
 from ayder.model.errors import CorruptLog
 from ayder.node.directory_watch import INTERVAL_S as WATCH_INTERVAL_S
 from ayder.node.restore import restore
+from ayder.node.restore_remainder import ERASURE_WARNING
 from ayder.node.verify import verify
 from ayder.storage.meta import MetaFile
 from tests.system.damage.deployment import Deployment, holds_within
@@ -72,6 +73,7 @@ class Trial:
             self.check_directories()
         if outcome is STOPS:
             self.check_nothing_is_destroyed()
+            self.check_loss_is_reported()
             await self.check_advice()
         if outcome is not HEALS and (cell.damage, cell.moment) == ("deleted", "stopped"):
             await self.check_putting_back()
@@ -193,6 +195,23 @@ class Trial:
             intact = [path for path in self.originals if path.is_relative_to(directory) and path != damaged]
             destroyed = sorted(path.name for path in intact if self.originals[path] not in kept)
             assert not destroyed, f"{name} has destroyed {destroyed}"
+
+    def check_loss_is_reported(self):
+        """Check that the start of a member, which sets damaged files aside, does not hide the loss from the offline commands."""
+        for name in self.paths:
+            directory = self.deployment.directory / name
+            if "until this node is repaired" not in str(self.messages[name]):
+                continue  # the node exits instead, which ``check_advice`` covers
+            assert _verify(directory), f"`ayder verify` passes, but {name} awaits repair"
+            restored = Deployment(self.deployment.directory / "restored", {name: 0})
+            try:
+                report = restore(str(directory), restored.config(name), new_cluster=True, incarnation=1).report
+            except CorruptLog as refusal:
+                assert "--skip-damaged" in str(refusal)
+                continue
+            shutil.rmtree(restored.directory)
+            assert not list(directory.glob("log/seg-*.lost")), "`ayder restore` ignores the files that are set aside"
+            assert any(line.startswith("lost:") for line in report) and ERASURE_WARNING in report, report
 
     async def check_advice(self):
         """Run the commands in the messages of the damaged nodes."""
