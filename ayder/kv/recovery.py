@@ -32,7 +32,7 @@ from ayder.kv.lmdb.backend import LmdbKv
 from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex
-from ayder.model.errors import CorruptLog, DamagedSegment, LostBytes, NewerFormat
+from ayder.model.errors import CorruptLog, DamagedSegment, LostBytes, NewerFormat, StartAgain
 from ayder.storage.files import REAL_FILES, in_batches
 from ayder.storage.interface import CheckpointStore, LogStore, StorageFull
 from ayder.storage.segments.record_copy import repairs_segments
@@ -285,13 +285,19 @@ def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports
             f"the KV store is lost: LMDB is unusable, no usable export is intact ({'; '.join(damaged)}), and the log "
             "entries needed to rebuild it have been removed. "
         )
-        raise kv_lost_error(log, lost)
+        raise kv_lost_error(log, lost, is_starting=True)
     _install(config, directory, None)
 
 
-def kv_lost_error(log: LogStore, lost: str) -> CorruptLog:
+class _StartOver(LostBytes, StartAgain):
+    """A starting member has found that its KV data is lost. It finds that again at every start until it is repaired."""
+
+
+def kv_lost_error(log: LogStore, lost: str, *, is_starting: bool = False) -> CorruptLog:
     """Return the error that stops a node whose KV data is lost. A cluster member is set up to be repaired at its next start."""
     if log.start_over_next(lost):
+        if is_starting:
+            return _StartOver(lost + "This node restarts with an empty log, to be repaired from the other nodes")
         return LostBytes(lost + "Start this node again: it will begin with an empty log and be repaired from the other nodes")
     return CorruptLog(
         lost + "Put the files back, restore a backup, or save all other data with "
@@ -311,7 +317,7 @@ def require_matching_kv(store: KvStateMachine, log: LogStore, checkpoints: Check
             f"at entry {index}. "
         )
         store.backend.condemn(lost)  # so that it is rebuilt once the missing files are back
-        raise kv_lost_error(log, lost)
+        raise kv_lost_error(log, lost, is_starting=True)
 
 
 def install_export(config: KvConfig, directory: str, exports: KvExports, index: LogIndex) -> None:

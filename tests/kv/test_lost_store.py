@@ -19,7 +19,7 @@ from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.recovery import catch_up, open_kv, prepare_kv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import HardState, LogEntry
-from ayder.model.errors import CorruptLog, LostBytes
+from ayder.model.errors import CorruptLog, LostBytes, StartAgain
 from ayder.storage.aof import AofLogStore
 from ayder.storage.files import Files
 from ayder.storage.meta import UNUSABLE_MARKER
@@ -27,7 +27,6 @@ from tests.kv.crashes import CONFIG, MemoryLog
 from tests.kv.log import KvLog, put
 from tests.storage.followers import SMALL
 from tests.support.disks import RecordingFiles, crash_images
-from tests.support.server import ServerDied
 from tests.support.soak import in_soak
 from tests.system.cluster.calls import create
 from tests.system.cluster.growth import Writer, collect, trim, wait_collected
@@ -86,7 +85,7 @@ def test_a_member_restarts_empty_and_marked_as_damaged(tmp_path: Path) -> None:
     store.close()
     for incarnation in (8, 9):
         store = open_log(files, incarnation)  # the second time, it checks whether the export was put back
-        with pytest.raises(LostBytes, match="Start this node again"):
+        with pytest.raises(StartAgain, match="restarts with an empty log"):
             open_kv(CONFIG, str(tmp_path / "kv"), store, rotten_export(tmp_path))
         assert store.last_index == last and not store.damaged, "not while it runs"
         store.close()
@@ -157,8 +156,6 @@ def test_the_other_nodes_restore_a_members_kv_store(tmp_path: Path, lost: str) -
         for export in found:
             export.write_bytes(export.read_bytes()[:-1] + b"?") if lost == "rotten" else export.unlink()
         keys.write(5)
-        with pytest.raises(ServerDied, match="Start this node again"):
-            cluster.start(harmed)
         cluster.start(harmed)
         wait_whole(cluster, harmed)
         keys.write(5)
