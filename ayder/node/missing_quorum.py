@@ -45,7 +45,7 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     # A node started on an old copy of its data counts as damaged, but recovers by itself once every voter is connected.
     only_stale_copies = all(report.copied for report in reports if report.damaged)
     if not only_stale_copies and not membership.has_quorum([name for name in voters if name not in damaged]):
-        remedy = f"{_NEW_CLUSTER}, unless you can put the lost files back"
+        remedy = f"{_NEW_CLUSTER}, unless you can put the lost files back. A node that lost data may need --skip-damaged"
         return [f"{cause}. Too few intact nodes are left for a repair, so waiting will not help: {remedy}"]
     if not unreachable:  # only old copies are missing from the majority, and every voter is connected
         return []

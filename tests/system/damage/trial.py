@@ -226,7 +226,7 @@ class Trial:
                 Path(command[1]).unlink()
                 must_start = True
             else:
-                command = re.search(r"ayder restore ([^`]+)", message)
+                command = re.search(r"ayder restore ([^-][^`]+)", message)  # the one that names a directory
                 assert command, f"the message has no command: {message}"
                 await self.check_restore(name, command[1])
         if must_start:
