@@ -112,7 +112,7 @@ class ValueConverter:
     @property
     def warnings(self) -> list[str]:
         """Messages about the values so far that may not be stored as they were meant, with the path of the first of each kind."""
-        return [f"{doubt.path[:_MAX_PATH_CHARACTERS]}: {doubt.reason}" for doubt in self._doubts.values()]
+        return [_message(doubt) for doubt in self._doubts.values()]
 
     def convert(self, payload: bytes) -> bytes:
         """Return the value to store, in the topic's encoding and framing. Raises ``Undecodable``.
@@ -172,6 +172,12 @@ class ValueConverter:
         is_avro = self._content.type == "avro"
         decode = Decode(self._content.type, "json" if self._stores_json else "binary", apply_defaults=is_avro)
         return codec_of(self._content, decode, ReadOptions(unknown_fields=False, proto_names=True))
+
+
+def _message(doubt: Doubt) -> str:
+    """Format a warning. The reason comes last, because a pipeline logs only one warning with each ending."""
+    parts = (doubt.path[:_MAX_PATH_CHARACTERS], doubt.example, doubt.reason)
+    return ": ".join(part for part in parts if part)
 
 
 def _rounded_numbers(given: Any, read: Any, path: str) -> Iterator[str]:

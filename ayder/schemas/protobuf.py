@@ -50,6 +50,9 @@ _JSON_PATH: Final = re.compile(r' at "?([A-Za-z_]\w*(?:[.\[][\w\].\[]*[\w\]])?)"
 """Matches the path at the end of the library's JSON error messages."""
 _JSON_FIELD: Final = re.compile(r"Failed to parse (\w+) field: ")
 """Matches the field prefixes in the library's JSON error messages, one for each level of nesting."""
+_NOT_A_STRING: Final = re.compile(r"expected string or bytes-like object, got '(\w+)'")
+"""Matches the error of a regular expression that the library applies to the value of a string field."""
+_JSON_KINDS: Final = {"bool": "a boolean", "dict": "an object", "list": "an array", "int": "a number", "float": "a number"}
 
 
 class PartialMessage(dict[str, Any]):
@@ -131,7 +134,7 @@ class ProtobufCodec:
             plain = self._top_level_converters[value.DESCRIPTOR.full_name](value)
             return PartialMessage(plain) if self._marks_unknown_fields and _has_unknown_fields(value, payload) else plain
         except LIBRARY_ERRORS as error:
-            reason = str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
+            reason = _describe_json_error(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
             raise Undecodable(reason) from error
 
     def to_binary(self, payload: bytes) -> bytes:
@@ -141,7 +144,7 @@ class ProtobufCodec:
             self._parse_json(payload, value)
             return value.SerializePartialToString(deterministic=True)
         except LIBRARY_ERRORS as error:
-            raise Undecodable(str(error)) from error
+            raise Undecodable(_describe_json_error(error)) from error
 
     def message_indexes(self) -> list[int]:
         """Return the position of the codec's message in its file, as a Confluent header gives it."""
@@ -268,6 +271,10 @@ class ProtobufCodec:
         names = {name: renamed[field.json_name] for field in fields for name in self._plain.names_of(field)}
         convert = self._plain.of_type(kind)
         return lambda value: {names.get(name, name): plain for name, plain in convert(value).items()}
+
+
+def _describe_json_error(error: Exception) -> str:
+    return _NOT_A_STRING.sub(lambda match: f"expected a string, got {_JSON_KINDS.get(match[1], match[1])}", str(error))
 
 
 def _quote_max_float(text: str) -> float | str:

@@ -12,9 +12,9 @@ from __future__ import annotations
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import attrs
 import trio
@@ -22,8 +22,9 @@ from msgspec import structs
 
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.avro.ambiguous_text import AmbiguousText
 from ayder.schemas.codecs import run_schema_work
-from ayder.schemas.confluent import schema_id_of
+from ayder.schemas.confluent import schema_id_of, without_header
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
 from ayder.schemas.errors import SchemaRefused, TooManyDefaults, Undecodable
 from ayder.schemas.protobuf import with_path
@@ -39,6 +40,19 @@ SMALL_BYTES: Final = 16 << 10
 _SLICE_S: Final = 0.001
 _MAX_REASON_CHARACTERS: Final = 500
 _MAX_CHECKERS: Final = 256
+_DECIMAL_TEXT: Final = (
+    'in Avro JSON, a string holds the bytes of a decimal, so "12.50" means 2112952865.76 at scale 2; '
+    "convert values with /encode before you produce them"
+)
+"""It does not quote the record, because clients log each different warning."""
+
+
+class _Concern(NamedTuple):
+    """Why a valid value needs a warning."""
+
+    reason: str
+    decimal_path: str | None = None
+    """The path of a decimal that is written as text. If it is ``None``, readers cannot decode the value."""
 
 
 @attrs.define(eq=False)
@@ -49,14 +63,18 @@ class _Validator:
     _decode: Decode
     codec: Codec = attrs.field(init=False)
     _without_defaults: Codec | None = None
+    _ambiguous_text: AmbiguousText | None = None
+    """Only for Avro JSON with decimals."""
 
     def __attrs_post_init__(self) -> None:
         self.codec = codec_of(self._content, self._decode)
         if self._content.type == "proto" and self._decode.encoding == "binary":
             self._without_defaults = codec_of(self._content, structs.replace(self._decode, apply_defaults=False))
+        if self._content.type == "avro" and self._decode.encoding == "json" and '"decimal"' in self._content.text:
+            self._ambiguous_text = AmbiguousText(self._content.text, expects_avro_json=True)
 
-    def check(self, value: bytes) -> str | None:
-        """Raise ``Undecodable`` if a value is invalid. If it is valid but readers cannot decode it, return the reason."""
+    def check(self, value: bytes) -> _Concern | None:
+        """Raise ``Undecodable`` if a value is invalid. If it is valid but needs a warning, return the reason."""
         try:
             self.codec.decode(value)
         except TooManyDefaults as error:
@@ -64,9 +82,14 @@ class _Validator:
                 raise
             reason = error.reason
         else:
-            return None
+            return None if self._ambiguous_text is None else self._decimal_text(value, self._ambiguous_text)
         self._without_defaults.decode(value)  # outside the handler, whose traceback holds the first attempt's memory
-        return reason
+        return _Concern(reason)
+
+    def _decimal_text(self, value: bytes, ambiguous_text: AmbiguousText) -> _Concern | None:
+        payload = without_header(value) if self._decode.framing == "confluent" else value
+        path = ambiguous_text.path_of_text(payload)
+        return None if path is None else _Concern(_DECIMAL_TEXT, path[:_MAX_REASON_CHARACTERS])
 
 
 @attrs.define(eq=False)
@@ -83,22 +106,32 @@ class _Checker:
         """Return whether the validator has been built, and can check this value without blocking the event loop."""
         return self.validator is not None and len(value) <= SMALL_BYTES and not is_slow(self.validator.codec, value)
 
-    def check(self, value: bytes) -> str | None:
+    def check(self, value: bytes) -> _Concern | None:
         if self.validator is None:
             self.validator = self.build()
         return self.validator.check(value)
 
-    def check_in_worker(self, value: bytes) -> str | None:
+    def check_in_worker(self, value: bytes) -> _Concern | None:
         if self.workers_validator is None:
             self.workers_validator = self.build()
         return self.workers_validator.check(value)
 
-    def warning(self, number: int, reason: str) -> str:
-        """Return the warning about a request's value that readers cannot decode. The first one is also logged."""
+    def warning(self, number: int, concern: _Concern, *, is_converted: bool) -> str | None:
+        """Return the warning about a request's value. The first one is also logged, because SQS cannot report it."""
+        reason, path = concern
+        if path is None:
+            summary = "a valid value is too large to decode"
+            text = f"record {number} is valid, but exports and queries cannot decode it: {reason}; send fewer messages per record"
+        elif is_converted:  # the bytes only happen to look like text
+            return None
+        else:
+            summary = "a decimal that is written as text will be read as another number"
+            text = f"record {number} is valid, but the text in {path} will be read as another number: {reason}"
+
         if not self.has_logged:
             self.has_logged = True
-            logger.warning("a valid value is too large to decode", extra={"schema": self.registered.name, "reason": reason})
-        return f"record {number} is valid, but exports and queries cannot decode it: {reason}; send fewer messages per record"
+            logger.warning(summary, extra={"schema": self.registered.name, "reason": reason})
+        return text
 
 
 class SchemaSource(Protocol):
@@ -153,10 +186,11 @@ class SchemaCheck:
         except (Undecodable, SchemaRefused) as error:
             raise self._mismatch(schema, 0, error) from None
 
-    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> str | None:
+    async def check_all(self, schema: TopicSchema, values: Sequence[bytes], converted: Container[int] = ()) -> str | None:
         """Check a request's values in time slices. Raise the same errors as ``check``, for the first invalid value.
 
-        Return a warning about the first value that is valid but that readers cannot decode, if there is one.
+        Return a warning about the first valid value that readers cannot decode, or that has a decimal written as text.
+        ``converted`` has the indexes of the values that come from ``conversion.py``, which has its own warnings about text.
         """
         warning = None
         unframed = self._checker(schema, None)
@@ -171,20 +205,20 @@ class SchemaCheck:
                         is_quick = checker.is_cheap(value)
                         if not is_quick:
                             break
-                        if reason := checker.check(value):
-                            warning = warning or checker.warning(number, reason)
+                        if concern := checker.check(value):
+                            warning = warning or checker.warning(number, concern, is_converted=number in converted)
                         number += 1
                         if number == len(values) or time.perf_counter() >= until:
                             break
                 if not is_quick:
-                    if reason := await self._check_slowly(checker, value):
-                        warning = warning or checker.warning(number, reason)
+                    if concern := await self._check_slowly(checker, value):
+                        warning = warning or checker.warning(number, concern, is_converted=number in converted)
                     number += 1
         except (Undecodable, SchemaRefused) as error:
             raise self._mismatch(schema, number, error, unframed) from None
         return warning
 
-    async def _check_slowly(self, checker: _Checker, value: bytes) -> str | None:
+    async def _check_slowly(self, checker: _Checker, value: bytes) -> _Concern | None:
         """Check a value that needs its codec to be built first, or that must be decoded in a thread."""
         if len(value) > MAX_VALUE_BYTES:
             raise Undecodable(f"the value has {len(value)} bytes, but topics with a schema accept at most {MAX_VALUE_BYTES}")

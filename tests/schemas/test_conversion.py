@@ -123,9 +123,11 @@ def test_avro_json_keeps_its_meaning(nesting, given):
         (JSON_ROW, "12", "12", "number that it spells"),
         (QUERY_ROW, "0", "0", "number that it spells"),
         (DECODED_ROW, "12", "12", None),
-        (REQUEST_BODY, "12", "125.94", "bytes of a decimal"),
+        (REQUEST_BODY, "12", "125.94", '$.v: "12" was stored as 125.94'),
         (REQUEST_BODY, "120", "120", None),
-        (JSON_ROW, "09", "123.45", "bytes of a decimal"),
+        (JSON_ROW, "09", "123.45", '"09" was stored as 123.45'),
+        (QUERY_ROW, "NA", "200.33", '"NA" was stored as 200.33'),
+        (JSON_ROW, "-", "0.45", '"-" was stored as 0.45'),
         (JSON_ROW, {"bytes": "12"}, "125.94", None),
         (QUERY_ROW, {"bytes": "12"}, "125.94", None),
         (JSON_ROW, {"bytes": "12.50"}, "12.50", None),
@@ -151,6 +153,16 @@ def test_bytes_are_base64_unless_the_whole_value_is_avro_json():
     assert not converter.warnings
     assert base64.b64decode(read(kind, converter.convert(b'{"v":{"blob":"AP8=","price":null}}'))["blob"]) == b"AP8="
     assert converter.warnings[0].startswith("$.v.blob: ")
+
+
+@pytest.mark.parametrize("given", [REQUEST_BODY, JSON_ROW, QUERY_ROW])
+@pytest.mark.parametrize("other", [7, Decimal("12.5"), "12.50", "100"])
+def test_another_plain_decimal_shows_that_a_short_string_is_not_bytes(given, other):
+    converter = converter_for({"type": "array", "items": ["null", MONEY]}, given)
+    for text in ("NA", "-", "$5"):
+        for prices in ([text, other], [other, text]):
+            with pytest.raises(Undecodable):
+                converter.convert(encode({"v": prices}))
 
 
 def test_a_default_is_never_taken_for_text():
@@ -195,6 +207,51 @@ async def test_requests_convert_only_if_they_ask():
         assert "warnings" not in encoded
         assert "$.price" in converted["warning"]
         assert "$.price" in (await client.post("/broker/topics/out/encode", {"price": "12"}))["warnings"][0]
+
+
+@pytest.mark.parametrize("nesting", NESTINGS)
+@pytest.mark.parametrize("framing", ["none", "confluent"])
+async def test_validation_warns_of_decimal_text_and_points_a_number_to_encode(nesting, framing):
+    nest_type, nest = NESTINGS[nesting]
+    async with running() as client:
+        schema = await register(client, "s", record(("v", nest_type(MONEY)), ("note", "string")))
+        await client.post("/broker/topics", {"name": "out", "partitions": 1, "schema": {"name": "s", "framing": framing}})
+        header = b"\0" + schema["id"].to_bytes(4) if framing == "confluent" else b""
+
+        async def send(price, note="1.5", **more):
+            return await client.post(
+                "/broker/topics/out/produce", header + encode({"v": nest(price, bare), "note": note}), **more
+            )
+
+        for text in ("12.50", "12.50", "100", "-12", "$1,200"):  # the first one builds the validator
+            assert "/encode" in (await send(text, note=""))["warning"]
+        assert "$.v" in (await send("12.50", note="x" * 20_000))["warning"]  # validated in a thread
+        for avro_json in ("\x04\xe2", "12"):
+            assert "warning" not in await send(avro_json)
+        assert "/encode" in (await send(Decimal("12.5"), ok=422))["reason"]
+        assert "/encode" not in (await send("\0", note=1, ok=422))["reason"]
+
+
+async def test_batches_and_transactions_warn_of_decimal_text_unless_a_conversion_made_it():
+    async with running() as client:
+        await create_output(client)
+        batch = await client.post("/broker/topics/out/produce-ndjson", b'{"price":"d"}\n{"price":"12.50"}\n')
+        assert batch["warning"].startswith("record 1 ")
+
+        converted = {"produce": {"topic": "out", "json": {"price": 2112952865.76}, "convert": True}}
+        assert "warning" not in await client.post("/broker/transaction", {"operations": [converted]})
+        as_text = {"produce": {"topic": "out", "json": {"price": "12.50"}}}
+        assert "record 1 " in (await client.post("/broker/transaction", {"operations": [converted, as_text]}))["warning"]
+        assert await exported(client, "out") == [{"price": 1}] + [{"price": 2112952865.76}] * 4
+
+
+@pytest.mark.parametrize("encoding", ["json", "binary"])
+async def test_a_number_in_a_protobuf_string_is_described_in_terms_of_json(encoding):
+    async with running() as client:
+        await register(client, "s", 'syntax = "proto3"; message M { string price = 1; }', kind="proto")
+        await client.post("/broker/topics", {"name": "out", "schema": {"name": "s", "encoding": encoding}})
+        error = await client.post("/broker/topics/out/encode", {"price": 12.5}, ok=422)
+        assert (error["path"], error["reason"]) == ("$.price", "expected a string, got a number")
 
 
 @pytest.mark.parametrize(("rules", "price", "warns"), [(6, 12.5, False), (5, 2112952865.76, True)])

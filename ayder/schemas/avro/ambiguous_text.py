@@ -19,22 +19,26 @@ names its branch, such as ``{"bytes": "12"}``.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from ayder.schemas.avro.from_json import BranchName, JsonReader, Path, path_text
-from ayder.schemas.avro.logical_types import logical_type
+from ayder.schemas.avro.logical_types import converter_for, logical_type
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.errors import json_of
 
 _CERTAINLY_TEXT: Final = re.compile(r"[0-9][.,][0-9]|\A[-+]?[0-9]{3,}\Z|\A-[0-9]{2}\Z")
+_MAY_HAVE_TEXT: Final = re.compile(rb'[0-9][.,][0-9]|"[-+]?[0-9]{2,}"')
+"""Matches any JSON with a string that is certainly text, unless its writer escaped the digits, as one that means bytes might."""
 _SHORT_NUMBER: Final = re.compile(r"[-1-9]?[0-9]")
 _PRINTABLE: Final = re.compile(r"[ -~]*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 _ESCAPED_BYTE: Final = re.compile(r"\\x[0-9A-F]{2}")
 """How DuckDB writes a ``BLOB`` in JSON."""
-_TAKEN_AS_BYTES: Final = "a string was stored as the bytes of a decimal, as in Avro JSON; if it is a number, omit the quotes"
+_MAX_SHOWN_CHARACTERS: Final = 40
+_TAKEN_AS_BYTES: Final = "Avro JSON reads a string as the bytes of a decimal; write a number without quotes, or null for no value"
 _TAKEN_AS_NUMBER: Final = "a short string was stored as the number that it spells, although in Avro JSON it would be bytes"
 _TAKEN_AS_LATIN_1: Final = "a string was stored with one byte for each character, as in Avro JSON, although it looks encoded"
 
@@ -45,6 +49,7 @@ class _String(NamedTuple):
     text: str
     path: Path
     is_decimal: bool
+    schema: Any
 
 
 class Doubt(NamedTuple):
@@ -52,6 +57,8 @@ class Doubt(NamedTuple):
 
     path: str
     reason: str
+    example: str = ""
+    """What became of the value, if the reason does not say."""
 
 
 class Reading(NamedTuple):
@@ -72,7 +79,7 @@ class AmbiguousText:
 
     def read(self, payload: bytes) -> Reading:
         """Raises ``Undecodable`` unless the payload is valid Avro JSON."""
-        strings = list(_strings_in(self._reader.read(json_of(payload), len(payload))))
+        strings = list(self._strings(payload))
         decimals = [string for string in strings if string.is_decimal]
 
         texts = [string for string in decimals if self._is_text(string)]
@@ -83,10 +90,20 @@ class AmbiguousText:
 
         doubts = []
         for string in strings:
-            if reason := self._doubt_about_bytes(string):
-                doubts.append(Doubt(path_text(string.path), reason))
+            if doubt := self._doubt_about_bytes(string):
+                doubts.append(doubt)
                 break
         return Reading(has_decimal_text=False, has_decimal_bytes=bool(decimals), doubts=doubts)
+
+    def path_of_text(self, payload: bytes) -> str | None:
+        """Return the path of the first decimal that is written as text, if a payload of valid Avro JSON has one."""
+        if not _MAY_HAVE_TEXT.search(payload):
+            return None
+        texts = (string for string in self._strings(payload) if string.is_decimal and self._is_text(string))
+        return next((path_text(string.path) for string in texts), None)
+
+    def _strings(self, payload: bytes) -> Iterator[_String]:
+        return _strings_in(self._reader.read(json_of(payload), len(payload)))
 
     def _is_text(self, string: _String) -> bool:
         if _CERTAINLY_TEXT.search(string.text):
@@ -97,19 +114,29 @@ class AmbiguousText:
             return bool(_SHORT_NUMBER.fullmatch(string.text))
         return bool(_PRINTABLE.fullmatch(string.text))
 
-    def _doubt_about_bytes(self, string: _String) -> str | None:
+    def _doubt_about_bytes(self, string: _String) -> Doubt | None:
         if _names_its_branch(string):
             return None
         if string.is_decimal:
-            return _TAKEN_AS_BYTES if _PRINTABLE.fullmatch(string.text) else None
+            is_printable = _PRINTABLE.fullmatch(string.text)
+            return Doubt(path_text(string.path), _TAKEN_AS_BYTES, _stored_as(string)) if is_printable else None
         may_be_base64 = len(string.text) % 4 == 0 and _BASE64.fullmatch(string.text)
         looks_encoded = may_be_base64 or _ESCAPED_BYTE.search(string.text)
-        return _TAKEN_AS_LATIN_1 if looks_encoded and not self._expects_avro_json else None
+        return Doubt(path_text(string.path), _TAKEN_AS_LATIN_1) if looks_encoded and not self._expects_avro_json else None
+
+
+def _stored_as(string: _String) -> str:
+    """Say which number a decimal's string stands for in Avro JSON."""
+    if len(string.text) > _MAX_SHOWN_CHARACTERS:
+        return f"a string of {len(string.text)} characters was stored as a number"
+    to_decimal = converter_for(string.schema)
+    assert to_decimal is not None
+    return f"{json.dumps(string.text)} was stored as {to_decimal(string.text.encode('latin-1'))}"
 
 
 def _wrapped(schema: Any, text: str, path: Path) -> _String:
     logical = logical_type(schema)
-    return _String(text, path, is_decimal=logical is not None and logical.kind == "decimal")
+    return _String(text, path, is_decimal=logical is not None and logical.kind == "decimal", schema=schema)
 
 
 def _names_its_branch(string: _String) -> bool:

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from ayder.schemas.avro.logical_types import logical_type
 from ayder.schemas.avro.names import branch_name, unqualified
 from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, scaled_limit
 
@@ -34,16 +35,18 @@ _MAX_WORK: Final = 20_000
 _SPARE_FIELDS: Final = 50_000
 """A value may read this many fields, plus one per payload byte. This limits unions, which reread fields for each branch."""
 _MAX_SHOWN_CHARACTERS: Final = 256
-_NO_BRANCH: Final = object()
+_NUMBER_FOR_DECIMAL: Final = "; Avro JSON writes a decimal as its bytes, not its digits, so convert the value with /encode"
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 
 class _Mismatch(Exception):
     """A value does not match its type."""
 
-    def __init__(self, reason: str, path: Path = "") -> None:
+    def __init__(self, reason: str, path: Path = "", advice: str = "") -> None:
         self.reason = reason
         self.path = path
+        self.advice = advice
+        """Follows the reason if the value is from a payload, and not a default."""
 
 
 class BranchName(str):
@@ -62,6 +65,12 @@ def path_text(path: Path) -> str:
 
 class _WorkLimitExceeded(_Mismatch):
     """Decoding exceeded a work limit. No further union branches are tried."""
+
+
+class _NoBranch(NamedTuple):
+    """No branch of a union fits a value."""
+
+    advice: str
 
 
 class _Cost(NamedTuple):
@@ -102,7 +111,7 @@ class JsonReader:
         try:
             return self._read_whole(self._read, value, "$", payload_bytes)
         except _Mismatch as error:
-            raise Undecodable(error.reason, path_text(error.path)) from None
+            raise Undecodable(error.reason + error.advice, path_text(error.path)) from None
 
     def base_defaults(self) -> dict[int, Any]:
         """Return each default in the form that fastavro would return, keyed by ``id(field)``. May raise ``SchemaRefused``."""
@@ -148,14 +157,18 @@ class JsonReader:
 
     def _bytes(self, schema: Any, read: Read) -> Read:
         wrap = self._wrap_bytes
-        if wrap is None:
+        logical = logical_type(schema)
+        is_decimal = logical is not None and logical.kind == "decimal"
+        if wrap is None and not is_decimal:
             return read
 
-        def read_wrapped(value: Any, path: Path) -> Any:
-            read(value, path)
-            return wrap(schema, value, path)
+        def read_string(value: Any, path: Path) -> Any:
+            if is_decimal and type(value) in (int, float):
+                raise _Mismatch("expected a string, got a number", path, _NUMBER_FOR_DECIMAL)
+            data = read(value, path)
+            return data if wrap is None else wrap(schema, value, path)
 
-        return read_wrapped
+        return read_string
 
     def _record(self, schema: dict[str, Any]) -> Read:
         fields = [(field["name"], self._of(field["type"]), field) for field in schema["fields"]]
@@ -241,6 +254,7 @@ class JsonReader:
             by_name.setdefault(unqualified(name), read)
 
         def first_fitting(value: Any, path: Path) -> Any:
+            advice = ""
             for read in reads:
                 if read is _null and value is not None:
                     continue
@@ -248,9 +262,10 @@ class JsonReader:
                     return read(value, path)
                 except _WorkLimitExceeded:
                     raise
-                except _Mismatch:
+                except _Mismatch as error:
+                    advice = advice or error.advice
                     self._count(1)
-            return _NO_BRANCH
+            return _NoBranch(advice)
 
         def read_branch(value: Any, path: Path) -> Any:
             if isinstance(value, dict) and len(value) == 1:
@@ -263,10 +278,10 @@ class JsonReader:
                 result = first_fitting(value, path)
             finally:
                 self._strict = strict
-            if result is _NO_BRANCH and not strict:
+            if type(result) is _NoBranch and not strict:
                 result = first_fitting(value, path)
-            if result is _NO_BRANCH:
-                raise _Mismatch(f"{_kind(value)} matches no branch of the union", path)
+            if type(result) is _NoBranch:
+                raise _Mismatch(f"{_kind(value)} matches no branch of the union", path, result.advice)
             return result
 
         return read_branch
