@@ -22,6 +22,11 @@ def test_a_table_of_each_keys_latest_record(cli: Cli) -> None:
         assert cli("stream", "put", "wrong", *words, "--by-record-key").code == 2
 
 
+def test_a_single_word_with_an_output_is_a_topic(cli: Cli) -> None:
+    cli("produce", "fares", '{"n":1}')
+    assert cli("stream", "try", "fares-copy", "fares", "--into", "fares.copy").documents == [{"n": 1}]
+
+
 @pytest.mark.slow
 def test_waiting_for_an_incomplete_erasure_fails(cli: Cli) -> None:
     cli("produce", "views", "-k", "ann", json.dumps({"page": "p" * 400, "user": "ann", "n": 1}))

@@ -83,8 +83,7 @@ def _definition(options: Options) -> Any:
     text = " ".join(options.query)
     if options.by_record_key:
         return _table_definition(options, text)
-    is_file = os.path.exists(text) or " " not in text.strip()  # a query has several words
-    if is_file:
+    if _names_file(options, text):
         if options.into or options.table:
             raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         if options.idle is not None:
@@ -101,6 +100,14 @@ def _definition(options: Options) -> Any:
         body["idle_ms"] = options.idle
     into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
     return {**body, "into": {name: value for name, value in into.items() if value}}
+
+
+def _names_file(options: Options, text: str) -> bool:
+    """Return whether QUERY is a JSON file. A single word is one, unless ``--into`` or ``--table`` shows that it is a topic."""
+    if " " in text.strip():
+        return os.path.exists(text)
+    has_output = options.into or options.table
+    return not has_output or text == "-" or text.endswith(".json") or "/" in text or os.path.isfile(text)
 
 
 def _table_definition(options: Options, topic: str) -> Any:
