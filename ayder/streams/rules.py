@@ -62,6 +62,7 @@ class Rules:
     decodes_records_as_written: bool = _since(6)  # also after a change of the topic's setting, and in a dead-letter topic
     shortens_key_fields_separately: bool = _since(6)
     converts_decimal_text: bool = _since(6)
+    writes_binary_and_framed_rows: bool = _since(6)
     keeps_nan_in_rows: bool = _since(6)  # and the infinities, as strings
 
     @property

@@ -9,7 +9,7 @@ from decimal import Decimal
 import avro.io
 import pytest
 
-from ayder.client import Client, Invalid
+from ayder.client import Client, Invalid, Refused
 from tests.client.pipes import Pipe
 from tests.schemas.official_avro import official_schema
 from tests.schemas.orders import record
@@ -235,6 +235,23 @@ def test_text_that_is_no_decimal_fails_and_ambiguous_text_warns_once(pipe, caplo
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.parametrize(("encoding", "framing"), [("json", "confluent"), slow("binary", "confluent"), slow("binary", "none")])
+def test_json_is_written_to_a_framed_or_binary_topic(pipe, encoding, framing):
+    create_with_schema(pipe, pipe.into, "avro", record(("price", MONEY)), encoding=encoding, framing=framing)
+    pipe.send({"price": "12.50"})
+    pipe.run(dead_letter=pipe.dead.name)
+    (stored,) = pipe.into.read()
+    payload = stored.value[5:] if framing == "confluent" else stored.value
+    assert payload == (b"\x04\x04\xe2" if encoding == "binary" else '{"price":"\\u0004\xe2"}'.encode())
+
+
+def test_the_client_logs_one_warning_for_decimals_sent_as_text(pipe, caplog):
+    create_with_schema(pipe, pipe.into, "avro", record(("amount", MONEY)))
+    pipe.into.send({"amount": Decimal("12.50")})
+    pipe.into.send({"amount": Decimal("19.99")})
+    assert ["/encode" in message for message in caplog.messages] == [True]
+
+
 @pytest.mark.soak
 def test_a_node_that_cannot_convert_gets_rows_as_before(tmp_path, caplog):
     (tmp_path / "old").mkdir()
@@ -246,6 +263,10 @@ def test_a_node_that_cannot_convert_gets_rows_as_before(tmp_path, caplog):
         pipe.run()
         assert [row["line"]["note"] for row in pipe.output()] == ["gift", None]
         assert ["older than release 0.6.0" in message for message in caplog.messages] == [True]
+
+        client.api("PUT", f"/broker/topics/{pipe.into.name}/schema", {"name": pipe.into.name, "encoding": "binary"})
+        with pytest.raises(Refused, match=r"0\.6\.0"):
+            pipe.run(group="binary")
 
 
 @pytest.mark.slow

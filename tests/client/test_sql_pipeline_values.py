@@ -220,6 +220,17 @@ def test_declared_decimals_and_text_are_exact(pipe):
     assert [record.value for record in pipe.into.read()] == [b'{"d":2.000000000000000002,"s":"0.10000000000000000001"}']
 
 
+def test_a_declared_decimal_reads_text_exactly(pipe):
+    prices = [12.5, "1234567890123456.78", "-3", "1e2", "NA", "0.001", "1_0", "NaN"]
+    pipe.send(*({"d": price, "card": {"fee": price}} for price in prices))
+    types = {"d": "decimal(20,2)", "card.fee": "decimal(20,2)"}
+    with pytest.raises(Invalid, match="or as DECIMAL"):
+        pipe.run("from SRC where false", group="undeclared")
+    assert pipe.run("select d, card.fee + 0 as fee from SRC", types=types, dead_letter=pipe.dead.name) == (8, 4, 4)
+    exact = [b"12.50", b"1234567890123456.78", b"-3.00", b"100.00"]
+    assert [record.value for record in pipe.into.read()] == [b'{"d":%b,"fee":%b}' % (price, price) for price in exact]
+
+
 @pytest.mark.slow
 def test_a_record_in_a_union_does_not_become_one_of_another_type(pipe, ayder):
     kinds = {"Created": "long", "Deleted": "long", "Named": "string"}

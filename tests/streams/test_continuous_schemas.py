@@ -8,6 +8,7 @@ import msgspec
 import pytest
 import trio
 
+from tests.schemas.evolving_topic import exported
 from tests.schemas.orders import PROTO, V1, record
 from tests.schemas.orders import put as register
 from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, table, until_read
@@ -83,13 +84,32 @@ async def test_a_query_whose_rows_can_never_match_is_rejected(schema: str, path:
         assert (await client.get("/streams"))["streams"] == []
 
 
-async def test_an_output_topic_with_binary_or_framed_values_is_rejected() -> None:
+async def test_older_rules_reject_an_output_topic_with_binary_or_framed_values() -> None:
     async with running() as client:
         await produce(client, "t", {"id": 1})
         for number, more in enumerate(({"encoding": "binary"}, {"framing": "confluent"})):
             await checked(client, f"out{number}", V1, **more)
-            said = await refused(client, {**PASS, "into": {"topic": f"out{number}"}})
+            said = await refused(client, {**PASS, "into": {"topic": f"out{number}"}, "rules": 5})
             assert said["path"] == "$" and "plain JSON" in said["reason"]
+
+
+@pytest.mark.parametrize("kind", ["avro", "proto"])
+async def test_rows_follow_the_encoding_and_framing_of_the_output_topic(kind: str) -> None:
+    schema = {"avro": OPTIONAL_ITEM, "proto": 'syntax = "proto3"; message M { int32 id = 1; string item = 2; }'}[kind]
+    settings = [("binary", "confluent"), ("json", "none"), ("json", "confluent"), ("binary", "none")]
+    rows = [{"id": number, "item": "tea"} for number in range(1, len(settings) + 1)]
+    async with running() as client:
+        await checked(client, "out", schema, kind=kind, encoding="binary", framing="confluent")
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        await refused(client, COUNT | {"source": PASS["source"], "into": PASS["into"]})
+        await put(client, "q", PASS)
+        for row, (encoding, framing) in zip(rows, settings, strict=True):
+            await client.call(
+                "PUT", "/broker/topics/out/schema", {"name": "out", "encoding": encoding, "framing": framing}, ok=200
+            )
+            await produce(client, "t", row)
+            await until_read(client, "q")
+        assert await exported(client, "out") == rows
 
 
 async def test_a_protobuf_schema_rejects_an_unknown_output_field() -> None:

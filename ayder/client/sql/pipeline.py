@@ -242,9 +242,6 @@ class Pipeline:
         if topic == self._options.into:
             self._output_schema = schema
             self._needs_encoding = schema.get("encoding") == "binary" or schema.get("framing") == "confluent"
-        if self._needs_encoding and schema["name"] != self._source.opened_as.get("schema", {}).get("name"):
-            text = f"a pipeline writes JSON unless the source has the same schema, but {topic!r} accepts only encoded values"
-            raise Invalid(text, code="schema_mismatch")
         if info.get("priorities"):  # a partition is a priority there, and the source's partition must not choose one
             return 1
         return len(info["partitions"])
@@ -436,6 +433,9 @@ class Pipeline:
             unknown = _UNKNOWN_TO_OLD_NODE.search(error.message)
             if "operation" in error.details or not unknown:
                 raise
+        if self._needs_encoding and not self._source.has_schema:
+            text = "writing encoded values from a source without a schema needs a leader of release 0.6.0 or later"
+            raise Refused(text, code="not_supported")
         if unknown[1] == "convert":
             if self._output_schema:
                 self._statement.warnings.log(_CANNOT_CONVERT, self._options.into)

@@ -9,6 +9,7 @@ as ``VARCHAR``, and so asked for its numbers to become text. Any other text fiel
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
@@ -41,6 +42,8 @@ _MAX_OTHER_FIELDS: Final = 1000
 """Limits how often the decoder is rebuilt for a source that has new fields in every record."""
 _MAX_TYPES_BYTES: Final = 768 << 10
 """The types must fit in one KV value, whose default limit is 1 MiB."""
+DECIMAL_TEXT: Final = re.compile(r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,9})?")
+"""The strings that a ``DECIMAL`` field reads as numbers."""
 TIMES: Final = ("date", "time", "timestamp", "local_timestamp")
 
 
@@ -145,9 +148,22 @@ def _items(value: bytes) -> Any:
 
 def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> ValueType:
     """Return a type for the field ``name`` that fits both its ``known`` type and ``value``. Raises ``Misfit`` if not allowed."""
-    kind = widened(copy.deepcopy(known), value, 1)
+    kind = widened(copy.deepcopy(known), _without_decimal_text(known, value), 1)
     _check_change(name, known, kind, may_widen=may_widen)
     return cast(ValueType, undeclared(kind, known))
+
+
+def _without_decimal_text(kind: ValueType, value: object) -> object:
+    """Replace the numbers that are written as text in ``DECIMAL`` fields with 0. ``Inspection`` checks their digits."""
+    if isinstance(kind, str):
+        is_decimal_text = isinstance(value, str) and decimal_size(kind) and DECIMAL_TEXT.fullmatch(value)
+        return 0 if is_decimal_text else value
+    if isinstance(value, list):
+        return [_without_decimal_text(kind.get("list", "json"), item) for item in value]
+    if isinstance(value, dict):
+        fields, other = kind.get("struct", {}), kind.get("map", "json")
+        return {name: _without_decimal_text(fields.get(name, other), item) for name, item in value.items()}
+    return value
 
 
 def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
@@ -168,6 +184,8 @@ def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool)
     elif may_widen and isinstance(old, str) and (new in _WIDER.get(old, ()) or (old in TIMES and new == "string")):
         return
     wider = sql_type(new) if isinstance(new, str) else "JSON"
+    if new == "mixed" and old in ("int64", "int128", "double"):
+        wider += ", or as DECIMAL(p,s) if the value is a number in quotes"
     raise Misfit(f"field {path!r} has a value that is not {sql_type(old)} (to accept it, declare the field's type as {wider})")
 
 

@@ -20,7 +20,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ayder.client.sql.pipeline_types import TIMES, ColumnTypes, Fields, Misfit
+from ayder.client.sql.pipeline_types import DECIMAL_TEXT, TIMES, ColumnTypes, Fields, Misfit
 from ayder.client.sql.value_types import REJECTED, ValueType, decimal_size, sql_type
 
 _DOUBLE_DIGITS: Final = 17
@@ -115,6 +115,8 @@ class Inspection:
             return {name: self._readable(fields.get(name, other), inner, (*path, name)) for name, inner in item.items()}
         if item is None:
             return None
+        if isinstance(item, str) and decimal_size(kind) and DECIMAL_TEXT.fullmatch(item):
+            item = Decimal(item)
         if not isinstance(item, str) and _is_long(kind, item):
             self.long_numbers.append((path, Decimal(item)))
         if not isinstance(item, str) and (size := decimal_size(kind)):

@@ -1,10 +1,11 @@
 """Validates a continuous query's rows against the output topic's schema, at creation and before each write.
 
-Rows are JSON. A query is rejected at creation if none of its rows could match. At that point the rows' field names are known,
-but most of their values are not. Several example rows are therefore checked, with a null, a string, a number and so on in place
-of the unknown values. The query is rejected if all the examples fail for a reason that no input can change, such as a field that
-the schema lacks.
-Mismatches that depend on values are found when the real rows are checked.
+Rows are JSON until ``stored_form`` converts them to the topic's encoding and framing.
+
+A query is rejected at creation if none of its rows could match. At that point the rows' field names are known, but most of their
+values are not. Several example rows are therefore checked, with a null, a string, a number and so on in place of the unknown
+values. The query is rejected if all the examples fail for a reason that no input can change, such as a field that the schema
+lacks. Mismatches that depend on values are found when the real rows are checked.
 
 Invariant: rows are validated against the schema that the topic has when they are proposed to the Raft log.
 """
@@ -18,12 +19,14 @@ from typing import Any, Final
 
 import attrs
 import msgspec
+from msgspec import structs
 
 from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.conversion import QUERY_ROW, ValueConverter
 from ayder.schemas.errors import Undecodable
+from ayder.schemas.protobuf import with_path
 from ayder.schemas.registry_codecs import Schemas
 from ayder.schemas.topic_values import registered_for
 from ayder.schemas.value_check import SchemaCheck
@@ -57,12 +60,13 @@ class RowCheck:
         if schema is None:
             return
         self.check.require_registered(schema)
-        if schema.encoding == "binary" or schema.framing == "confluent":
+        if _is_encoded(schema) and not spec.rules.writes_binary_and_framed_rows:
             what = "binary values" if schema.encoding == "binary" else "framed values"
             reason = f"rows are plain JSON, but the topic requires {what}"
             raise _impossible({"topic": topic, "schema": schema.name, "path": "$", "reason": reason})
         unknown = _unknown_paths(spec)
-        mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
+        as_json = structs.replace(schema, encoding="json", framing="none")
+        mismatches = [await self._mismatch(as_json, row) for row in _examples(spec)]
         if None in mismatches:  # an example matches
             return
         certain = {(error["path"], error["reason"]): error for error in mismatches if error and _is_certain(error, unknown)}
@@ -70,16 +74,17 @@ class RowCheck:
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
     async def stored_form(self, spec: StreamQuery | StreamJoin, rows: list[bytes]) -> tuple[list[bytes], list[str]]:
-        """Convert the decimals, times and bytes in rows to Avro's JSON encoding, if the output topic has an Avro schema.
+        """Convert rows to the output topic's encoding and framing. In Avro JSON, that changes decimals, times and bytes.
 
         Return the rows and any warnings. Raises ``AyderError``: schema_mismatch, schema_not_found.
         """
         topic = spec.into.topic if spec.rules.encodes_rows_for_output_schema else None
         schema = self._schema(topic) if rows and topic else None
-        if schema is None or (schema.encoding, schema.framing) != ("json", "none"):
+        if schema is None or (_is_encoded(schema) and not spec.rules.writes_binary_and_framed_rows):
             return rows, []
         writer = registered_for(self.schemas, schema)
-        if writer.content.type != "avro" or not _NEEDS_CONVERSION.search(writer.content.text):
+        has_special_json = writer.content.type == "avro" and _NEEDS_CONVERSION.search(writer.content.text)
+        if not (has_special_json or _is_encoded(schema)):
             return rows, []
 
         given = attrs.evolve(QUERY_ROW, has_decimal_text=spec.rules.converts_decimal_text)
@@ -87,7 +92,8 @@ class RowCheck:
         converted: list[bytes] = []
         try:
             await in_worker(lambda: converted.extend(map(converter.convert, rows)))
-        except Undecodable as error:
+        except Undecodable as fault:
+            error = with_path(fault)
             details = {"record": len(converted), "path": error.path or "$", "reason": error.reason}
             raise _row_mismatch(topic, schema, details | {"schema": writer.name, "version": writer.version}) from None
         return converted, [f"into.topic: {warning}" for warning in converter.warnings]
@@ -97,7 +103,7 @@ class RowCheck:
         checked: TopicSchema | None = None  # the topic's schema can change during the check, which must then be repeated
         while rows and (schema := self._schema(topic)) is not None and schema != checked:
             try:
-                await self.check.check_all(schema, rows)
+                await self.check.check_all(schema, rows, converted=range(len(rows)))
             except AyderError as error:
                 if error.code is not ErrorCode.SCHEMA_MISMATCH:
                     raise
@@ -117,6 +123,10 @@ class RowCheck:
                 raise
             return {name: fact for name, fact in error.details.items() if name != "record"}
         return None
+
+
+def _is_encoded(schema: TopicSchema) -> bool:
+    return schema.encoding == "binary" or schema.framing == "confluent"
 
 
 def _row_mismatch(topic: str | None, schema: TopicSchema, details: dict[str, Any]) -> AyderError:
