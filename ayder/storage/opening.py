@@ -8,6 +8,7 @@ that held its term and vote. See guarantees S-1 and R-16, and ADR 0019.
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 
 import attrs
@@ -15,11 +16,12 @@ import attrs
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.storage import damage, set_aside
 from ayder.storage.checkpoint_files import checkpoint_directory
-from ayder.storage.files import NO_SPACE, Poison
+from ayder.storage.files import NO_SPACE, Poison, list_if_exists
 from ayder.storage.interface import StorageFull
 from ayder.storage.meta import CORRUPTION_MARKER, META_FILE, UNUSABLE_MARKER, DroppedSegments, MetaFile, MetaState
 from ayder.storage.recovery import Listing, Recovered, recover_log
 from ayder.storage.segments.sealed import SegmentReader
+from ayder.storage.start_record import StartFile
 
 
 @attrs.frozen
@@ -155,6 +157,8 @@ def _open_meta(
             raise LostBytes(
                 f"{directory}/{META_FILE} is missing although segments exist, so it is unknown which writes were acknowledged"
             )
+        if is_member and StartFile.file_name in list_if_exists(files, os.path.dirname(directory) or "."):
+            raise LostBytes(f"{directory} is missing or empty, although this member has run on this data directory before")
     except LostBytes as lost:
         if not is_member:
             raise
