@@ -9,12 +9,14 @@ ratios are usable even on a busy machine, although work that is batched gets che
 * join: the node's CPU time for a join of Avro with Protobuf.
 * start: the CPU time of a node until it listens.
 * requests: the node's CPU time for produce requests and reads.
+* queues: the node's CPU time for each request of workers, on a queue without limits, priorities or a filter.
 * raft: the CPU time of three nodes for a request that has a Raft round to itself.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import re
 import socket
 import subprocess
@@ -25,10 +27,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from tests.bench import commits, webhooks, whole_topics, wrk
 from tests.bench.cluster import cluster
 from tests.bench.node import PREVIOUS_RELEASE, REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
+from tests.bench.records import Loader
 from tests.bench.requirements import require
 
 Measurements = dict[str, Callable[[], float]]
@@ -140,6 +144,24 @@ def requests(directory: Path) -> Iterator[Measurements]:
 
 
 @contextmanager
+def queues(directory: Path) -> Iterator[Measurements]:
+    groups = itertools.count()
+    with Node(directory) as node:
+        node.create_topic("jobs", 8)
+        Loader(node.port, "jobs", range(8), lines=1000, connections=8).load(1_000_000)  # more than a second's worth
+
+        def work(**options: Any) -> wrk.Seen:
+            return wrk.queue(node.url, f"/broker/queue/jobs/g{next(groups)}", seconds=1, **options)
+
+        loads = {
+            "receive or ack of 1, µs": partial(work, limit=1, connections=64),
+            "receive with ack of 1, µs": partial(work, limit=1, connections=64, together=True),
+            "receive or ack of 100, µs": partial(work, limit=100, connections=16),
+        }
+        yield {name: partial(cpu_us, [node], load) for name, load in loads.items()}
+
+
+@contextmanager
 def raft(directory: Path) -> Iterator[Measurements]:
     with cluster(directory) as nodes:
 
@@ -156,6 +178,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     "join": join,
     "start": start,
     "requests": requests,
+    "queues": queues,
     "raft": raft,
 }
 
