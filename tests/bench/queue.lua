@@ -60,7 +60,8 @@ function done(summary, latency)
   end
   local e = summary.errors
   io.write(string.format(
-    '{"requests_per_s":%.0f,"records_per_s":%.0f,"p50_ms":%.3f,"p99_ms":%.3f,"max_ms":%.1f,"mb_per_s":%.1f,"failed":%d}\n',
+    '{"requests_per_s":%.0f,"records_per_s":%.0f,"p50_ms":%.3f,"p99_ms":%.3f,"max_ms":%.1f,"mb_per_s":%.1f,"failed":%d,"requests":%d}\n',
     summary.requests / seconds, records / seconds, latency:percentile(50) / 1000, latency:percentile(99) / 1000,
-    latency.max / 1000, summary.bytes / seconds / 1e6, e.connect + e.status + e.read + e.write + e.timeout + nothing))
+    latency.max / 1000, summary.bytes / seconds / 1e6, e.connect + e.status + e.read + e.write + e.timeout + nothing,
+    summary.requests))
 end
