@@ -59,6 +59,7 @@ def run_suite(suite, arguments, adaptations):
         if suite == "code":
             shutil.rmtree(tree / "ayder")
             shutil.copytree(ROOT / "ayder", tree / "ayder")
+            shutil.copy(ROOT / "deploy" / "ayder.service", tree / "deploy")  # the template of `ayder systemd-unit`
             adapt(tree, adaptations)
         shutil.copy(HERE / "outcome_plugin.py", tree)
         paths = arguments or [str(path) for pattern in SUITES[suite] for path in sorted(tree.glob(pattern))]
