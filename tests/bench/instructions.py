@@ -58,12 +58,27 @@ def page(number: int) -> Request:
     return "GET", f"/broker/consume/pages/readers/0?offset={number % 8 * 100}&limit=100&encoding=b64", None, {}
 
 
+def kv_put(number: int) -> Request:
+    return "PUT", f"/kv/bench/key{number % 1000}", wrk.VALUE, {}
+
+
+def kv_get(number: int) -> Request:
+    return "GET", f"/kv/bench/key{number % 1000}", None, {}
+
+
+def receive(_number: int) -> Request:
+    return "POST", "/broker/queue/jobs/workers/receive?limit=1&lease_ms=600000", "", {}
+
+
 WORKLOADS = {
     "pages of 100, 8 connections": Workload(page, 8, 40),
     "app, 1 connection": Workload(app, 1, 400),
     "app, 64 connections": Workload(app, 64, 20),
     "idempotent app, 64 connections": Workload(idempotent, 64, 20),
     "batches of 100, 8 connections": Workload(batch, 8, 50),
+    "KV put, 64 connections": Workload(kv_put, 64, 20),
+    "KV get, 64 connections": Workload(kv_get, 64, 20),
+    "receive of 1, 64 connections": Workload(receive, 64, 20),
 }
 
 
@@ -108,6 +123,7 @@ def measure(root: Path, source: Path) -> dict[str, float]:
             node.create_topic("bench", 1)
             node.create_topic("pages", 1)
             node.call("POST", "/broker/topics/pages/produce-ndjson", f"{wrk.LINE}\n".encode() * 1000)
+            node.call("POST", "/broker/topics/jobs/produce-ndjson?partition=0", f"{wrk.LINE}\n".encode() * 3000)
             subprocess.run(["callgrind_control", "--instr=on", str(node.pid)], capture_output=True, check=True)
             return {name: count(node, workload) for name, workload in WORKLOADS.items()}
 
