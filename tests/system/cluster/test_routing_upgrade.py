@@ -56,6 +56,11 @@ def read_journal(path):
     return sorted((float(start), float(end), int(attempt), value) for start, end, attempt, value in lines)
 
 
+def most_at_once(attempts):
+    running = [sum(start <= at < end for start, end, _, _ in attempts) for at, *_ in attempts]
+    return max(running, default=0)
+
+
 def upgrade(cluster):
     call(cluster, "POST", "/broker/topics", {"name": "plain", "partitions": 1})
     for name in cluster.names:
@@ -96,9 +101,16 @@ def test_the_features_wait_for_level_5_and_then_hold_for_older_workers_through_a
         call(cluster, "PUT", f"{QUEUE}/filter", {"key_prefix": "eu."})
         assert start_old(OLD_PRODUCER).wait(60) == 0
         workers = [start_old(OLD_WORKER) for _ in range(2 * CONCURRENCY)]
-        wait_for(lambda: len(read_journal(journal)) >= 5, "the workers processed nothing")
+        wait_for(lambda: most_at_once(read_journal(journal)) >= CONCURRENCY, "the workers did not reach the limit")
         cluster.kill("n1")
         assert [worker.wait(120) for worker in workers] == [0] * len(workers)
+
+        # If the leader was killed before it sent a lease's response, that job is due only once the lease expires.
+        def has_run_every_job():
+            assert start_old(OLD_WORKER).wait(60) == 0
+            return len({value for *_, value in read_journal(journal)}) >= 3 * JOBS_PER_PRIORITY
+
+        wait_for(has_run_every_job, "a job was never delivered", 60)
 
         cluster.start("n1")
         wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
@@ -108,8 +120,7 @@ def test_the_features_wait_for_level_5_and_then_hold_for_older_workers_through_a
 def check_attempts(attempts):
     expected = {f"{priority}-{number}" for priority in range(3) for number in range(JOBS_PER_PRIORITY)}
     assert {value for *_, value in attempts} == expected
-    running = [sum(start <= at < end for start, end, _, _ in attempts) for at, *_ in attempts]
-    assert max(running) == CONCURRENCY
+    assert most_at_once(attempts) == CONCURRENCY
 
     # Jobs that are leased at the same time may start in either order.
     first_attempts = [(start, int(value[0])) for start, _, attempt, value in attempts if attempt == 1]
