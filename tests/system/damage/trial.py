@@ -210,7 +210,8 @@ class Trial:
                 assert "--skip-damaged" in str(refusal)
                 continue
             shutil.rmtree(restored.directory)
-            assert not list(directory.glob("log/seg-*.lost")), "`ayder restore` ignores the files that are set aside"
+            if self.cell.moment == "stopped":  # otherwise a leader may have begun to refill the log
+                assert not list(directory.glob("log/seg-*.lost")), "`ayder restore` ignores the files that are set aside"
             assert any(line.startswith("lost:") for line in report) and ERASURE_WARNING in report, report
 
     async def check_advice(self):
