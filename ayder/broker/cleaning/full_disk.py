@@ -7,6 +7,7 @@ while it uses the reserve, so that they cannot take the space that it needs.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -19,6 +20,8 @@ from ayder.storage.reserve import reserve_of
 
 _FULL_S = 60.0
 """The disk is treated as full for this many seconds after the last rejected write."""
+_ENOUGH_BYTES = 256 << 10
+"""After a rejected write, the node warns until this much space is free."""
 
 
 class DiskSpace:
@@ -27,14 +30,30 @@ class DiskSpace:
     def __init__(self, driver: Driver, store: LogStore) -> None:
         self._driver = driver
         self._store = store
-        self._full_at = -_FULL_S
+        self._full_at = -math.inf
+        self._measured_at = -math.inf
+        """When the last completed measurement of the free space began."""
 
     def is_full(self) -> bool:
         """Return whether the disk has been full recently."""
         reserve = reserve_of(self._store)
         if self._driver.refuse_until_ns or (reserve is not None and reserve.disk_is_full):
             self._full_at = trio.current_time()
-        return trio.current_time() < self._full_at + _FULL_S
+        return trio.current_time() < max(self._full_at, self._driver.disk_full_at) + _FULL_S
+
+    def rejects_writes(self) -> bool:
+        """Return whether clients should expect their writes to be rejected.
+
+        The driver alone cannot tell, because it admits writes again as soon as its own tiny entry has fitted.
+        """
+        if self._driver.refuse_until_ns:
+            return True
+        reserve = reserve_of(self._store)
+        has_rejected = self._driver.disk_full_at > -math.inf
+        if reserve is None or not has_rejected or not self.is_full():
+            return False
+        is_measurement_stale = self._measured_at < self._driver.disk_full_at
+        return is_measurement_stale or reserve.free_bytes < _ENOUGH_BYTES
 
     async def resume_writes(self) -> bool:
         """Resume writes on a cluster member that is rejecting them, if there is disk space again. Return whether they resumed."""
@@ -46,9 +65,11 @@ class DiskSpace:
         return True
 
     async def resize_reserve(self) -> None:
-        """Adjust the reserved space to the size of the largest segment."""
+        """Adjust the reserved space to the size of the largest segment, and measure the free space."""
+        started = trio.current_time()
         if frees_space(self._store):
             await trio.to_thread.run_sync(self._store.has_room)
+        self._measured_at = started
 
     @asynccontextmanager
     async def using_reserve(self) -> AsyncIterator[None]:

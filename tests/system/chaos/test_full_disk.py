@@ -106,6 +106,26 @@ def test_a_full_disk_rejects_writes_until_space_is_available(small_disk: Path, t
         check_kept(Blocking(server.port), acknowledged)
 
 
+def test_the_warning_remains_without_further_writes_until_there_is_space(small_disk: Path, tmp_path: Path) -> None:
+    """The node's own tiny entry fits a second after a rejected write, which does not mean that a client's would."""
+
+    def warns() -> bool:
+        return any("the disk is full" in warning for warning in client.get("/ready").get("warnings", []))
+
+    def admits_writes() -> bool:
+        return b"\nramforge_ha_state 1" in client.request("GET", "/metrics_ha").body
+
+    with Server(tmp_path / "node") as server:
+        server.data = small_disk / "data"
+        server.start()
+        client = Blocking(server.port)
+        fill(client, [], size=100_000)
+        wait_for(admits_writes, "the node's own entry")
+        assert warns()
+        resize(small_disk, "4m")
+        wait_for(lambda: not warns(), "the end of the warning")
+
+
 def test_a_full_disk_survives_sigkill_and_restart(small_disk: Path, tmp_path: Path) -> None:
     """With no free space, the reserve still allows a new term: the node starts, serves reads and rejects writes."""
     acknowledged: list[bytes] = []
