@@ -15,7 +15,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.examples import output_fits, run
 from tests.support.server import Server
+from tests.system.docs.pages import examples, text_of
 
 pyspark = pytest.importorskip("pyspark", reason="PySpark is not installed: make test-spark")
 from pyspark.sql import SparkSession  # noqa: E402
@@ -68,6 +70,19 @@ def filled(url: str, topic: str, values: list[Any], partitions: int = 2) -> None
 def stored(url: str, topic: str, partitions: int) -> list[Any]:
     pages = [call(url, f"/broker/topics/{topic}/{n}/records?limit=10000&encoding=b64") for n in range(partitions)]
     return [message for page in pages for message in page["messages"]]
+
+
+@pytest.mark.usefixtures("spark")
+def test_the_guide_prints_what_it_shows(url, tmp_path, capsys) -> None:
+    program: dict[str, Any] = {}  # the Python blocks are parts of one program
+    for example in examples(text_of("guides/spark.md")):
+        if example.language == "python":
+            code = example.code.replace("http://127.0.0.1:1109", url).replace("checkpoints/", f"{tmp_path}/")
+            exec(code, program)
+            printed = capsys.readouterr().out
+        else:
+            printed = run(example, url, tmp_path)
+        assert output_fits(example, printed), f"line {example.line} printed:\n{printed}"
 
 
 def test_a_batch_reads_every_record_with_its_partition_and_offset(spark: SparkSession, url: str) -> None:
