@@ -30,6 +30,12 @@ class Deployment:
         self.environment = environment
 
     def run_once(self, table):
+        done = self.run_alongside(table)
+        self.wait_until_disconnected()
+        return done
+
+    def run_alongside(self, table):
+        """Run the program once, while another copy may be running."""
         command = [sys.executable, MIRROR, table, "--once"]
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=60)
 
@@ -42,8 +48,12 @@ class Deployment:
                 assert process.poll() is None
             finally:
                 process.kill()
+        self.wait_until_disconnected()
+
+    def wait_until_disconnected(self):
+        """PostgreSQL releases the program's advisory lock only some time after the program has exited."""
         others = "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
-        wait_for(lambda: not self.execute(others).rowcount, "PostgreSQL did not notice the kill", 30)
+        wait_for(lambda: not self.execute(others).rowcount, "PostgreSQL did not notice that the program ended", 30)
 
     def copy_of(self, table):
         return {entry.key: entry.json() for entry in self.ayder.kv(table).items()}
@@ -86,7 +96,7 @@ def test_the_mirror_equals_the_table_after_each_kind_of_change(deployment):
         ):
             execute(change)
             deployment.wait_until_equal(change)
-        assert "already mirroring" in deployment.run_once("customers").stderr
+        assert "already mirroring" in deployment.run_alongside("customers").stderr
 
     # Kill the program in the middle of a transaction that is larger than one read of the slot.
     execute("SELECT pg_copy_logical_replication_slot('ayder_customers', 'earlier')")

@@ -95,6 +95,8 @@ class Service:
     wanted: bool = False
     has_own_address: bool = False
     """Whether the settings must give the client address. Otherwise the environment does."""
+    election_timeout_ms: int | None = None
+    """Overrides the settings, which a page may write itself."""
     _log_start: int = 0
     """The size of the log when the present process started."""
 
@@ -113,6 +115,8 @@ class Service:
         environment = {"PATH": os.environ["PATH"]}
         if not self.has_own_address:
             environment |= {"AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
+        if self.election_timeout_ms:
+            environment["AYDER_RAFT__ELECTION_TIMEOUT_MS"] = str(self.election_timeout_ms)
         with (self.root / "log").open("ab") as log:
             self._log_start = log.tell()
             watch_log(self.root / "log")
@@ -209,7 +213,12 @@ class Machines:
         """Write ``/etc/ayder/ayder.toml``, as a page would show it, and a token."""
         (self.machines / name / "etc/ayder/ayder.toml").write_text(self.real(text) + TOKENS)
 
-    def start(self, *names: str, more: str = "", election_timeout_ms: int | None = None) -> None:
+    def tolerate_pauses(self) -> None:
+        """Raise the election timeout of nodes that start later, so that a busy machine does not interrupt a page's requests."""
+        for service in self.services.values():
+            service.election_timeout_ms = 3000
+
+    def start(self, *names: str, more: str = "") -> None:
         """Start a standalone node or a cluster on these machines, and wait until all nodes are ready.
 
         ``more`` is appended to the settings. In a cluster, it continues the section ``[cluster]``.
@@ -217,9 +226,8 @@ class Machines:
         hosts = {name: f"10.0.0.{NAMES.index(name) + 1}" for name in names}
         members = "".join(f'  {{ id = "{name}", host = "{host}", raft_port = 1108 }},\n' for name, host in hosts.items())
         cluster = f'[cluster]\nname = "orders"\nnodes = [\n{members}]\n\n' if len(names) > 1 else ""
-        timeout = f"election_timeout_ms = {election_timeout_ms}\n" if election_timeout_ms else ""
         for name in names:
-            self.configure(name, f'[raft]\nnode_id = "{name}"\n{timeout}\n{cluster}{more}')
+            self.configure(name, f'[raft]\nnode_id = "{name}"\n\n{cluster}{more}')
             self.services[name].start()
         for host in hosts.values():
             self.run(f"until curl -sf -o ready http://{host}:1109/ready; do sleep 1; done")

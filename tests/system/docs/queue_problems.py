@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
 
 _HOUR_MS = 3_600_000
@@ -40,6 +41,9 @@ class _Queue:
     def settle(self, action: str, receipts: list[str], **fields: object) -> None:
         self._request("POST", f"{self._path}/{action}", json.dumps({"receipts": receipts, **fields}))
 
+    def lag_seconds(self) -> int:
+        return int(self._request("GET", self._path)["lag_seconds"])
+
 
 def create_queue_problems(node: Blocking) -> None:
     stuck = _Queue(node, "invoices", "mailer")
@@ -70,3 +74,6 @@ def create_queue_problems(node: Blocking) -> None:
     without_workers = _Queue(node, "thumbnails", "resizer")
     without_workers.produce("cat.png")
     without_workers.put()
+
+    # `ayder queue show` omits a lag of less than a second.
+    wait_for(lambda: rate_limited.lag_seconds() and concurrency_limited.lag_seconds(), "the limited queues have no lag")

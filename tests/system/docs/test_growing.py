@@ -20,6 +20,7 @@ from tests.support.ports import free_ports
 from tests.support.server import Server, by_serve
 from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
+from tests.system.docs.leadership import make_leader
 from tests.system.docs.pages import ROOT, Example, examples, text_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("curl") is None, reason="the examples are curl calls")]
@@ -107,18 +108,20 @@ def test_the_examples_convert_a_standalone_node_to_a_cluster_and_back(tmp_path: 
         for block in blocks:
             if "remove" in block.code:
                 starts_again_and_is_a_member(first)
-            fits_soon(place, block)
+            fits_soon(place, block, first)
         starts_again_and_is_alone(first)
     finally:
         place.end()
 
 
-def fits_soon(place: Place, block: Example) -> None:
+def fits_soon(place: Place, block: Example, first: Server) -> None:
     """Check a block's output against the page, retrying while a new node catches up."""
 
     said: list[str] = []
 
     def answered() -> bool | None:
+        if "/ha/nodes" in block.code:  # once the others vote, a pause of node-1 can cost it the leadership
+            make_leader(Blocking(first.port), "node-1")
         got = place.run(block)
         said.append(got)
         return not block.shown or fits(documents(place.with_ports(block.shown)), documents(got)) or None

@@ -1,12 +1,17 @@
 """The examples in docs/operations/ run in order on fake machines with real nodes, and produce the output shown.
 
 The output includes standard error. A line that begins with ``export`` also applies to the later examples of its page.
+
+The examples follow each other faster than a reader types, and any process may pause. So the test waits in two ways: an example
+that only reports the nodes' state is polled, and one that must succeed at the first attempt can have a precondition.
 """
 
 from __future__ import annotations
 
 import re
 import shutil
+import subprocess
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -20,11 +25,16 @@ from tests.support.server import SMALL
 from tests.system.chaos.http_client import Blocking
 from tests.system.deploy_files import DEPLOY
 from tests.system.docs.kubectl import Kubectl
+from tests.system.docs.leadership import make_leader
 from tests.system.docs.machines import TOKEN, TOKENS, Machines
-from tests.system.docs.pages import DOCS, examples
+from tests.system.docs.pages import DOCS, Example, examples
 from tests.system.docs.queue_problems import create_queue_problems
 
 pytestmark = pytest.mark.slow
+
+POLLED = re.compile(r"(?m)(^ayder (status|doctor|api GET)\b|^cat status.txt| --timeout 1s ).*\n\Z")
+"""The last line of an example that reports the nodes' state. It may see an election or replication lag, or time out."""
+POLL_LIMIT_S = 30
 
 
 def in_line(text: str) -> str:
@@ -54,6 +64,16 @@ def three(machines: Machines) -> None:
     machines.start("node-1", "node-2", "node-3")
 
 
+def node_1_leads(machines: Machines) -> None:
+    make_leader(Blocking(machines.services["node-1"].port, TOKEN), "node-1")
+
+
+def three_led_by_node_1(machines: Machines) -> None:
+    """The page takes its backup from node-1, and a follower's backup may lack the latest records."""
+    three(machines)
+    node_1_leads(machines)
+
+
 def require_openssl() -> None:
     if not shutil.which("openssl"):
         pytest.skip("openssl is not installed")
@@ -75,6 +95,7 @@ def three_empty_machines(machines: Machines) -> None:
     machines.variables.clear()
     for service in machines.services.values():
         service.has_own_address = True
+    machines.tolerate_pauses()
     machines.program("useradd", 'test "$*" = "--system ayder"')
     stub_chown(machines)
     prepare(machines, 'mkdir dist; cp "$(command -v ayder)" dist/')
@@ -88,6 +109,7 @@ def three_with_certificates(machines: Machines) -> None:
     files = "".join(f'tls_{name} = "$MACHINE_ROOT/etc/ayder/{name}.pem"\n' for name in ("ca", "certificate", "key"))
     stub_chown(machines)
     (machines.machines / "operator/home/tokens.toml").write_text(TOKENS)
+    machines.tolerate_pauses()
     machines.start("node-1", "node-2", "node-3", more=f"forward = true\n{files}\n")
 
 
@@ -104,9 +126,10 @@ def with_a_mistyped_setting(machines: Machines) -> None:
     """Start a cluster that has a token which may only produce, and mistype a setting that node-3 has not read yet."""
     shop = f'[[auth.tokens]]\nname = "shop"\nsha256 = "{token_hash("the-shop")}"\nscopes = ["produce:orders"]\n\n'
     machines.here = "node-1"
-    machines.start("node-1", "node-2", "node-3", more=shop, election_timeout_ms=3000)  # node-1 stays the leader under load
+    machines.tolerate_pauses()
+    machines.start("node-1", "node-2", "node-3", more=shop)
     prepare(machines, "echo the-shop > shop-token; echo an-old-token > old-token; ayder produce orders -p 0 tea")
-    prepare(machines, """ayder api POST /ha/transfer -d '{"node_id":"node-1"}'""")
+    node_1_leads(machines)
     with (machines.machines / "node-3/etc/ayder/ayder.toml").open("a") as settings:
         settings.write("\n[topics]\ndefault_partition = 4\n")
 
@@ -171,7 +194,7 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "lost-disk": three,
     "membership": three_with_certificates,
     "reverse-proxy": behind_nginx,
-    "restore": three,
+    "restore": three_led_by_node_1,
     "deployment": nothing,
     "monitoring": with_prometheus,
     "queue-problems": with_queue_problems,
@@ -182,10 +205,46 @@ PLACES: dict[str, Callable[[Machines], None]] = {
 """The pages tested here, with their setup functions."""
 
 
+def node_4_has_caught_up(machines: Machines) -> None:
+    """A promotion waits only briefly for the learner."""
+    prepare(machines, "until curl -sf -o ready http://10.0.0.4:1109/ready; do sleep 1; done")
+
+
+PRECONDITIONS: dict[str, dict[str, Callable[[Machines], None]]] = {
+    "membership": {"""promote -d '{"node_id":"node-4"}'""": node_4_has_caught_up},
+    "troubleshooting": {"-d milk": node_1_leads},
+}
+"""For a page, a part of an example's code, and the function that runs before that example."""
+
+
+def is_as_shown(machines: Machines, block: Example, done: subprocess.CompletedProcess[str]) -> bool:
+    if done.returncode != 0:
+        return False
+    shown = machines.real(block.shown)
+    if block.shown_as == "json":
+        return fits(documents(shown), documents(done.stdout))
+    return not block.shown_as or text_fits(in_line(shown), in_line(done.stdout))
+
+
+def check_example(machines: Machines, block: Example, exports: str) -> None:
+    deadline = time.monotonic() + POLL_LIMIT_S
+    while True:
+        done = machines.run(exports + block.code, as_terminal=True)
+        if "the clock was set" in done.stdout:
+            pytest.skip("somebody set the clock of this machine, and the nodes warn of it")
+        if is_as_shown(machines, block, done):
+            return
+        may_poll = POLLED.search(block.code) and time.monotonic() < deadline
+        assert may_poll, f"the example at line {block.line} exited with {done.returncode}, and printed\n{done.stdout}"
+
+
 @pytest.mark.parametrize("page", PLACES)
 def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     blocks = list(examples((DOCS / "operations" / f"{page}.md").read_text(encoding="utf-8")))
     assert blocks
+    preconditions = PRECONDITIONS.get(page, {})
+    for part in preconditions:
+        assert any(part in block.code for block in blocks), part
     disk = request.getfixturevalue("small_disk") if page == "full-disk" else None
     with Machines(tmp_path / "here") as machines:
         if disk is not None:
@@ -194,14 +253,8 @@ def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: p
         PLACES[page](machines)
         exports = ""
         for block in blocks:
-            where = f"{page}.md line {block.line}"
-            done = machines.run(exports + block.code, as_terminal=True)
+            for part, establish in preconditions.items():
+                if part in block.code:
+                    establish(machines)
+            check_example(machines, block, exports)
             exports += "".join(re.findall(r"(?m)^export .*\n", block.code))
-            if "the clock was set" in done.stdout:
-                pytest.skip("somebody set the clock of this machine, and the nodes warn of it")
-            assert done.returncode == 0, f"{where}\n{done.stdout}"
-            shown = machines.real(block.shown)
-            if block.shown_as == "json":
-                assert fits(documents(shown), documents(done.stdout)), f"{where} printed\n{done.stdout}"
-            elif block.shown_as:
-                assert text_fits(in_line(shown), in_line(done.stdout)), f"{where} printed\n{done.stdout}"

@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +16,9 @@ import pytest
 from ayder.cli.commands.local.local_cluster import local_members, serve_flags
 from tests.support.examples import text_fits
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
+from tests.system.docs.leadership import make_leader
 from tests.system.docs.pages import ROOT, examples, text_of
 
 pytestmark = pytest.mark.slow
@@ -82,8 +83,9 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     try:
         for member in members:
             found.run(f"ssh {member.id} systemctl restart ayder")
-        second = members[1].client_address[1]
-        _until_second_leads(second)
+        nodes = [Blocking(member.client_address[1]) for member in members]
+        make_leader(nodes[1], "node-2")
+        wait_for(lambda: all(node.request("GET", "/ready").status == 200 for node in nodes), "a node is not ready")
         yield found
     finally:
         for pid in tmp_path.glob("*.pid"):
@@ -93,19 +95,9 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
                 pass
 
 
-def _until_second_leads(port: int) -> None:
-    deadline = time.monotonic() + 120
-    while time.monotonic() < deadline:
-        try:
-            said = Blocking(port).request("GET", "/ready").json
-            if said["role"] == "leader" and said["ready"]:
-                return
-            if said["leader"]:
-                Blocking(port).request("POST", "/ha/transfer?forward=1", b'{"node_id":"node-2"}')
-        except OSError:
-            pass
-        time.sleep(0.1)
-    raise TimeoutError("node-2 does not lead")
+def in_line(text: str) -> str:
+    """Normalise the column widths and the replication lag, because a node that is ready may lack the newest entries."""
+    return re.sub(r"(?<= ready )\d+", "0", re.sub(r" +", " ", text))
 
 
 @pytest.mark.skipif(shutil.which("nohup") is None, reason="the services are started with nohup")
@@ -114,5 +106,4 @@ def test_examples_produce_the_output_shown(machines: Machines) -> None:
     assert len(blocks) == 3
     for block in blocks:
         printed = machines.run(prelude.code + block.code)
-        same_width = [re.sub(r" +", " ", text) for text in (block.shown, printed)]
-        assert text_fits(*same_width), f"{block.code}\n{printed}"
+        assert text_fits(in_line(block.shown), in_line(printed)), f"{block.code}\n{printed}"
