@@ -11,7 +11,9 @@ import anyio
 import pytest
 
 from ayder.client import AsyncClient, Client
+from ayder.client.testing import running_cluster
 from tests.client.job_queues import Traffic, dead, queue_of
+from tests.client.renewals import LONG_LEASE_S, renew_every
 from tests.support.waiting import wait_for
 
 
@@ -86,19 +88,24 @@ def test_an_ack_does_not_wait_for_the_long_poll(ayder, traffic):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 2])
-def test_only_free_slots_get_jobs_and_their_renewals_are_shared(ayder, traffic, batch):
+def test_only_free_slots_get_jobs_and_their_renewals_are_shared(ayder, traffic, monkeypatch, batch):
+    renew_every(monkeypatch, 1)
     queue = queue_of(ayder, map(str, range(100)), order="none")
     may_return = threading.Event()
     jobs = []
+
+    def handler(job):
+        jobs.append(job)
+        may_return.wait(60)
 
     def fewest_renewals():
         return min(sum(job.receipt.encode() in request for request in traffic.requests["extend"]) for job in jobs)
 
     with ThreadPoolExecutor() as threads, ayder:
-        threads.submit(queue.run, lambda job: (jobs.append(job), may_return.wait(60)), concurrency=30, lease=6, batch=batch)
+        threads.submit(queue.run, handler, concurrency=30, lease=LONG_LEASE_S, batch=batch)
         wait_for(lambda: len(jobs) == 30 and fewest_renewals() >= 2, "a lease was not renewed", 60)
-        assert queue.info()["in_flight"] == 30 * batch
         assert len(traffic.requests["extend"]) < 30
+        assert queue.info()["in_flight"] == 30 * batch
         may_return.set()
     assert not any(job.lost for job in jobs)
 
@@ -148,8 +155,8 @@ def test_a_worker_is_named_after_its_host_and_process(ayder, monkeypatch, host, 
 
 
 @pytest.mark.slow
-def test_running_jobs_keep_their_leases_through_a_failover(ayder_cluster):
-    barrier = threading.Barrier(20, lambda: ayder_cluster.leader().kill(), timeout=60)
+def test_running_jobs_keep_their_leases_through_a_failover():
+    barrier = threading.Barrier(20, lambda: cluster.leader().kill(), timeout=60)
     jobs = []
 
     def handler(job):
@@ -157,7 +164,8 @@ def test_running_jobs_keep_their_leases_through_a_failover(ayder_cluster):
         if job.record.offset < 20:
             barrier.wait()
 
-    with Client(ayder_cluster.urls) as client:
+    # A second election, caused by a busy machine, could lose the response to an acknowledgement.
+    with running_cluster(raft__election_timeout_ms=3000) as cluster, Client(cluster.urls) as client:
         queue = queue_of(client, map(str, range(200)))
         queue.run(handler, concurrency=20, lease=120, follow=False)
         assert not list(queue.list_jobs())

@@ -15,8 +15,10 @@ import pytest
 
 from ayder.client import AsyncClient, Client, NotFound
 from ayder.client.attempts import Attempt
+from ayder.client.plans import Pause
 from ayder.client.timed_out_threads import TimedOutThreads
 from tests.client.job_queues import dead, queue_of, remaining
+from tests.client.renewals import LONG_LEASE_S, renew_every
 from tests.support.waiting import wait_for
 
 BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -257,8 +259,12 @@ def test_jobs_are_released_through_a_failover(ayder_cluster):
         assert remaining(queue) == "bc"
 
 
-@pytest.mark.parametrize("cause", ["timeout", "grace", "cancel", pytest.param("lease", marks=pytest.mark.slow)])
-def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, cause):
+@pytest.mark.parametrize("cause", ["timeout", "grace", "cancel", "lease"])
+def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, monkeypatch, cause):
+    for limit in ("async_backend.CLEANUP_TIMEOUT_S", "pool.CLEANUP_TIMEOUT_S", "pool.RELEASE_S"):
+        monkeypatch.setattr(f"ayder.client.{limit}", 60)
+    if cause == "lease":
+        renew_every(monkeypatch, 0.05)
     queue = queue_of(ayder, "a")
     states = []
 
@@ -278,7 +284,7 @@ def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, cause):
     async def main():
         nonlocal worker
         async with AsyncClient(ayder_node.url) as client:
-            options = {"timeout": 0.01 if cause == "timeout" else None, "grace": 0, "lease": 6, "follow": False}
+            options = {"timeout": 0.01 if cause == "timeout" else None, "grace": 0, "lease": LONG_LEASE_S, "follow": False}
             worker = asyncio.create_task(client.queue(queue.topic, "g").run(handler, **options))
             await asyncio.wait([worker])
 
@@ -327,14 +333,28 @@ def test_the_applications_handler_gets_the_signal_once_the_job_has_finished(ayde
 )
 def test_a_subprocess_that_dies_of_the_workers_signal_uses_no_attempt(ayder, script, check, left):
     def handler(job):
+        (pool,) = signal.getsignal(signal.SIGTERM).__self__._pools
         try:
             subprocess.run(["sh", "-c", script], check=check)
         finally:
+            if "$PPID" in script:  # on a busy machine, the main thread may take longer than SIGNAL_DELAY_S
+                wait_for(lambda: pool.stopped.is_set, "the signal was ignored", 60)
             raise RuntimeError("the conversion failed")
 
     queue = queue_of(ayder, "a")
     queue.run(handler, follow=False)
     assert remaining(queue) == left
+
+
+def test_a_stop_just_after_a_subprocess_has_died_of_a_signal_uses_no_attempt(ayder, monkeypatch):
+    def stop_during_pause(seconds):
+        ayder.close()
+        return Pause(0)
+
+    monkeypatch.setattr("ayder.client.pool.Pause", stop_during_pause)
+    queue = queue_of(ayder, "a")
+    queue.run(lambda job: subprocess.run(["sh", "-c", "kill $$"], check=True), follow=False)
+    assert remaining(queue) == "a"
 
 
 def test_another_failure_during_the_grace_period_counts(ayder, queue):

@@ -2,14 +2,15 @@
 
 import sys
 import threading
-import time
 from collections import Counter
 
 import pytest
 
 from ayder.client import Client
+from tests.client.renewals import LONG_LEASE_S
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -62,14 +63,26 @@ def test_every_job_runs_until_it_succeeds(client, order, concurrency, batch):
 
 def test_the_leases_of_running_jobs_are_renewed_together(client):
     queue = filled_queue(client, "long-jobs", jobs=3)
-    all_started = threading.Barrier(3, timeout=30)
-    finished = []
+    jobs = []
+    shortened_s = 600
+
+    def shorten_leases():
+        client.api("POST", f"{queue.path}/extend", {"receipts": [job.receipt for job in jobs], "lease_ms": shortened_s * 1000})
+
+    def renewing_one_renews_all():
+        jobs[0].renewal.renewed_at -= LONG_LEASE_S
+        jobs[0].wakeup.set()
+        return [job.ends_in > shortened_s for job in queue.list_jobs("leased")] == [True] * 3
+
+    all_started = threading.Barrier(3, shorten_leases, timeout=60)
+    renewed = threading.Barrier(3, lambda: wait_for(renewing_one_renews_all, "a lease was not renewed"), timeout=120)
 
     def handle(job):
+        jobs.append(job)
         all_started.wait()
-        time.sleep(3.5)
-        finished.append((job.attempt, job.lost))
+        renewed.wait()
 
-    queue.run(handle, concurrency=3, lease=3, follow=False, signals=False)
+    queue.run(handle, concurrency=3, lease=LONG_LEASE_S, follow=False, signals=False)
 
-    assert finished == [(1, False)] * 3
+    assert [(job.attempt, job.lost) for job in jobs] == [(1, False)] * 3
+    assert not list(queue.list_jobs())

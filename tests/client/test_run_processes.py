@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from ayder.client import AsyncClient, Client
 from ayder.client.pool import Pool
 from tests.client.job_queues import dead, queue_of, remaining
 from tests.client.process_handlers import Gated, act, report_trace
+from tests.client.renewals import LONG_LEASE_S, renew_every
 from tests.support.waiting import wait_for
 
 KILLED = "the handler's process was killed by signal 9 (SIGKILL)"
@@ -79,19 +81,28 @@ def test_a_timeout_kills_the_child_before_the_attempt_fails(ayder, handler, monk
         was_running.append(is_running(pids(handler)[0]))
         return original(pool, job, error)
 
-    monkeypatch.setattr(Pool, "report", report)
-    queue = queue_of(ayder, ["hang", "pass"])
-    queue.run(handler, processes=True, follow=False, timeout=2)
+    def check_timeout(pool, attempt, original=Pool.check_timeout):
+        is_hanging = attempt.job.text == "hang" and len(pids(handler)) == 2  # the child and its subprocess
+        if is_hanging:
+            attempt.deadline -= 600
+        original(pool, attempt)
 
-    assert dead(queue) == {"hang": "TimeoutError: the handler did not return within 2 s"}
+    Path(handler.args[0]).touch()
+    monkeypatch.setattr(Pool, "report", report)
+    monkeypatch.setattr(Pool, "check_timeout", check_timeout)
+    queue = queue_of(ayder, ["hang", "pass"])
+    queue.run(handler, processes=True, follow=False, timeout=600)
+
+    assert dead(queue) == {"hang": "TimeoutError: the handler did not return within 600 s"}
     assert was_running == [False, False]
     assert [is_running(pid) for pid in pids(handler)] == [False] * 3
 
 
 @pytest.mark.slow
-def test_a_child_sees_that_its_lease_is_lost(ayder, handler, caplog):
+def test_a_child_sees_that_its_lease_is_lost(ayder, handler, caplog, monkeypatch):
+    renew_every(monkeypatch, 0.1)
     queue = queue_of(ayder, ["lose"])
-    queue.run(handler, processes=True, follow=False, lease=6, timeout=60)
+    queue.run(handler, processes=True, follow=False, lease=LONG_LEASE_S, timeout=60)
     assert dead(queue) == {"lose": "taken"}
     assert "failed in attempt" not in caplog.text
 
@@ -104,7 +115,8 @@ def test_the_death_of_an_idle_child_fails_no_job(ayder, handler):
         wait_for(lambda: not list(queue.list_jobs()), "the first job did not finish", 60)
         (child,) = pids(handler)
         os.kill(child, signal.SIGKILL)
-        os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+        with suppress(ChildProcessError):  # the worker may have reaped it already
+            os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
         ayder.topic(queue.topic).send("pass")
         wait_for(lambda: not list(queue.list_jobs()), "the second job did not finish", 60)
     assert dead(queue) == {}

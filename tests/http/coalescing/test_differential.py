@@ -26,6 +26,12 @@ def rejoin_at_once(monkeypatch):
     monkeypatch.setattr(coalescer, "REQUESTS_BEFORE_REJOINING", 0)
 
 
+@pytest.fixture(autouse=True)
+def no_midnight(monkeypatch):
+    """Daily quotas follow the system's clock, and would start again if a test ran across midnight UTC."""
+    monkeypatch.setattr("ayder.http.middleware.rate_limits._DAY_S", 10**10)
+
+
 async def generated_requests(talk, node):
     for _ in range(5):
         await talk.turns(5)

@@ -9,6 +9,7 @@ from tests.support.filters import FILTERS, check_client, random_messages
 from tests.support.releases import old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
+from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import client_of, levels, replace
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -25,12 +26,12 @@ def test_filtered_tickets_wait_for_level_5_and_the_client_filters_for_an_older_l
     (tmp_path / "old").mkdir()
     with Cluster(tmp_path) as cluster, client_of(cluster) as client:
         cluster.mix_releases(old_code(released_source("0.5.0", tmp_path / "old")))
-        cluster.start()
-        cluster.wait_founded()
+        start_with_stable_leader(cluster)
         topic = client.topic("t")
         topic.create(3)
         topic.send_batch(random_messages(Random(1), 60, partitions=3))
-        client.api("POST", "/broker/erase", {"keys": ["anna"], "topics": ["t"]})
+        client.api("POST", "/broker/erase", {"keys": ["anna"], "topics": ["t"]}, repeatable=True)
+        cluster.wait_agreed()  # n3 must have the topic for its local read
 
         for leader, count in (("n1", 60), ("n2", 0)):
             cluster.make_leader(leader, 30)

@@ -10,6 +10,7 @@ import pytest
 from tests.support.releases import old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
+from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import levels, replace, states
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -24,7 +25,7 @@ NEW_REQUESTS = [
     ("PUT", "/broker/queue/plain/g/filter", {"key_prefix": "eu."}),
 ]
 OLD_PREAMBLE = """
-import sys, time
+import glob, os, sys, time
 import ayder
 from ayder.client import Client
 assert ayder.__version__ == "0.5.0"
@@ -41,6 +42,9 @@ OLD_WORKER = f"""{OLD_PREAMBLE}
 for job in client.queue("mails", "sender").jobs(follow=False, batch=1, lease=6):
     with job, open(sys.argv[1], "a", buffering=1) as journal:
         started = time.monotonic()
+        open(f"{{sys.argv[1]}}.started-{{os.getpid()}}", "w").close()
+        while len(glob.glob(glob.escape(sys.argv[1]) + ".started-*")) < {CONCURRENCY}:  # the other workers may start late
+            time.sleep(0.01)
         time.sleep(0.25 if job.record.partition else 0)  # only the rate limits the lowest priority
         journal.write(f"{{started}} {{time.monotonic()}} {{job.attempt}} {{job.record.text}}\\n")
 """
@@ -90,8 +94,7 @@ def test_the_features_wait_for_level_5_and_then_hold_for_older_workers_through_a
             return process
 
         cluster.mistakes = dict.fromkeys(cluster.names, old_code(source))
-        cluster.start()
-        cluster.wait_founded()
+        start_with_stable_leader(cluster)
         wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level", 30)
         upgrade(cluster)
 

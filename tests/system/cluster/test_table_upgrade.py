@@ -8,6 +8,7 @@ from tests.streams.latest_tables import TABLE, record
 from tests.support.releases import old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
+from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import Load, levels, restart
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -29,8 +30,7 @@ def test_a_table_needs_level_5(tmp_path):
     old = old_code(released_source("0.5.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
         cluster.mistakes = dict.fromkeys(cluster.names, old)
-        cluster.start()
-        cluster.wait_founded()
+        start_with_stable_leader(cluster)
         wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level", 30)
         send(cluster, record(b"ann", b"1"), record(b"bob", b"1"), record(b"bob", None))
         with Load(cluster) as load:

@@ -7,6 +7,7 @@ import pytest
 from tests.support.releases import old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
+from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import Load, levels, register, restart
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -34,8 +35,7 @@ def test_a_rolling_upgrade_and_the_rise_to_level_5(tmp_path):
     old = old_code(released_source("0.5.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
         cluster.mistakes = dict.fromkeys(cluster.names, old)
-        cluster.start()
-        cluster.wait_founded()
+        start_with_stable_leader(cluster)
         wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level", 30)
         with Load(cluster) as load:
             restart(cluster, load, "n1", "")

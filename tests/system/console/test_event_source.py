@@ -1,7 +1,7 @@
 """The script in the guide to filtering, in a real browser."""
 
 import json
-import time
+import sys
 
 import attrs
 import pytest
@@ -17,6 +17,16 @@ pytestmark = [
     pytest.mark.xdist_group("console in a browser"),
     pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path (Debian: apt install chromium)"),
 ]
+SHORT_TTL_MS = 120_000
+AFTER_SHORT_TTL = f"""
+import sys
+from ayder.runtime import clocks
+wall_clock_ms = clocks.wall_clock_ms
+clocks.wall_clock_ms = lambda: wall_clock_ms() + {SHORT_TTL_MS}
+from ayder.__main__ import main
+sys.exit(main(sys.argv[1:]))
+"""
+"""Runs a node whose clock is so far ahead that a ticket with the short TTL has expired."""
 
 
 def at_port(port):
@@ -37,20 +47,20 @@ def test_a_page_gets_one_users_events_and_continues_after_its_ticket_has_expired
         browser.open(node.url + "/health")
         browser.until("location.pathname === '/health' && document.readyState === 'complete'")
         url = "/broker/topics/t/records?key=ann&from=earliest"
-        second, first = (node.call("POST", "/tickets", {"url": url, "ttl_ms": ttl_ms}) for ttl_ms in (600_000, 3000))
+        first, second = (node.call("POST", "/tickets", {"url": url, "ttl_ms": ttl_ms}) for ttl_ms in (SHORT_TTL_MS, 3_600_000))
         browser.evaluate(f"""{{
           {script}
           window.urls = {json.dumps([first["url"], second["url"]])};
+          window.requested = 0;
           window.seen = [];
-          void subscribe(async () => urls.shift(), (record) => seen.push(record.value));
+          void subscribe(async () => urls[Math.min(requested++, 1)], (record) => seen.push(record.value));
         }}""")
         browser.until("seen.join() === 'ann 1'")
 
-        time.sleep(max(0, first["expires_at_ms"] / 1000 - time.time()))
         server.kill()
-        server.start()
+        server.start(command=[sys.executable, "-c", AFTER_SHORT_TTL])
         node.produce("t", *({"key": key, "value": f"{key} 2"} for key in ("bob", "ann")))
-        browser.until("seen.join() === 'ann 1,ann 2' && urls.length === 0")
+        browser.until("seen.join() === 'ann 1,ann 2' && requested > 1")
 
 
 def test_a_page_starts_again_after_its_topic_is_recreated(chromium, tmp_path):

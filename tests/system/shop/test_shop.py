@@ -166,12 +166,14 @@ def give_up_the_failing_jobs(shop):
     dead = {order_of(job) for job in shop.billing_queue.list_jobs("dead")}
     assert dead == shop.orders.keys() - payable_orders(shop)
     assert list(shop.shipping_queue.list_jobs("dead")) == []
+    shop.billing_queue.update(max_attempts=10_000)  # on a busy machine, a later order may time out too
 
 
 def bill_an_express_order_first(shop):
     queue = shop.billing_queue
     assert queue.info()["limits"]["rate"] == 100  # it has outlasted the updates and the change of leader
     queue.limit(concurrency=1)  # so that orders are billed in the order of their delivery
+    queue.update(backoff=[0])  # so that no order overtakes the express order if its first attempt times out
     queue.pause()
     ordinary = [shop.order() for _ in range(5)]
     express = shop.order(express=True)
@@ -179,6 +181,7 @@ def bill_an_express_order_first(shop):
     queue.resume()
     wait_until_shipped(shop)
     queue.limit(rate=100)
+    queue.update(backoff=[1])
 
     billed = {record.json()["order"]: record for record in shop.billed.read()}
     assert billed[express].timestamp_ms <= min(billed[order_id].timestamp_ms for order_id in ordinary)
@@ -216,7 +219,6 @@ def kill_the_billing_worker(shop):
     def hanging_jobs():
         return [job for job in shop.billing_queue.list_jobs("leased") if job.worker and job.running_for > 1]
 
-    shop.billing_queue.update(max_attempts=10_000)
     place_orders(shop, 1, "test-hang")
     worker = shop.services["billing"].process
     (job,) = poll(hanging_jobs, "the job is not listed as running")
