@@ -96,5 +96,5 @@ def test_a_join_of_release_0_4_0_keeps_comparing_times_as_text(tmp_path):
         for name in ("n2", "n3"):
             replace(cluster, name, "")
         cluster.call_until_done("POST", "/admin/feature-level/raise")
-        assert create_join("after") == 5
+        assert create_join("after") == 6
         assert pairs_after("n3", b".00", "before", "during", "after") == [5, 5, 10]
