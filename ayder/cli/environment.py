@@ -1,4 +1,4 @@
-"""Access to environment variables, the user's configuration directory and the terminal, for all client commands."""
+"""Access to environment variables, the user's directories and the terminal, for all client commands."""
 
 from __future__ import annotations
 
@@ -18,6 +18,12 @@ def settings_path(file: str) -> str:
     """Return the path of a user configuration file in ``$XDG_CONFIG_HOME/ayder`` or ``~/.config/ayder``."""
     root = variable("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")
     return os.path.join(root, "ayder", file)
+
+
+def cache_path(name: str) -> str:
+    """Return the path of a file or directory in ``$XDG_CACHE_HOME/ayder`` or ``~/.cache/ayder``."""
+    root = variable("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
+    return os.path.join(root, "ayder", name)
 
 
 def is_terminal(error: bool = True) -> bool:

@@ -52,6 +52,8 @@ def outcome_of(error: Exception) -> CommandExit | None:
         message += "; set AYDER_TOKEN or pass --token-file"
     elif error.code == "storage_full":
         message += "; see `ayder docs full-disk` for how to free space"
+    elif "error_id" in error.details:
+        message += f": {error.details['error_id']}"
     elif "Connection refused" in message:
         message += "; start a node with `ayder serve`, or choose another with -s URL"
     elif "CERTIFICATE_VERIFY_FAILED" in message and ("issuer" in message or "self-signed" in message):

@@ -24,12 +24,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
-
-import pytest
+from typing import Any, Literal
 
 from ayder.client.client import Client
 
@@ -101,6 +99,7 @@ class Node:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env=environment,
+                process_group=0,  # the single executable runs as two processes
             )
 
     def start(self) -> None:
@@ -157,8 +156,8 @@ class Node:
         self._end(signal.SIGTERM)
 
     def _signal(self, number: signal.Signals) -> None:
-        if self._process is not None:
-            self._process.send_signal(number)
+        if self._process is not None and self.running:
+            os.killpg(self._process.pid, number)
 
     def _end(self, number: signal.Signals) -> None:
         if self._process is None:
@@ -167,7 +166,7 @@ class Node:
         try:
             self._process.wait(STOP_S)
         except subprocess.TimeoutExpired:
-            self._process.kill()
+            self._signal(signal.SIGKILL)
             self._process.wait()
         if self._process.stdin is not None:
             self._process.stdin.close()
@@ -229,21 +228,30 @@ def running_cluster(size: int = 3, **settings: object) -> Iterator[Cluster]:
                 node.kill()
 
 
-@pytest.fixture(scope="session")
+def _fixture(scope: Literal["session", "function"]) -> Callable[[Callable[..., object]], Any]:
+    """Return ``pytest.fixture``, or a decorator that does nothing, because the context managers work without pytest."""
+    try:
+        import pytest  # noqa: PLC0415
+    except ModuleNotFoundError:
+        return lambda function: function
+    return pytest.fixture(scope=scope)
+
+
+@_fixture("session")
 def ayder_node() -> Iterator[Node]:
     """A node that all tests of the session share."""
     with running_node() as node:
         yield node
 
 
-@pytest.fixture
+@_fixture("function")
 def ayder(ayder_node: Node) -> Iterator[Client]:
     """A client for the shared node. Data persists between tests, so use distinct topic names."""
     with Client(ayder_node.url, token=ayder_node.token) as client:
         yield client
 
 
-@pytest.fixture
+@_fixture("function")
 def ayder_cluster() -> Iterator[Cluster]:
     """A three-node cluster for one test."""
     with running_cluster() as cluster:

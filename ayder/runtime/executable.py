@@ -9,6 +9,9 @@ The file starts as a *launcher*, which unpacks Python and ayder into a temporary
 
 A launcher that is killed cannot delete its directory. Every process therefore locks the directory that it uses, and each start
 deletes those that are not locked. The lock also keeps systemd-tmpfiles from cleaning the directory of a running node.
+
+Python modules are not unpacked, but read from the file itself when they are imported. An upgrade may replace that file at any
+time, so a process keeps reading the one that it was started from, and does not start the new one as its child.
 """
 
 # ruff: noqa: TID251  (the launcher's variables are not settings)
@@ -37,6 +40,8 @@ _ORIGINAL_LIBRARY_PATH: Final = "LD_LIBRARY_PATH_ORIG"
 _STARTED: Final = "ayder/started"
 """A file that shows that a directory was locked. Without it, a launcher may still be unpacking."""
 _MAX_UNPACKING_S: Final = 600
+_RUNNING_FILE: Final = "/proc/self/exe"
+"""The file that this process was started from, even if it has been replaced or deleted."""
 
 _launcher_variables: dict[str, str] = {}
 _last_received: dict[int, float] = {}
@@ -46,6 +51,7 @@ def set_up(*, has_launcher: bool) -> None:
     """Prepare a process of the executable, before it does anything else."""
     assert DIRECTORY is not None
     directory = Path(DIRECTORY)
+    _import_from_running_file()
     _hide_launcher_variables()
     fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_SH)  # held until the process exits
     if has_launcher:
@@ -57,8 +63,15 @@ def set_up(*, has_launcher: bool) -> None:
 
 
 def own_environment() -> dict[str, str] | None:
-    """Return the environment for a child process that runs ayder, or ``None`` if it can inherit this one's."""
-    return {**os.environ, **_launcher_variables} if _launcher_variables else None
+    """Return the environment for a child process that runs ayder, or ``None`` if it can inherit this one's.
+
+    Raises ``OSError`` if the executable has been replaced, because the child would mix the code of two releases.
+    """
+    if DIRECTORY is None:
+        return None
+    if os.path.exists(_RUNNING_FILE) and not os.path.samefile(_RUNNING_FILE, sys.executable):
+        raise OSError(f"{sys.executable} has been replaced since this process started; restart it")
+    return {**os.environ, **_launcher_variables}
 
 
 def is_forwarded_copy(number: int) -> bool:
@@ -76,6 +89,12 @@ def is_forwarded_copy(number: int) -> bool:
 def _interrupt_once(number: int, _frame: FrameType | None) -> None:
     if not is_forwarded_copy(number):
         raise KeyboardInterrupt
+
+
+def _import_from_running_file() -> None:
+    """PyInstaller reopens the executable by its path for each import, and has no option to change that."""
+    if os.path.exists(_RUNNING_FILE):
+        sys.modules["pyimod02_importers"].pyz_archive._filename = _RUNNING_FILE  # noqa: SLF001
 
 
 def _hide_launcher_variables() -> None:

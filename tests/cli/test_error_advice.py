@@ -25,3 +25,8 @@ def test_a_failure_is_followed_by_advice(message: str, code: str, advice: str) -
     end = outcome_of(Unavailable(message, code=code))
     assert end is not None and end.code == UNAVAILABLE
     assert end.message.startswith(message) and end.message.endswith(advice)
+
+
+def test_an_internal_error_is_followed_by_its_id() -> None:
+    end = outcome_of(Unavailable("search the node's log for this error_id", code="internal", details={"error_id": "4f2a"}))
+    assert end is not None and end.message.endswith("error_id: 4f2a")

@@ -13,10 +13,11 @@ import subprocess
 import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
-from ayder.client import Client
+from ayder.client import Client, testing
 from ayder.runtime.executable import FORWARDING_S
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_for
@@ -97,6 +98,10 @@ class BareRoot:
         return list((self.path / "tmp").iterdir())
 
 
+def children_of(pid):
+    return [int(child) for task in Path(f"/proc/{pid}/task").iterdir() for child in (task / "children").read_text().split()]
+
+
 @pytest.fixture
 def root(built, tmp_path):
     root = BareRoot(tmp_path, built)
@@ -126,6 +131,43 @@ def test_protobuf_avro_and_time_zones_work(root):
         client.api("PUT", "/broker/topics/fares/schema", {"name": "fare", "encoding": "binary"})
         assert client.api("POST", "/broker/query", {"query": "fares"}).json()["rows"] == [{"cents": 2}]
         root.run("schedule", "put", "morning", "reports", "sales", "--cron", "0 9 * * *", "--time-zone", "Asia/Tokyo")
+
+
+def test_the_manuals_directory_outlives_the_command(root):
+    root.variables["HOME"] = "/home"
+    for _ in range(2):
+        directory = root.path / root.run("docs", "--directory").strip().lstrip("/")
+        assert (directory / "examples" / "node" / "worker.mjs").is_file()
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_a_node_keeps_working_after_its_file_is_replaced_or_deleted(root, is_replaced):
+    """The node imports its Avro codec only when it is first needed, and restarts a frontend that exits."""
+    avro = {"type": "record", "name": "Fare", "fields": [{"name": "cents", "type": "long"}]}
+    with root.serving("--workers", "1") as launcher, root.client() as client:
+        (node,) = children_of(launcher.pid)
+        (frontend,) = wait_for(lambda: children_of(node), "no frontend", WAIT_S)
+        (root.path / "bin/ayder").unlink()
+        if is_replaced:
+            (root.path / "bin/ayder").write_text("#!/bin/sh\necho >/started\n")
+            (root.path / "bin/ayder").chmod(0o755)
+        os.kill(frontend, signal.SIGKILL)
+
+        wait_for(lambda: "frontends" in str(client.api("GET", "/ready").json()["warnings"]), "no warning", WAIT_S)
+        client.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(avro)})
+        assert not (root.path / "started").exists()
+
+
+def test_a_test_node_can_be_frozen(built, monkeypatch):
+    monkeypatch.setattr(testing, "_server", lambda: ([built], {}))
+    with testing.running_node() as node:
+        node.freeze()
+        with pytest.raises(TimeoutError):
+            urlopen(f"{node.url}/health", timeout=2)
+        node.thaw()
+        node.wait_ready()
+        node.stop()
+        assert "Traceback" not in node.log
 
 
 def test_the_archive_restores_a_node(root):

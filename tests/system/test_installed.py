@@ -142,6 +142,27 @@ def test_the_client_alone_can_import_all_its_modules(client_only: Path, tmp_path
     assert not (client_only / "ayder").exists()
 
 
+def test_the_client_alone_names_its_own_extra_and_has_the_spark_module(client_only: Path, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=r"pip install 'ayder-client\[sql\]'"):
+        run(client_only / "python", "-c", "from ayder.client import Client; Client().sql('SELECT 1')", cwd=tmp_path)
+    with pytest.raises(AssertionError, match=r"(?i)pyspark"):
+        run(client_only / "python", "-c", "import ayder.spark", cwd=tmp_path)
+
+
+WITHOUT_PYTEST = """
+from ayder.client import Client
+from ayder.client.testing import running_node
+
+with running_node() as node, Client(node.url, token=f"{node.token}\\n") as client:
+    print(client.topic("t").send("x").offset)
+"""
+
+
+def test_a_test_node_needs_no_pytest_and_a_token_may_end_with_a_newline(installed: Path, tmp_path: Path) -> None:
+    code = f"import sys; sys.modules['pytest'] = None\n{WITHOUT_PYTEST}"
+    assert run(installed / "python", "-c", code, cwd=tmp_path) == "0\n"
+
+
 def test_the_clients_fixtures_run_the_ayder_on_the_path(client_only: Path, installed: Path, tmp_path: Path) -> None:
     (tmp_path / "test_application.py").write_text(APPLICATION_TEST)
     assert "1 passed" in run(client_only / "python", "-m", "pytest", cwd=tmp_path, PATH=str(installed))

@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ayder.client.errors import Invalid
@@ -188,7 +189,8 @@ def _import_database() -> Any:
         try:
             import_module(name)
         except ImportError as error:
-            raise MissingExtra(f"SQL needs the `sql` extra: pip install 'ayder[sql]' ({error})", name=name) from error
+            package = "ayder" if find_spec("ayder.__main__") else "ayder-client"
+            raise MissingExtra(f"SQL needs the `sql` extra: pip install '{package}[sql]' ({error})", name=name) from error
     return import_module("ayder.client.sql.database")
 
 

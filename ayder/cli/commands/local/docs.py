@@ -49,7 +49,7 @@ def run(options: Options) -> None:
         _print_matches(" ".join(options.search))
         return
     if options.directory:
-        print(manual.directory())
+        print(manual.lasting_directory())
         return
     text = manual.find_file(options.page).read_text(encoding="utf-8") if options.page else _list()
     if options.page and is_terminal(error=False) and sys.stdin.isatty():
