@@ -10,6 +10,7 @@ The code mirrors ``ayder.raft.driver`` with one method per responsibility, so th
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -56,6 +57,7 @@ class SimDriver:
     """The subset of ``Driver`` that a broker and the node's other components use."""
 
     refuse_until_ns = 0
+    disk_full_at = -math.inf
     poller = SimpleNamespace(call_at_end=None)
 
     def __init__(self, core: Consensus, node: SimNode) -> None:
