@@ -272,6 +272,7 @@ class Model:
             self.tokens = min(self.tokens + gained, self.last_rate["burst"])
 
     async def elect(self):
+        await self.client.post(f"{QUEUE}/resume")  # any write, because a new leader first applies what the old one proposed
         self.client.node.queues.leadership_changed()
         await self.leader_changed()
 
