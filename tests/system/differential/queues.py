@@ -4,6 +4,7 @@ A lease or delay is either much shorter than a ``wait`` or much longer than the 
 does not matter. A worker receives all the jobs that are due, because their order is not promised.
 """
 
+import math
 import runpy
 import time
 from typing import NamedTuple
@@ -98,6 +99,8 @@ class _Queue:
             return Step("wait", True, None)
 
         action = request.action
+        if action == "receive" and self.settings["order"] != "none":
+            action += f" by {self.settings['order']}"
         if any(end < trio.current_time() for end in self.last_attempts.values()):
             action += " after a last lease expired"
         receipt = self.receipts[-1 - request.job % len(self.receipts)] if self.receipts else None
@@ -139,6 +142,8 @@ class _Queue:
                     self.last_attempts[message["receipt"]] = end
         elif request.action == "extend" and receipt in self.last_attempts:
             self.last_attempts[receipt] = end
+        elif request.action == "nack" and receipt in self.last_attempts and not response.get("dead"):
+            self.last_attempts[receipt] = -math.inf  # it waits for an earlier job, and is then treated as if it had expired
         elif request.action == "ack-batch":
             for acknowledged in self.batch:
                 self.last_attempts.pop(acknowledged, None)
