@@ -7,6 +7,7 @@ from functools import partial
 import trio
 
 from ayder.client import AsyncClient
+from ayder.http.connection.server_state import TICK_SECONDS
 from tests.support.server import FRONTENDS
 from tests.system.aging import wire
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, Feature, name_of
@@ -91,6 +92,7 @@ class Records(Feature):
                 response = await client.api("POST", path, record.value, parameters=parameters)
                 writes.append((response.json(), record, key, path))
 
+        await trio.sleep(2 * TICK_SECONDS)  # coalescing needs a head template, and a node compiles only a few in each tick
         await self.app.nodes.settle()
         before = (await self.app.metrics())[COALESCED]
         async with AsyncClient(self.app.nodes.leader_url, token="dev", timeout=120) as client, trio.open_nursery() as nursery:
