@@ -11,14 +11,18 @@ Examples:
 from __future__ import annotations
 
 import argparse
+import shutil
 import sys
+from pathlib import Path
 from typing import Final
 
+import ayder
 from ayder.cli.commands.local import manual
 from ayder.cli.commands.local.manual_search import search
-from ayder.cli.environment import is_terminal
+from ayder.cli.environment import cache_path, is_terminal
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.runner import Options
+from ayder.runtime import executable
 
 IS_LOCAL = True
 
@@ -49,7 +53,7 @@ def run(options: Options) -> None:
         _print_matches(" ".join(options.search))
         return
     if options.directory:
-        print(manual.lasting_directory())
+        print(_lasting_directory())
         return
     text = manual.find_file(options.page).read_text(encoding="utf-8") if options.page else _list()
     if options.page and is_terminal(error=False) and sys.stdin.isatty():
@@ -58,6 +62,15 @@ def run(options: Options) -> None:
         pydoc.pager(text)
     else:
         sys.stdout.write(text)
+
+
+def _lasting_directory() -> Path:
+    """Return a directory with the manual that outlives this process. The single executable deletes its files when it exits."""
+    if executable.DIRECTORY is None:
+        return manual.directory()
+    copy = Path(cache_path(f"manual-{ayder.__version__}"))
+    shutil.copytree(manual.directory(), copy, dirs_exist_ok=True)
+    return copy
 
 
 def _print_matches(query: str) -> None:

@@ -5,15 +5,12 @@ They are in ``ayder/manual`` in an installed package, and at the root of a check
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import ayder
-from ayder.cli.environment import cache_path
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
-from ayder.runtime import executable
 
 _PACKAGE: Final = Path(ayder.__file__).parent
 _FOLDERS: Final = ("docs", "deploy", "examples")
@@ -91,15 +88,6 @@ def directory() -> Path:
     raise CommandExit(
         REFUSED, "this installation has no manual (the container image omits it); install ayder with pip to read it"
     )
-
-
-def lasting_directory() -> Path:
-    """Like ``directory``, but the result outlives this process. The single executable deletes its own files when it exits."""
-    if executable.DIRECTORY is None:
-        return directory()
-    copy = Path(cache_path(f"manual-{ayder.__version__}"))
-    shutil.copytree(directory(), copy, dirs_exist_ok=True)
-    return copy
 
 
 def files() -> dict[str, Path]:
