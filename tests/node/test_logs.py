@@ -2,7 +2,6 @@
 
 import json
 import logging
-from collections.abc import Iterator
 
 import pytest
 
@@ -11,15 +10,6 @@ from ayder.formats.printable import printable
 from ayder.node.logs import set_up_logging
 
 FORGED = "a\n2026-01-01 00:00:00,000 error    ayder.node FORGED\r\x1b[31m\x9b\x85\u2028\u202e\x7f"
-
-
-@pytest.fixture(autouse=True)
-def root() -> Iterator[None]:
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
-    yield
-    root.handlers[:] = handlers
-    root.setLevel(level)
 
 
 def log_everywhere(config: LoggingConfig) -> None:
