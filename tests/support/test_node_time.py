@@ -31,6 +31,38 @@ async def test_all_of_a_nodes_clocks_skip_idle_time_and_ignore_a_stall():
         assert isinstance(trio.lowlevel.current_clock(), VirtualTime)
 
 
+async def test_a_slow_thread_takes_as_much_virtual_time_as_a_fast_one(virtual_time):
+    virtual_time.take_over()
+    virtual_time.patience_s = 3600
+    durations = []
+    for seconds in (0, 0.05):
+        before = trio.current_time()
+        await trio.to_thread.run_sync(time.sleep, seconds)
+        durations.append(trio.current_time() - before)
+    assert 0 < durations[0] == pytest.approx(durations[1], abs=1e-9)
+
+
+async def test_a_thread_that_waits_for_a_timer_does_not_stop_the_clock(virtual_time):
+    virtual_time.take_over()
+    virtual_time.patience_s = 0.01
+    before = trio.current_time()
+    await trio.to_thread.run_sync(trio.from_thread.run, trio.sleep, 0.001)
+    assert trio.current_time() - before >= 0.001
+
+
+def test_the_clock_starts_at_the_same_time_in_every_run(virtual_time, monkeypatch):
+    async def first_reading():
+        virtual_time.take_over()
+        return trio.current_time()
+
+    readings = []
+    for uptime_s in (5.25, 70_000.5):
+        monkeypatch.setattr(time, "perf_counter", lambda uptime_s=uptime_s: uptime_s)
+        monkeypatch.setattr("trio._core._run.perf_counter", time.perf_counter)
+        readings.append(trio.run(first_reading))
+    assert readings[0] == readings[1]
+
+
 async def test_waiting_for_all_tasks_to_block_skips_no_time():
     async with running():
         await trio.sleep(1)
