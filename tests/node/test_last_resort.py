@@ -61,6 +61,16 @@ def destroy_entry(data, text):
         file.write(bytes(48))
 
 
+def zero_pages_with(path, text):
+    """Overwrite the LMDB pages that store ``text``, but not those that merely have an old copy of it in their unused space."""
+    content = path.read_bytes()
+    for start in range(0, len(content), BLOCK):
+        page = content[start : start + BLOCK]
+        nodes_start = int.from_bytes(page[14:16], "little")
+        if text in page[nodes_start:]:
+            zero_block(path, start)
+
+
 def listed_offsets(report):
     ranges = re.findall(r"lost: topic 't', partition 0, offsets (\d+) to (\d+)", report)
     return [offset for first, last in ranges for offset in range(int(first), int(last) + 1)]
@@ -131,8 +141,7 @@ async def test_the_readable_pages_of_the_only_copy_are_saved(tmp_path, was_start
         before = keys(client)
     for path in data.glob("checkpoints/*.kvx"):
         path.unlink()
-    for match in re.finditer(b"value 07 ", (data / "kv/data.mdb").read_bytes()):
-        zero_block(data / "kv/data.mdb", match.start() // BLOCK * BLOCK)
+    zero_pages_with(data / "kv/data.mdb", b"value 07 ")
     if was_started:
         (data / "kv.aside").mkdir()
         (data / "kv/condemned").touch()
