@@ -127,6 +127,18 @@ def order(orders: Path, point: str, nth: int, number: signal.Signals = signal.SI
     aside.replace(orders)
 
 
+def claim(orders: Path) -> bool:
+    """Delete an orders file, and return whether it still existed.
+
+    The node claims it to carry it out, and the test claims it to cancel it. Only one of them can succeed.
+    """
+    try:
+        orders.unlink()
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def agent(orders: Path) -> str:
     """Return the code that installs the agent in a node's process."""
     way = f"import sys\nsys.path.insert(0, {str(_ROOT)!r})\n"
@@ -160,10 +172,10 @@ class _Agent:
         return not self._left
 
     def die(self) -> None:
-        """Delete the orders file to show that the point was reached, then kill or stop this process."""
+        """Kill or stop this process, unless the test has cancelled the orders."""
         self._armed = ""
-        self._orders.unlink(missing_ok=True)
-        os.kill(os.getpid(), self._number)
+        if claim(self._orders):
+            os.kill(os.getpid(), self._number)
 
 
 def install(orders: str) -> None:

@@ -29,7 +29,7 @@ import attrs
 from tests.system.chaos.http_client import Reply
 from tests.system.chaos.stream_chaos import Findings, check_output, deaths_table, set_up
 from tests.system.chaos.stream_load import QUERIES, Found, Producer, read_found
-from tests.system.chaos.stream_points import agent, order
+from tests.system.chaos.stream_points import agent, claim, order
 from tests.system.cluster.local import Cluster
 from tests.system.seed_loop import argument_parser, run_seeds
 
@@ -40,7 +40,6 @@ TRIES: Final = 5
 _CALL_S: Final = 40.0
 _ASK_S: Final = 2.0
 _AFTERWARDS_S: Final = 0.5
-_DIES_S: Final = 0.1
 _LOST = (OSError, http.client.HTTPException)
 Kind = Literal["killed", "deposed", "taking over"]
 
@@ -141,29 +140,36 @@ class _Run:
         if event.kind == "taking over":
             self._cluster.kill(leader)
         self._load(lambda: self._was_met(armed), MEET_S)
-        met = self._was_met(armed)
-        if met and event.kind == "deposed":
-            self._cluster.wait_leader(followers)
-            self._load(lambda: False, 2 * _AFTERWARDS_S, followers)
-            self._cluster.resume(leader)
-        self._clear(armed)
+        at_point = self._disarm(armed)
+        for name in at_point:
+            if event.kind == "deposed":
+                self._cluster.wait_leader(followers)
+                self._load(lambda: False, 2 * _AFTERWARDS_S, followers)
+                self._cluster.resume(name)
+            else:
+                self._cluster.nodes[name].wait()
+        self._restart_killed_nodes()
         self._load(lambda: False, _AFTERWARDS_S)
-        return met
+        return bool(at_point)
 
     def _was_met(self, armed: list[str]) -> bool:
         return any(not self._orders[name].exists() for name in armed)
 
-    def _clear(self, armed: list[str]) -> None:
-        """Disarm the nodes, and restart or resume any that are not running."""
+    def _disarm(self, armed: list[str]) -> list[str]:
+        """Cancel the nodes' orders, and return the nodes that have already reached their point."""
+        at_point = []
         for name in armed:
-            self._orders[name].unlink(missing_ok=True)
-            self._cluster.nodes[name].signal(signal.SIGUSR1)
-        time.sleep(_DIES_S)  # let a node that has just reached its point die
+            if claim(self._orders[name]):
+                self._cluster.nodes[name].signal(signal.SIGUSR1)
+            else:
+                at_point.append(name)
+        return at_point
+
+    def _restart_killed_nodes(self) -> None:
         for name, node in self._cluster.nodes.items():
             if not node.running:
                 assert node.exit_code == -signal.SIGKILL, node.stderr[-4000:]
                 self._cluster.start(name)
-            self._cluster.resume(name)
 
     # -- the load ---------------------------------------------------------------------------------------------------
     def _load(self, over: Callable[[], bool], seconds: float, among: Sequence[str] | None = None) -> None:

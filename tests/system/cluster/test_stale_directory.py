@@ -112,7 +112,7 @@ def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
         elsewhere.start(name)
         wait_for(lambda: "One of the two was started on a copy" in elsewhere.said(name), "no reason", SETTLE_S)
         for node in (elsewhere.nodes[name], *(cluster.nodes[other] for other in cluster.names if other != name)):
-            assert f"another process runs as {name}" in node.stderr
+            wait_for(lambda node=node: f"another process runs as {name}" in node.stderr, "no refusal was logged", SETTLE_S)
         produce(cluster, ["while the clone runs"])
         wait_same(cluster)
         assert local(cluster, name) == linearizable(cluster) == ["before", "while the clone runs"]
@@ -144,4 +144,5 @@ def test_a_cluster_recovers_from_disk_snapshots_taken_at_different_times(tmp_pat
         wait_whole(cluster, *cluster.names)
         wait_same(cluster)
         assert linearizable(cluster) == values
-        assert any("most complete log" in node.stderr for node in cluster.nodes.values())
+        nodes = cluster.nodes.values()
+        wait_for(lambda: any("most complete log" in node.stderr for node in nodes), "the loss was not logged", SETTLE_S)

@@ -31,6 +31,11 @@ def between(low, high):
     return pytest.approx((low + high) / 2, abs=(high - low) / 2 + 1e-9)
 
 
+def scraped_index(index, nodes=1):
+    """The leader appends a tick every few seconds, so a scrape may be a little behind the log."""
+    return between(nodes * (index - 2), nodes * index)
+
+
 class Including(dict):
     """Expected values, beside which there may be others."""
 
@@ -116,11 +121,13 @@ def expected_metrics(cluster):
     index, segments = status.commit_index, cluster.nodes["n1"].segments
     return dict.fromkeys(ZERO.split(), 0) | {
         "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 5),
-        "raft_commit_index": index, "raft_applied_index": index, "raft_peer_match_index": 2 * index,
+        "raft_commit_index": scraped_index(index), "raft_applied_index": scraped_index(index),
+        "raft_peer_match_index": scraped_index(index, nodes=2),
         "raft_peer_sent_bytes_total": between(2 * payload, 1e7), "raft_peer_received_bytes_total": SOME,
         "tick_lateness_seconds": between(0, 5), "log_clock_behind_seconds": between(0, 1), "raft_stalled_seconds": between(0, 5),
 
-        "log_first_index": 1, "log_last_index": index, "log_collectable_index": between(0, index), "log_payload_bytes": payload,
+        "log_first_index": 1, "log_last_index": scraped_index(index), "log_collectable_index": between(0, index),
+        "log_payload_bytes": payload,
         "log_segments": len(segments), "aof_files_total": len(segments), "aof_generation": len(segments),
         "log_bytes": between(payload, sum(path.stat().st_size for path in segments)), "tail_cache_bytes": between(payload, 1e6),
         "fsync_duration_seconds_count": between(50, 2 * index), "block_bytes_count": between(50, index),
@@ -165,7 +172,7 @@ def expected_panels(cluster):
         "Role": {"n2": 1, "n3": 1},
         "Ready": per_node(1),
         "Term": per_node(status.term),
-        "Commit and applied index": per_node(status.commit_index, "committed", "applied"),
+        "Commit and applied index": per_node(scraped_index(status.commit_index), "committed", "applied"),
         "Tick lateness": per_node(SECONDS),
         "Responses by class": Including({"n2 401": 1, "n2 4xx": 1, "n3 4xx": None}),
         "Requests by node": per_node(SOME),
@@ -230,8 +237,10 @@ def check_commands(cluster):
     assert {row["topic"]: row["records"] for row in rows if "in" in row} == records_in(cluster) | {"trimmed": 4}
     assert not any(row.get("in") or row.get("out") or row.get("change") for row in rows)
     assert {f"{row['group']} on {row['topic']}": row["lag"] for row in rows if row.get("lag")} == LAG
-    nodes = [line.split()[2:5] for line in ayder("status", "--ready")[1:4]]
-    assert nodes == [[role, "ready", "0"] for role in ("leader", "follower", "follower")]
+    settles(  # a follower lags for a moment after each tick
+        lambda: {"nodes": [line.split()[2:5] for line in ayder("status", "--ready")[1:4]]},
+        lambda: {"nodes": [[role, "ready", "0"] for role in ("leader", "follower", "follower")]},
+    )
 
 
 def check_console(cluster, browser):
