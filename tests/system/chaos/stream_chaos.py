@@ -42,6 +42,8 @@ __all__ = ["ANY_INSTANT", "Findings", "run_lane", "run_lanes"]
 ANY_INSTANT: Final = "at any instant"
 """A pseudo crash point: the node is killed from outside at a random time."""
 LIFE_S: Final = 6.0
+_PAUSES_S: Final = (0, 0, 0.25)
+"""A query that is resumed at once may never notice the pause. The longer one makes sure that its task ends."""
 TRIES: Final = 6
 _READ_S: Final = 60.0
 _BATCHES_BEFORE_KILL: Final = 4
@@ -237,6 +239,7 @@ class _Lane:
             if turn % 12 == 11:
                 name = self._chance.choice(list(QUERIES))
                 self._call("POST", f"/streams/{name}/pause")
+                time.sleep(self._chance.choice(_PAUSES_S))
                 self._call("POST", f"/streams/{name}/resume")
             if turn % 60 == 30:
                 self._call("POST", "/admin/snapshot")

@@ -215,13 +215,13 @@ def _calling(agent: _Agent, name: str, point: Point, real: Callable[..., Any]) -
 
 def _waiting(agent: _Agent, name: str, point: Point, real: Callable[..., Any]) -> Callable[..., Any]:
     async def trapped(*args: Any, **named: Any) -> Any:
-        due = agent.met(name, point, args)
-        if due and point.when == "before":
+        if point.when == "before" and agent.met(name, point, args):
             agent.die()
         try:
             return await real(*args, **named)
         finally:
-            if due:
+            # Calls are counted as they end, because the one that began first may never do so.
+            if point.when == "after" and agent.met(name, point, args):
                 agent.die()
 
     return trapped

@@ -169,8 +169,8 @@ def behind_nginx(machines: Machines) -> None:
     ports = f"s/127.0.0.1:1109;/127.0.0.1:{clients};/; s/listen 443 ssl;/listen 127.0.0.1:{port} ssl;/; s#/etc/nginx/#{etc}/#"
     adapted = f'sed -e "{ports}" {etc}/conf.d/ayder.conf > {etc}/here.conf'
     machines.program("nginx", f'{adapted}\nexec {NGINX} -e stderr -c {etc}/nginx.conf "$@"')
-    settings = [f'connect-to = "{NAME}:443:127.0.0.1:{port}"', f'cacert = "{certificate}"', "retry = 30", "retry-delay = 1"]
-    (machines.machines / "node-1/home/.curlrc").write_text("\n".join([*settings, "retry-connrefused", ""]))
+    settings = [f'connect-to = "{NAME}:443:127.0.0.1:{port}"', f'cacert = "{certificate}"']
+    (machines.machines / "node-1/home/.curlrc").write_text("\n".join([*settings, ""]))
     service = f"include {etc}/here*.conf;\nserver {{ listen 127.0.0.1:{other}; }}"
     machines.closing.enter_context(running_nginx(etc, service, other))
 
@@ -210,8 +210,14 @@ def node_4_has_caught_up(machines: Machines) -> None:
     prepare(machines, "until curl -sf -o ready http://10.0.0.4:1109/ready; do sleep 1; done")
 
 
+def nginx_has_reloaded(machines: Machines) -> None:
+    """``nginx -s reload`` only sends a signal."""
+    prepare(machines, f"until curl -sf -o ready https://{NAME}/health; do sleep 0.2; done")
+
+
 PRECONDITIONS: dict[str, dict[str, Callable[[Machines], None]]] = {
     "membership": {"""promote -d '{"node_id":"node-4"}'""": node_4_has_caught_up},
+    "reverse-proxy": {"-d tea": nginx_has_reloaded},
     "troubleshooting": {"-d milk": node_1_leads},
 }
 """For a page, a part of an example's code, and the function that runs before that example."""
