@@ -13,16 +13,17 @@ from pathlib import Path
 import attrs
 import pytest
 
-from ayder.storage.meta import MetaFile
 from tests.support.server import Launch, Server, ServerDied, by_hypercorn_alone, by_serve
-from tests.support.slots import newest_state
 from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
+from tests.system.chaos.idle import wait_until_idle
 from tests.system.chaos.seeded import SEED
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 RECORDS = 160
+RECORDS_PER_WAIT = 40
+"""Fewer than a segment holds, because a node that is behind with sealing skips checkpoints."""
 ADVICE = "restore"
 
 
@@ -46,13 +47,11 @@ def left(tmp_path_factory: pytest.TempPathFactory) -> Left:
         client = Blocking(server.port)
         for n, value in enumerate(values):
             assert client.post("/broker/topics/t/produce?partition=0", value.encode())["offset"] == n
-        wait_for(lambda: client.get("/admin/sealed/status")["sealed_segments"] >= 2, "too few segments were sealed", 30)
-        wait_for(lambda: len(server.checkpoints) >= 2, "too few checkpoints were written", 30)
+            if n % RECORDS_PER_WAIT == 0:
+                wait_until_idle(server)
+        wait_until_idle(server)
+        assert client.get("/admin/sealed/status")["sealed_segments"] >= 2
         assert len(server.checkpoints) == 2
-        segment = end_of_data(server.segments[-1].read_bytes())
-        # the watermark is written periodically and when the node is idle
-        log = server.data / "log"
-        wait_for(lambda: newest_state(MetaFile, log).watermark.position >= segment, "the synced watermark does not advance", 30)
         server.kill()
         kept = directory / "kept"
         shutil.copytree(server.data, kept)

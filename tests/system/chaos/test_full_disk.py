@@ -46,15 +46,24 @@ def fill(client: Blocking, acknowledged: list[bytes], *, size: int = 2000, most:
     raise AssertionError(f"{most} records found room")
 
 
-def check_refusing(client: Blocking, acknowledged: list[bytes]) -> None:
-    """Assert that a full node is healthy, readable and ready with a warning, and that rejected writes have no effect."""
-    assert client.get("/health") == {"ok": 1}
-    ready = client.request("GET", "/ready")
-    assert ready.status == 200 and any("full" in warning for warning in ready.json["warnings"]), ready
-    batch = b"\n".join(value(n) for n in range(20))
-    for path, body in (("produce?partition=0", value(-1)), ("produce-ndjson?partition=0", batch)):
+def check_refusing(client: Blocking, acknowledged: list[bytes], *, size: int = 2000) -> None:
+    """Assert that a full node is healthy, readable and ready with a warning, and that rejected writes have no effect.
+
+    ``size`` must be the one given to ``fill``. A second after a rejection, the node accepts a smaller record if it fits.
+    """
+
+    def check_rejected(path: str, body: bytes) -> None:
         reply = client.request("POST", f"/broker/topics/t/{path}", body)
         assert (reply.status, reply.json["outcome"]) == (503, "not_applied"), reply
+
+    def warns_after_a_rejection() -> bool:
+        """Under a file size limit, the disk has free space, so the warning lasts for only a second."""
+        check_rejected("produce?partition=0", value(len(acknowledged), size))
+        return any("full" in warning for warning in client.get("/ready")["warnings"])
+
+    assert client.get("/health") == {"ok": 1}
+    wait_for(warns_after_a_rejection, "/ready has no warning", PATIENCE_S)
+    check_rejected("produce-ndjson?partition=0", b"\n".join(value(n, size) for n in range(20)))
     assert client.get("/health") == {"ok": 1}
     check_kept(client, acknowledged)
 
@@ -193,7 +202,7 @@ def test_deleting_records_is_enough_to_recover_from_a_full_disk(disk_of_30_mib: 
         server.start()
         client = Blocking(server.port)
         fill(client, acknowledged, size=20_000)
-        check_refusing(client, acknowledged)
+        check_refusing(client, acknowledged, size=20_000)
         before = len(acknowledged) - kept
         body = b'{"topic":"t","partition":0,"before_offset":%d}' % before
         assert client.request("POST", "/broker/delete-before", body).status == 200
@@ -238,12 +247,15 @@ def test_deleting_records_is_enough_to_recover_a_cluster_of_full_disks(disks_of_
             return cluster.client(cluster.wait_leader()).request("POST", path, body)
 
         written = 0
-        while (reply := ask("/broker/topics/t/produce?partition=0", b"x" * 50_000)).status == 200:
-            written += 1
         deadline = time.monotonic() + PATIENCE_S
-        while reply.status != 503 or reply.json["error"] != "storage_full":
-            assert time.monotonic() < deadline, reply
+        while True:  # an election may fail a write long before the disks are full
             reply = ask("/broker/topics/t/produce?partition=0", b"x" * 50_000)
+            if reply.status == 503 and reply.json["error"] == "storage_full":
+                break
+            if reply.status == 200:
+                written = reply.json["offset"] + 1
+                deadline = time.monotonic() + PATIENCE_S
+            assert time.monotonic() < deadline, reply
         body = b'{"topic":"t","partition":0,"before_offset":%d}' % (written - 10)
         while (reply := ask("/broker/delete-before", body)).status != 200:
             assert time.monotonic() < deadline + PATIENCE_S, reply

@@ -39,12 +39,13 @@ async def _load_and_kill(server: Server, recorder: Recorder) -> None:
     for life in range(LIVES):
         if life:
             await trio.to_thread.run_sync(server.start)
+        received_before = _received(recorder)
         async with trio.open_nursery() as nursery:
             for number in range(CLIENTS):
                 nursery.start_soon(_client, recorder, server.port, f"c{life}-{number}")
             await trio.sleep(0.3)
             with trio.fail_after(60):  # a slow machine needs longer to complete enough operations
-                while _received(recorder) <= 170 * (life + 1):
+                while _received(recorder) <= received_before + 170:
                     await trio.sleep(0.05)
             recorder.process("killed")
             await trio.to_thread.run_sync(server.kill)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from tests.support.server import Server, ServerDied
 from tests.support.soak import short_and_long
 from tests.system.chaos.http_client import Blocking
+from tests.system.chaos.idle import wait_until_idle
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -38,7 +38,7 @@ def test_a_start_with_insufficient_resources_changes_nothing(tmp_path: Path, rou
         for number in range(200):
             assert client.request("PUT", f"/kv/ns/{number}", b"%d " % number * 50).status == 200
             assert client.request("POST", "/broker/topics/t/produce?partition=0", b"%d " % number * 200).status == 200
-        time.sleep(0.5)
+        wait_until_idle(server)  # otherwise even a failing start would finish the interrupted work
         server.kill()
         before = files_in(server.data)
         for _ in range(rounds):
