@@ -18,7 +18,7 @@ import attrs
 from tests.support.server import Server
 from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking
-from tests.system.cluster.local import Cluster
+from tests.system.cluster.local import Cluster, NodeStatus
 
 __all__ = ["Burnt", "burn"]
 
@@ -79,12 +79,22 @@ def restore(url: str, directory: Path, *flags: str) -> str:
 
 def wait_archived(cluster: Cluster) -> None:
     """Wait until the archive has the entries that are applied now."""
-    leader = cluster.wait_leader()
-    wanted = cluster.status_of(leader).applied_index
+
+    def leader_status() -> NodeStatus | None:
+        leader = cluster.leader()
+        status = cluster.status_of(leader) if leader else None
+        return status if status and status.role == "leader" else None
+
+    wanted = wait_for(leader_status, "there is no leader").applied_index
 
     def is_archived() -> bool:
-        applied = cluster.status_of(leader).applied_index
-        return applied - cluster.client(leader).metric("ayder_archive_lag_entries") >= wanted
+        before = leader_status()
+        if before is None:
+            return False
+        lag = cluster.client(before.leader).metric("ayder_archive_lag_entries")
+        after = leader_status()
+        has_led_throughout = after is not None and after.term == before.term  # a deposed leader reports no lag
+        return has_led_throughout and before.applied_index - lag >= wanted
 
     wait_for(is_archived, "the archive does not catch up")
 

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.chaos
 def test_no_record_is_lost_or_duplicated_when_the_leader_dies(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = b"".join(b"%d\n" % number for number in range(30_000))
-    with running_cluster() as cluster:
+    with running_cluster(raft__election_timeout_ms=3000) as cluster:  # a busy machine must not cause an election
         leader = cluster.leader()
         monkeypatch.setenv("AYDER_URL", ",".join(cluster.urls))
         assert cli("topic", "new", "t", "-p", "1").code == 0

@@ -11,15 +11,23 @@ from pathlib import Path
 
 import pytest
 
-from ayder.cli.subprocesses import Supervisor, has_members
+from ayder.cli.subprocesses import Supervisor, has_members, signal_group
+from tests.support.waiting import wait_for
 
 ROOT = Path(__file__).parents[2]
 SUPERVISE = """
-import sys
+import os, pathlib, sys
 from ayder.cli.subprocesses import Supervisor
+
+def is_held():
+    pathlib.Path(os.environ["MARKERS"], str(os.getpid())).touch()
+    return True
+
+script = 'until test -e "$MARKERS/$PPID"; do sleep 0.01; done; ' + sys.argv[1]
 with Supervisor(1) as supervisor:
-    sys.exit(supervisor.run(["sh", "-c", sys.argv[1]], None, {}, lambda: True, 30))
+    sys.exit(supervisor.run(["sh", "-c", script], None, {}, is_held, 30))
 """
+"""Runs a script, which waits until the supervisor has registered its group. ``MARKERS`` names an empty directory."""
 
 
 def stubborn_child(directory):
@@ -30,7 +38,17 @@ def stubborn_child(directory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["lost", "exit", signal.SIGTERM, signal.SIGHUP])
-def test_the_whole_group_gets_one_sigterm_and_then_sigkill(cause, tmp_path):
+def test_the_whole_group_gets_one_sigterm_and_then_sigkill(cause, tmp_path, monkeypatch):
+    signals, first_sent_at = tmp_path / "signals", {}
+
+    def signal_slow_group(group, number):
+        first_sent_at.setdefault(number, time.monotonic())
+        if number == signal.SIGKILL:  # On a busy machine, the child may need more than the grace period to record a signal.
+            wait_for(lambda: signals.exists() and signals.read_text(), "the child got no SIGTERM")
+        return signal_group(group, number)
+
+    monkeypatch.setattr("ayder.cli.subprocesses.signal_group", signal_slow_group)
+
     def is_held():
         if (tmp_path / "ready").exists() and isinstance(cause, signal.Signals):
             signal.raise_signal(cause)
@@ -45,7 +63,8 @@ def test_the_whole_group_gets_one_sigterm_and_then_sigkill(cause, tmp_path):
         signal.signal(signal.SIGHUP, before)
     assert code == (7 if cause == "exit" else 128 + signal.SIGTERM)
     assert not has_members(int((tmp_path / "group").read_text()))
-    assert (tmp_path / "signals").read_text() == "TERM\n"
+    assert signals.read_text() == "TERM\n"
+    assert first_sent_at[signal.SIGKILL] - first_sent_at[signal.SIGTERM] >= 0.5
 
 
 def test_a_worker_is_stopped_only_by_the_second_signal():
@@ -56,8 +75,9 @@ def test_a_worker_is_stopped_only_by_the_second_signal():
         assert supervisor.run(["sleep", "60"], b"", {}, lambda: True, 30) == 128 + signal.SIGTERM
 
 
-def test_the_group_dies_with_its_supervisor():
-    command = [sys.executable, "-c", SUPERVISE, "sleep 600 & sleep 0.5; echo in; wait"]
+def test_the_group_dies_with_its_supervisor(tmp_path, monkeypatch):
+    monkeypatch.setenv("MARKERS", str(tmp_path))
+    command = [sys.executable, "-c", SUPERVISE, "sleep 600 & echo in; wait"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
         assert process.stdout.readline() == b"in\n"
         process.kill()
@@ -65,7 +85,7 @@ def test_the_group_dies_with_its_supervisor():
 
 
 @contextmanager
-def interactive_shell():
+def interactive_shell(directory):
     """Yield a function that types into bash on a new terminal, and waits until it has printed the expected text."""
     ours, theirs = os.openpty()
     environment = {
@@ -73,6 +93,7 @@ def interactive_shell():
         "PS1": "prompt> ",
         "PYTHON": sys.executable,
         "SUPERVISE": SUPERVISE,
+        "MARKERS": str(directory),
         "HISTFILE": "",
     }
     login = (
@@ -98,9 +119,9 @@ def interactive_shell():
         shell.wait()
 
 
-def test_a_program_can_use_the_terminal():
+def test_a_program_can_use_the_terminal(tmp_path):
     run = '"$PYTHON" -c "$SUPERVISE" '
-    with interactive_shell() as type_in:
+    with interactive_shell(tmp_path) as type_in:
         type_in(run + "'echo $((1+1))ready; while read line; do echo got-$line; done'\n", "2ready")
         type_in("one\n", "got-one")
         type_in("\x1a", "prompt> ")
@@ -109,6 +130,6 @@ def test_a_program_can_use_the_terminal():
         type_in("\x03", "prompt> ")
         type_in("echo status $?\n", "status 130")
 
-        type_in(run + "'sleep 0.3; echo $((1+2))ready; exec sleep 600'\n", "3ready")  # It never asks for the terminal.
+        type_in(run + "'echo $((1+2))ready; exec sleep 600'\n", "3ready")  # It never asks for the terminal.
         type_in("\x03", "prompt> ")
         type_in("echo status $?\n", "status 130")

@@ -121,12 +121,14 @@ def test_a_renewal_outlasts_a_failover_and_gives_up_before_the_expiry():
 @pytest.mark.slow
 @pytest.mark.parametrize("is_connected", [True, False])
 @pytest.mark.parametrize("library", ["blocking", "trio", "asyncio"])
-def test_each_transport_leaves_a_silent_address(ayder_node, library, is_connected):
+def test_each_transport_leaves_a_silent_address(ayder_node, monkeypatch, library, is_connected):
     """Without the probes, the client's timeout would expire during the first attempt."""
+    monkeypatch.setattr(retry_policy, "CONNECT_S", 3600)
+    monkeypatch.setattr(retry_policy, "SILENCE_S", 3600)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as silent, socket.socket() as filler:
         if not is_connected:  # with its backlog full, the listener drops connection attempts
             filler.connect(silent.getsockname())
-        arguments = {"url": [f"127.0.0.1:{silent.getsockname()[1]}", ayder_node.url], "token": ayder_node.token, "timeout": 2.9}
+        arguments = {"url": [f"127.0.0.1:{silent.getsockname()[1]}", ayder_node.url], "token": ayder_node.token, "timeout": 30}
 
         async def send():
             async with AsyncClient(**arguments) as client:

@@ -48,6 +48,7 @@ class Server:
         self.requests: list[bytes] = []
         self.connections = 0
         self._answers = list(answers)
+        self._is_stopping = False
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         self._thread = threading.Thread(target=self._run)
@@ -57,13 +58,13 @@ class Server:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._answers.clear()
+        self._is_stopping = True
         socket.create_connection(("127.0.0.1", self.port)).close()
         self._thread.join()
         self._listener.close()
 
     def _run(self) -> None:
-        while self._answers:
+        while self._answers and not self._is_stopping:
             connection, _ = self._listener.accept()
             if self._tls is not None:
                 try:
@@ -73,7 +74,7 @@ class Server:
                     continue
             with connection:
                 self.connections += 1
-                while self._answers and (request := connection.recv(65536)):
+                while self._answers and not self._is_stopping and (request := connection.recv(65536)):
                     while b"END" not in request and (more := connection.recv(65536)):
                         request += more
                     self.requests.append(request)

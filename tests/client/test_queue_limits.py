@@ -40,11 +40,20 @@ def test_a_worker_drains_a_limited_queue_by_waiting_on_the_node(ayder, monkeypat
     queue = queue_of(ayder, "abc", order=order)
     queue.limit(concurrency=1, rate=5)
     traffic = Traffic(monkeypatch)
-    texts = []
+    texts, waits_for_owner = [], []
+
+    def keep(source, reply, original=job_source.JobSource.keep):
+        # While a partition's owner is slow to ask for a due job, the other slots poll, which has nothing to do with the limit.
+        response = original(source, reply)
+        if response.get("incomplete") and "limited" not in response and response.get("partitions") == []:
+            waits_for_owner.append(response)
+        return response
+
+    monkeypatch.setattr(job_source.JobSource, "keep", keep)
     work(queue, lambda job: texts.append(job.text), **options)
     assert texts == list("abc")
     polling_slots = 4 if order == "partition" and work is with_four_slots else 1
-    assert len(traffic.requests["receive"]) <= 16 * polling_slots
+    assert len(traffic.requests["receive"]) - len(waits_for_owner) <= 16 * polling_slots
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ import pytest
 
 from ayder.client import AsyncClient, Client, NotFound
 from ayder.client.attempts import Attempt
+from ayder.client.following import Following
 from ayder.client.plans import Pause
 from ayder.client.timed_out_threads import TimedOutThreads
 from tests.client.job_queues import dead, queue_of, remaining
@@ -181,12 +182,19 @@ def test_cancelling_the_worker_releases_its_jobs(ayder_node, queue, backend):
     assert remaining(queue) == "abc"
 
 
-def test_the_idle_timeout_runs_only_while_no_job_does(ayder, queue):
+def test_the_idle_timeout_runs_only_while_no_job_does(ayder, queue, monkeypatch):
     queue.run(lambda job: None, follow=False)
     ayder.topic(queue.topic).send("slow")
-    followed = threading.Event()
+    started, followed = threading.Event(), threading.Event()
+
+    def is_over(following, original=Following.is_over.fget):
+        # On a busy machine, the free slot could time out while the other is still starting the first job.
+        return started.is_set() and original(following)
+
+    monkeypatch.setattr(Following, "is_over", property(is_over))
 
     def handler(job):
+        started.set()
         if job.text == "slow":
             followed.wait(0.2)
             ayder.topic(queue.topic).send("next")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.console.chromium import CHROMIUM, Browser
 from tests.system.console.helpers import Node, go, sign_in
@@ -33,7 +34,7 @@ def test_an_unreachable_node_is_reported_on_every_page(browser: Browser, tmp_pat
         witness, other = (name for name in cluster.names if name != leader)
         sign_in(browser, Node(f"http://127.0.0.1:{cluster.client_ports[witness]}"))
         browser.see("All 3 nodes are healthy")
-        good = browser.evaluate(COLOUR)
+        good = browser.until(f"document.body.dataset.health === 'good' && {COLOUR}")
         cluster.kill(other)
         browser.see(f"{other} is unreachable")
         browser.see("2 of 3 voters are reachable. Writes continue, but will stop if another voter fails.")
@@ -167,10 +168,7 @@ def test_records_can_be_downloaded(browser: Browser, node: Node, tmp_path: Path)
     browser.click("button", "Download")
     browser.see("100 records downloaded.")
     file = tmp_path / "saved.ndjson"
-    for _ in range(500):
-        if file.exists() and file.stat().st_size:
-            break
-        browser.evaluate("new Promise((resolve) => setTimeout(resolve, 20))")
+    wait_for(lambda: file.exists() and file.stat().st_size, "the file was not saved")
     lines = [json.loads(line) for line in file.read_text().splitlines()]
     assert [one["offset"] for one in lines] == list(range(20, 120))
     assert lines[0]["key"] == "même" and json.loads(lines[0]["value"]) == {"n": 20}

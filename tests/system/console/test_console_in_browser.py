@@ -151,7 +151,7 @@ def test_a_query_runs_once_and_continuously(browser: Browser, node: Node) -> Non
     browser.click("td a", "billing")
     browser.see("Next offset")
     go(browser, "#/query?topic=sales")
-    browser.until("document.querySelector('textarea').value.includes('sales')")
+    browser.until("document.querySelector('textarea')?.value.includes('sales')")
     browser.press("Enter", control=True)
     browser.see("3 rows from 3 records")
     aggregate = {"group_by": ["item"], "measures": [{"op": "sum", "field": "n", "as": "total"}]}
@@ -205,6 +205,7 @@ def test_the_curl_command_repeats_the_request(browser: Browser, node: Node) -> N
 
 def test_a_followers_console_can_write_and_transfer_leadership(browser: Browser, tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
+        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 3000)  # a busy machine must not cause an election
         cluster.start()
         leader = cluster.wait_leader()
         cluster.wait_founded()
@@ -227,12 +228,15 @@ def test_a_followers_console_can_write_and_transfer_leadership(browser: Browser,
         row = f"[...document.querySelectorAll('tbody tr')].find((one) => one.innerText.startsWith('{follower}'))"
         browser.until(f"{row}?.querySelector('button') && ({row}.id = 'mine')")
         browser.click("#mine button", "Transfer leadership")
+        before_transfer = len(browser.errors)
         browser.click("dialog button", "Transfer")
         browser.see(f"{follower} is now the leader in term")
         browser.until(f"{row}.innerText.includes('leader')")
         browser.see(f"{follower} · leader")
         assert cluster.wait_leader() == follower
         browser.open("about:blank")  # or the page would poll a node that has stopped
+        # The page keeps polling during the transfer, when there is briefly no leader.
+        browser.errors[before_transfer:] = [error for error in browser.errors[before_transfer:] if "status of 503" not in error]
 
 
 def test_rates_and_quantiles_match_prometheus(browser: Browser, node: Node) -> None:
