@@ -18,10 +18,10 @@ import trio
 from tests.system.chaos.checker import Anomaly
 from tests.system.chaos.history import Completion, Produce, Receipt, Recorder
 from tests.system.chaos.operations import LogOperations
-from tests.system.chaos.workload import has_coalesced, read_everything, set_up_topics
+from tests.system.chaos.workload import has_coalesced, set_up_topics
 from tests.system.cluster.cells import FAULTS, Cell
 from tests.system.cluster.checker import check_cluster, nodes_agree, one_leader_a_term
-from tests.system.cluster.clients import LOCAL, ClusterTraffic, read_locally
+from tests.system.cluster.clients import LOCAL, ClusterTraffic, read_from_leader, read_locally
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.proxy import open_network
 from tests.system.cluster.scene import Scene
@@ -153,7 +153,7 @@ class _Run:
         scene.network.heal()
         await trio.to_thread.run_sync(self._cluster.wait_agreed, CALM_DOWN_S)
         traffic.port = self._cluster.client_ports[await scene.leader()]
-        await read_everything(traffic)
+        await read_from_leader(traffic)
         held = {name: await read_locally(traffic, name) for name in self._cluster.names}
         return [
             *self._without_repeats(check_cluster(traffic.recorder.events), traffic),

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 import trio
 
 from tests.system.chaos.history import FinalPartition, Read, Recorder, Result
-from tests.system.chaos.http_client import Connection, NotSent, Unanswered
-from tests.system.chaos.workload import TOPICS, Traffic, _Client, _page, _read_partition
+from tests.system.chaos.http_client import Connection, NotSent, Reply, Unanswered
+from tests.system.chaos.workload import TOPICS, Traffic, _Client, _page, _read_everything, _read_partition
 
-__all__ = ["LOCAL", "STARTS", "ClusterTraffic", "read_locally"]
+__all__ = ["LOCAL", "STARTS", "ClusterTraffic", "read_from_leader", "read_locally"]
 
 LOCAL = "local "
 STARTS = "starts "
@@ -26,6 +26,7 @@ STARTS = "starts "
 CALL_S = 8.0
 _MAX_HOPS = 6
 _PAUSE_S = 0.05
+_ELECTION_S = 30.0
 
 
 class ClusterTraffic(Traffic):
@@ -125,6 +126,31 @@ class _ClusterClient(_Client):
 
     def _elsewhere(self) -> int:
         return self._chance.choice([port for port in self._cluster.ports.values() if port != self._port])
+
+
+async def read_from_leader(traffic: ClusterTraffic) -> None:
+    """Record the final contents of every partition and every group's committed offsets, even if the leader changes meanwhile."""
+    connection = _LeaderConnection()
+    try:
+        await _read_everything(traffic, connection)
+    finally:
+        await connection.close()
+
+
+class _LeaderConnection(Connection):
+    """A connection that repeats a read on the next leader if the node no longer leads."""
+
+    async def request(self, port: int, *rest: Any, **named: Any) -> Reply:
+        deadline = trio.current_time() + _ELECTION_S
+        while True:
+            reply = await super().request(port, *rest, **named)
+            needs_leader = reply.status == 503 and reply.json["error"] in ("not_leader", "no_quorum")
+            if not needs_leader:
+                return reply
+            assert trio.current_time() < deadline, reply
+            if leader_url := reply.json.get("leader_url"):
+                port = urlsplit(leader_url).port or 0
+            await trio.sleep(_PAUSE_S)
 
 
 async def read_locally(traffic: ClusterTraffic, name: str) -> dict[tuple[str, int], FinalPartition]:

@@ -26,8 +26,6 @@ from tests.system.cluster.plain_clients import PlainClients
 __all__ = ["run_transfers"]
 
 BETWEEN_S = 0.3
-ELECTION_TIMEOUT_MS = 2_000
-"""Long enough to avoid unplanned elections on a busy machine, where a leader sometimes stalls for a second."""
 PATIENCE_MS = 40_000
 """Produce timeout. ``ack=all`` waits for a restarting node, which can take a while on a busy machine."""
 
@@ -36,8 +34,7 @@ async def run_transfers(
     directory: Path, *, transfers: int, restarts: int, kills: int = 0, each: int = 1, seed: int = 0, pause_s: float = 0.02
 ) -> PlainClients:
     """Perform the given numbers of transfers, restarts and kills, and return the clients with their results."""
-    with Cluster(directory, http__default_produce_timeout_ms=PATIENCE_MS) as cluster:
-        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, ELECTION_TIMEOUT_MS)
+    with Cluster(directory, stable_leader=True, http__default_produce_timeout_ms=PATIENCE_MS) as cluster:
 
         async def do(call: Callable[..., object], *arguments: object) -> object:
             return await trio.to_thread.run_sync(call, *arguments)

@@ -45,6 +45,10 @@ SEGMENTS = {
 }
 """Small enough to cause segment rolls and checkpoints, but large enough that a brief outage needs no snapshot."""
 ELECTION_TIMEOUT_MS = 1000
+LONG_ELECTION_TIMEOUT_MS = 3000
+"""Longer than a busy machine pauses a process."""
+NO_IDLE_ENTRIES = "import ayder.broker.log_cleaner as cleaner\ncleaner._ENTRIES_FOR_FOLLOWERS = 0\n"
+"""Start-up code for tests that compare log positions. An idle leader's log cleaner otherwise appends an entry every 4 s."""
 
 
 @attrs.frozen
@@ -63,13 +67,23 @@ class Cluster:
     """``size`` nodes named n1, n2, … under one directory. As a context manager, it stops them all on exit.
 
     ``settings`` are ``section__key=value`` pairs for all nodes. With ``volatile``, each node gets a disk that loses unsynced
-    data in a power cut (``disks.missing()`` must be empty). With ``tls``, peers authenticate each other.
+    data in a power cut (``disks.missing()`` must be empty). With ``tls``, peers authenticate each other. Pass ``stable_leader``
+    if an unplanned election would fail the test. The planned ones then take longer.
     """
 
     mistake: ClassVar[str] = ""
     """Code that patches every node before it starts, used to inject a bug (``test_mutants.py``)."""
 
-    def __init__(self, directory: Path, size: int = 3, *, volatile: bool = False, tls: bool = False, **settings: object) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        size: int = 3,
+        *,
+        volatile: bool = False,
+        tls: bool = False,
+        stable_leader: bool = False,
+        **settings: object,
+    ) -> None:
         self.names = tuple(f"n{i}" for i in range(1, size + 1))
         self._directory = directory
         self._settings = settings
@@ -78,7 +92,7 @@ class Cluster:
         self.client_ports = {name: ports[2 * i + 1] for i, name in enumerate(self.names)}
         self.proxied: Mapping[tuple[str, str], int] = {}
         """Proxy port by (source, target), used instead of the target's real port. Set it before starting nodes."""
-        self.election_timeouts_ms = dict.fromkeys(self.names, ELECTION_TIMEOUT_MS)
+        self.election_timeouts_ms = dict.fromkeys(self.names, LONG_ELECTION_TIMEOUT_MS if stable_leader else ELECTION_TIMEOUT_MS)
         """Election timeout by node. A change takes effect at the node's next start."""
         self.mistakes: dict[str, str] = {}
         """Per-node overrides of ``mistake``. A change takes effect at the node's next start."""

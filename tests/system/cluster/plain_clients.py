@@ -19,6 +19,7 @@ import trio
 
 from tests.system.chaos.http_client import Connection, NotSent, Reply, Unanswered
 from tests.system.cluster.event_streams import event_lines
+from tests.system.cluster.keep_alive import ExpiringConnection
 
 __all__ = ["KINDS", "PlainClients"]
 
@@ -92,7 +93,7 @@ class _Client:
     chance: random.Random
     port: int = 0
     count: int = 0
-    connection: Connection = attrs.field(factory=Connection)
+    connection: Connection = attrs.field(factory=ExpiringConnection)
     memory: dict[str, int] = attrs.field(factory=dict)
     """State carried between requests, such as an offset or a version."""
 

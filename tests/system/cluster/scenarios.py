@@ -69,8 +69,7 @@ def a_stale_node_does_not_win(directory: Path) -> None:
 
 def a_leader_without_followers_claims_nothing(directory: Path, how: str) -> None:
     """With its followers killed or paused, a leader returns 503 (not appended) or 504 (outcome unknown), never 200."""
-    with Cluster(directory) as cluster:
-        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 2000)  # leave time for requests before the leader steps down
+    with Cluster(directory, stable_leader=True) as cluster:  # leave time for requests before the leader steps down
         cluster.start()
         create(cluster)
         produce(cluster, ["kept"])

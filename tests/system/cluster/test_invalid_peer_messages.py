@@ -18,7 +18,7 @@ from ayder.model.entries import EntryKind, LogEntry
 from ayder.raft.messages import AppendEntries, HeartbeatReply, Message, RequestVote, VoteReply
 from ayder.raft.peers.network import PeerLimits, PeerNetwork
 from tests.system.cluster.calls import create, linearizable, local, produce
-from tests.system.cluster.local import Cluster
+from tests.system.cluster.local import LONG_ELECTION_TIMEOUT_MS, NO_IDLE_ENTRIES, Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -109,6 +109,7 @@ async def test_no_second_vote_in_a_term_after_a_restart(tmp_path: Path) -> None:
 
 async def test_entries_of_an_old_term_change_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
+        cluster.mistakes = dict.fromkeys(cluster.names, NO_IDLE_ENTRIES)
         await trio.to_thread.run_sync(cluster.start)
         await trio.to_thread.run_sync(cluster.wait_founded)
         cluster.kill()
@@ -119,6 +120,7 @@ async def test_entries_of_an_old_term_change_nothing(tmp_path: Path) -> None:
                 create(cluster)
                 produce(cluster, ["a", "b"])
                 cluster.kill()
+                cluster.election_timeouts_ms = dict.fromkeys(cluster.names, LONG_ELECTION_TIMEOUT_MS)  # the next term must last
         standing = await trio.to_thread.run_sync(cluster.wait_agreed)
         old = AppendEntries(
             standing.term - 1, "n3", standing.commit_index, standing.term - 1,

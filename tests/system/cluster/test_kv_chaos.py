@@ -102,7 +102,7 @@ def test_a_mutation_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 
 
 def test_a_watch_resumes_on_another_node_when_its_own_is_killed(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=True) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         seen, since, node = [], 0, leader

@@ -18,6 +18,7 @@ import trio
 
 from tests.system.chaos.http_client import Connection, NotSent, Reply
 from tests.system.cluster.calls import create, linearizable, local
+from tests.system.cluster.keep_alive import ExpiringConnection
 from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -39,7 +40,7 @@ class Client:
     stopping: bool = False
 
     async def run(self) -> None:
-        connection, port = Connection(), self.chance.choice(self.ports)
+        connection, port = ExpiringConnection(), self.chance.choice(self.ports)
         try:
             while not self.stopping:
                 value, started = f"{self.number}-{len(self.acknowledged)}", trio.current_time()
@@ -76,7 +77,7 @@ class Client:
 
 
 async def test_a_rolling_restart_fails_no_request(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=True) as cluster:
         await trio.to_thread.run_sync(cluster.start)
         await trio.to_thread.run_sync(create, cluster)
         clients = [Client(n, list(cluster.client_ports.values()), random.Random(n)) for n in range(CLIENTS)]

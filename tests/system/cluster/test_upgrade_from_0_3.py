@@ -138,7 +138,7 @@ def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
 def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_then_refused(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.3.0", tmp_path / "old"))
-    with Cluster(tmp_path) as cluster, client_of(cluster) as client:
+    with Cluster(tmp_path, stable_leader=True) as cluster, client_of(cluster) as client:
         cluster.mistakes = {"n3": old}
         cluster.start()
         cluster.wait_founded()
@@ -205,9 +205,10 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         with Load(cluster) as load:
             for name in cluster.names:
                 replace(cluster, name, "")
+                cluster.wait_founded(60)  # the leader learns a node's release when they connect
                 load.wait_for_progress()
                 assert not packed_bytes(name)
-            cluster.call_until_done("POST", RAISE)
+            assert cluster.call_until_done("POST", RAISE).status == 200
             wait_for(lambda: all(map(packed_bytes, cluster.names)), "a node did not pack its log", 60)
             load.wait_for_progress()
         load.check()

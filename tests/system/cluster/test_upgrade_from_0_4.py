@@ -69,7 +69,7 @@ def has_the_values(cluster, name):
 
 def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_5(tmp_path, source):
     old = old_code(source)
-    with Cluster(tmp_path, storage__tail_cache_bytes=0) as cluster:
+    with Cluster(tmp_path, stable_leader=True, storage__tail_cache_bytes=0) as cluster:
         start_with_packed_values(cluster, old)
         with Load(cluster) as load:
             # No peer can send single records, so the upgraded member exits, and then copies a snapshot from release 0.4.0.
@@ -99,7 +99,8 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_5(tmp_pa
             restart(cluster, load, "n1", old)
             register(cluster, "other", "a")  # it also rewrites the registry's index, and validates with a dated version
             cluster.call("POST", "/broker/topics/fares/produce", b"\4\2")
-            assert has_the_values(cluster, "n1") and "upgrade_to_5" not in json.loads(peers_file.read_bytes())
+            assert has_the_values(cluster, "n1")
+            wait_for(lambda: "upgrade_to_5" not in json.loads(peers_file.read_bytes()), "the delay was not forgotten", 30)
             cluster.make_leader("n2", 30)
             assert cluster.client("n2").get("/admin/checkup")["feature_level"]["raised_in_ms"] is None
             cluster.stop("n1")
