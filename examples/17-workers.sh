@@ -9,10 +9,12 @@ topic=mails-$$ dead=mails-dead-$$
 queue="$URL/broker/queue/$topic/mailer"
 receipt() { sed 's/.*"receipt":"\([0-9a-f]*\)".*/{"receipts":["\1"]/'; }
 
-# Process one record at a time until none arrives for half a second. Mail to "nobody" always fails.
+# Process one record at a time until none is left. Mail to "nobody" always fails.
 worker() {
-    while work=$(call -X POST "$queue/receive?limit=1&wait_ms=500") && case $work in *'"count":0'*) false ;; esac; do
+    until call "$queue" | grep -q '"ready":0,"in_flight":0,"delayed":0,"dead"'; do
+        work=$(call -X POST "$queue/receive?limit=1&wait_ms=500")
         case $work in
+            *'"count":0'*) ;; # the remaining records are leased, or wait for their next attempt
             *nobody*) call "$queue/nack" -d "$(echo "$work" | receipt),\"reason\":\"no such address\"}" > /dev/null ;;
             *) call "$queue/ack" -d "$(echo "$work" | receipt)}" > /dev/null && echo "   $1: $work" ;;
         esac
