@@ -1,5 +1,7 @@
 """Nodes in the test's process run on virtual time, unless the test opts out."""
 
+import os
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -40,6 +42,18 @@ async def test_a_slow_thread_takes_as_much_virtual_time_as_a_fast_one(virtual_ti
         await trio.to_thread.run_sync(time.sleep, seconds)
         durations.append(trio.current_time() - before)
     assert 0 < durations[0] == pytest.approx(durations[1], abs=1e-9)
+
+
+async def test_no_time_is_skipped_while_trio_path_uses_a_thread(virtual_time, tmp_path):
+    virtual_time.take_over()
+    virtual_time.patience_s = 3600
+    os.mkfifo(pipe := tmp_path / "pipe")
+    writer = threading.Timer(0.05, pipe.write_text, ["late"])
+    writer.start()
+    with trio.move_on_after(10) as scope:
+        assert await trio.Path(pipe).read_text() == "late"
+    writer.join()
+    assert not scope.cancel_called
 
 
 async def test_a_thread_that_waits_for_a_timer_does_not_stop_the_clock(virtual_time):
