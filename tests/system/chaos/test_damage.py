@@ -239,13 +239,11 @@ def test_a_standalone_node_finds_and_reports_corruption_by_scrubbing(left: Left,
         flip(checkpoint, checkpoint.stat().st_size // 2)
         server.start()
         client = Blocking(server.port)
-        # Both files are found, and the checkpoint is then replaced.
-        metrics = (b"ayder_scrub_damages_total 2.0", b"ayder_scrub_damaged_files 1.0")
-        wait_for(
-            lambda: all(line in client.request("GET", "/metrics").body for line in metrics),
-            lambda: client.get("/ready"),
-            interval=0.1,
-        )
+        for path in (segment, checkpoint):
+            wait_for(lambda path=path: f"found a damaged file file={path.name}" in server.stderr, f"{path.name} was not found")
+        wait_for(lambda: client.metric("ayder_scrub_damaged_files") == 1, "the checkpoint was not replaced", interval=0.1)
+        # The checkpoint counts twice if it is replaced while the scrubber reads it.
+        assert client.metric("ayder_scrub_damages_total") in (2, 3)
         status = client.get("/ready")
         assert status["ready"] is True
         assert segment.name in status["warnings"][0]
