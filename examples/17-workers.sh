@@ -11,7 +11,9 @@ receipt() { sed 's/.*"receipt":"\([0-9a-f]*\)".*/{"receipts":["\1"]/'; }
 
 # Process one record at a time until none is left. Mail to "nobody" always fails.
 worker() {
-    until call "$queue" | grep -q '"ready":0,"in_flight":0,"delayed":0,"dead"'; do
+    while true; do
+        status=$(call "$queue")
+        case $status in *'"ready":0,"in_flight":0,"delayed":0,"dead"'*) return ;; esac
         work=$(call -X POST "$queue/receive?limit=1&wait_ms=500")
         case $work in
             *'"count":0'*) ;; # the remaining records are leased, or wait for their next attempt
