@@ -363,9 +363,9 @@ async def set_up_topics(traffic: Traffic) -> None:
     await connection.close()
 
 
-async def read_everything(traffic: Traffic) -> None:
+async def read_everything(traffic: Traffic, connection_class: type[Connection] = Connection) -> None:
     """Record the final contents of every partition and the committed offsets of every group."""
-    connection = Connection()
+    connection = connection_class()
     try:
         await _read_everything(traffic, connection)
     finally:

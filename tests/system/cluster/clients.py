@@ -16,7 +16,7 @@ import trio
 
 from tests.system.chaos.history import FinalPartition, Read, Recorder, Result
 from tests.system.chaos.http_client import Connection, NotSent, Reply, Unanswered
-from tests.system.chaos.workload import TOPICS, Traffic, _Client, _page, _read_everything, _read_partition
+from tests.system.chaos.workload import TOPICS, Traffic, _Client, _page, _read_partition, read_everything
 
 __all__ = ["LOCAL", "STARTS", "ClusterTraffic", "read_from_leader", "read_locally"]
 
@@ -130,11 +130,7 @@ class _ClusterClient(_Client):
 
 async def read_from_leader(traffic: ClusterTraffic) -> None:
     """Record the final contents of every partition and every group's committed offsets, even if the leader changes meanwhile."""
-    connection = _LeaderConnection()
-    try:
-        await _read_everything(traffic, connection)
-    finally:
-        await connection.close()
+    await read_everything(traffic, _LeaderConnection)
 
 
 class _LeaderConnection(Connection):

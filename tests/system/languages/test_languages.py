@@ -37,8 +37,9 @@ def run(*command, cwd=None, **variables):
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("cluster"), topics__default_partitions=1, http__workers=0) as cluster:
-        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 3000)  # a busy machine must not cause an election
+    with Cluster(
+        tmp_path_factory.mktemp("cluster"), stable_leader=True, topics__default_partitions=1, http__workers=0
+    ) as cluster:
         cluster.start()
         yield cluster
 

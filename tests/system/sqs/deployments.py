@@ -19,7 +19,7 @@ from tests.support.nginx import NGINX, running_nginx
 from tests.support.ports import free_ports
 from tests.support.server import Server, by_hypercorn, by_serve
 from tests.support.sqs import SDK_ENVIRONMENT
-from tests.system.cluster.local import ELECTION_TIMEOUT_MS, Cluster
+from tests.system.cluster.local import Cluster
 from tests.system.docs.pages import ROOT
 
 SETTINGS = {"storage__segment_bytes": 4 << 20, "storage__segment_blocks": 20_000, "logging__level": "info"}
@@ -88,7 +88,7 @@ def kill(process: subprocess.Popen) -> None:
 
 
 @contextlib.contextmanager
-def deployed(folder: Path, kind: str, *, election_timeout_ms: int = ELECTION_TIMEOUT_MS) -> Iterator[Deployment]:
+def deployed(folder: Path, kind: str, *, stable_leader: bool = False) -> Iterator[Deployment]:
     """Start ``serve``, ``hypercorn``, ``serve-nginx`` or ``hypercorn-nginx``. Behind nginx, clients use a configured key."""
     is_hypercorn = kind.startswith("hypercorn")
     if not kind.endswith("nginx"):
@@ -100,8 +100,8 @@ def deployed(folder: Path, kind: str, *, election_timeout_ms: int = ELECTION_TIM
         pytest.skip("nginx is not installed")
     (folder / "secret").write_text("the-secret\n")
     credentials = f'[{{access_key_id = "app", secret_file = "{folder / "secret"}"}}]'
-    with (HypercornCluster if is_hypercorn else Cluster)(folder, sqs__credentials=credentials, **SETTINGS) as cluster:
-        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, election_timeout_ms)
+    cluster_class = HypercornCluster if is_hypercorn else Cluster
+    with cluster_class(folder, stable_leader=stable_leader, sqs__credentials=credentials, **SETTINGS) as cluster:
         cluster.start()
         cluster.wait_founded()
         (port,) = free_ports(1)
