@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.bench.fronts import fronts_of
+from bench.fronts import fronts_of
 from tests.support.event_streams import Subscriber, has
 from tests.support.server import Server
 from tests.system.chaos.http_client import Blocking, Connection, NotSent, Unanswered

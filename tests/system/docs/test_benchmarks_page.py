@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ayder.client import AyderError, Client
-from tests.bench import page, produce, three_nodes
-from tests.bench.node import REPOSITORY
-from tests.bench.sections import SECTIONS
+from bench import page, produce, three_nodes
+from bench.node import REPOSITORY
+from bench.sections import SECTIONS
 
 
 def regions(path):

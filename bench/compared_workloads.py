@@ -1,0 +1,233 @@
+"""The table of workloads that ``compare.py`` runs. To add one, write a context manager that yields its loads, and list it."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from bench import instructions, jobs, kv, produce, three_nodes, webhooks, whole_topics, wrk
+from bench.cluster import cluster
+from bench.node import Node, fresh_directory
+from bench.records import Loader
+
+Figures = dict[str, float]
+"""The results of one round, by their units."""
+Loads = dict[str, Callable[[], Figures]]
+"""Functions that each run one round, by name."""
+
+
+class Workload(NamedTuple):
+    prepare: Callable[[Path], AbstractContextManager[Loads]]
+    """Starts what the loads need in an empty directory."""
+    rounds: int = 3
+    baseline: str = ""
+    """The load of the earlier commit that all loads are divided by. By default each is divided by its own counterpart."""
+
+
+def _cost(nodes: Sequence[Node], load: Callable[[], wrk.Seen]) -> Figures:
+    before = sum(node.cpu_s() for node in nodes)
+    seen = load().checked()
+    cpu_s = sum(node.cpu_s() for node in nodes) - before
+    return {"records/s": seen.records_per_s, "µs a request": 1e6 * cpu_s / seen.requests}
+
+
+def _memory(node: Node) -> Figures:
+    return {"MB": node.peak_rss_mb()}
+
+
+@contextmanager
+def workers(directory: Path) -> Iterator[Loads]:
+    """Queue.run draining a backlog, with the client and the node of the same version."""
+    modes = {
+        "threads, concurrency 64": jobs.Options(64),
+        "threads, concurrency 8": jobs.Options(8),
+        "threads, concurrency 1": jobs.Options(1),
+        "AsyncClient, concurrency 64": jobs.Options(64, "async"),
+        "processes, concurrency 8": jobs.Options(8, "processes"),
+    }
+    with Node(directory) as node, ExitStack() as stack:
+        started = {name: stack.enter_context(jobs.queue_run(node, options)) for name, options in modes.items()}
+        yield {name: lambda worker=worker: {"jobs/s": worker.drain(0.6)} for name, worker in started.items()}
+
+
+@contextmanager
+def production(directory: Path) -> Iterator[Loads]:
+    """The client's request to 20 topics on three nodes with TLS, on 64 connections."""
+    with three_nodes.ayder_cluster(directory, is_production=True) as (nodes, load):
+
+        def measure() -> Figures:
+            result = load(64, 1)
+            return {"requests/s": result.requests_per_s, "leader's µs": result.server_us, "ms at p99": result.p99_ms}
+
+        yield {"client's request": measure, "leader's peak memory": lambda: _memory(nodes.nodes[nodes.leader()])}
+
+
+@contextmanager
+def job_instructions(directory: Path) -> Iterator[Loads]:
+    """The node's instructions for a job, each against a plain job in the earlier commit."""
+    features = ("plain", "header", "limit", "priority")
+    with instructions.job_counter(directory, features) as per_job:
+        yield {name: lambda name=name: {"instructions": per_job(name)} for name in features}
+
+
+@contextmanager
+def requests(directory: Path) -> Iterator[Loads]:
+    """Reads, produce requests and KV requests on one node, and its memory after them."""
+    with Node(directory) as node:
+        node.create_topic("bench", 1)
+        node.create_topic("pages", 1)
+        node.call("POST", "/broker/topics/pages/produce-ndjson", f"{wrk.LINE}\n".encode() * 1000)
+        keys = kv.targets(1000)
+        # Pages come before the writes, which would evict their records from the cache.
+        loads = {
+            "pages of 100": partial(wrk.pages, node.url, seconds=1),
+            '"app" requests': partial(wrk.produce_app, node.url, connections=64, seconds=1),
+            "batches of 100": partial(wrk.ndjson, node.url, lines=100, connections=8, seconds=1),
+            "KV put": partial(kv.put, node, keys, 1),
+            "KV get": partial(kv.get, node, keys[:100], 1),
+        }
+        yield {name: partial(_cost, [node], load) for name, load in loads.items()} | {"peak memory": partial(_memory, node)}
+
+
+@contextmanager
+def queues(directory: Path) -> Iterator[Loads]:
+    """Receives and acknowledgements from wrk, on a queue without limits, priorities or a filter."""
+    groups = itertools.count()
+    with Node(directory) as node:
+        node.create_topic("jobs", 8)
+        Loader(node.port, "jobs", range(8), lines=1000, connections=8).load(1_000_000)  # more than a second's worth
+
+        def work(**options: Any) -> wrk.Seen:
+            return wrk.queue(node.url, f"/broker/queue/jobs/g{next(groups)}", seconds=1, **options)
+
+        loads = {
+            "single records": partial(work, limit=1, connections=64),
+            "batches of 100": partial(work, limit=100, connections=16),
+        }
+        yield {name: partial(_cost, [node], load) for name, load in loads.items()}
+
+
+@contextmanager
+def raft(directory: Path) -> Iterator[Loads]:
+    """Typical requests to three nodes without TLS, with the CPU time of all three."""
+    with cluster(directory) as nodes:
+
+        def load(connections: int) -> wrk.Seen:
+            return wrk.produce_app(nodes.nodes[nodes.leader()].url, connections=connections, seconds=1)
+
+        members = list(nodes.nodes.values())
+        loads = {"1 connection": partial(load, 1), "64 connections": partial(load, 64)}
+        yield {name: partial(_cost, members, load) for name, load in loads.items()}
+
+
+@contextmanager
+def outbound_webhooks(directory: Path) -> Iterator[Loads]:
+    """The node's CPU time for each record of a backlog that it delivers to nginx."""
+    with webhooks.backlog(directory, 50_000) as deliver:
+        yield {f"concurrency {n}": lambda n=n: {"µs a record": deliver(n, 1).cpu_us} for n in (8, 64)}
+
+
+@contextmanager
+def _client_process(directory: Path, *wrapper: str) -> Iterator[tuple[int, Callable[[str, int], float]]]:
+    """Yield the id of a client's process, and a function that runs a load in it and returns the microseconds per record."""
+    with Node(directory) as node:
+        command = [*wrapper, sys.executable, "-m", "bench.client_loads", node.url]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+            def run(name: str, count: int) -> float:
+                print(name, count, file=process.stdin, flush=True)
+                return float(process.stdout.readline()) / count * 1e6
+
+            yield process.pid, run
+
+
+@contextmanager
+def bursts(directory: Path) -> Iterator[Loads]:
+    """The async client's CPU time for a send, in bursts of 100."""
+    with _client_process(directory) as (_, run):
+        run("bursts", 200)
+        yield {"send": lambda: {"µs a record": run("bursts", 1000)}}
+
+
+@contextmanager
+def client(directory: Path) -> Iterator[Loads]:
+    """The blocking client's instructions for each record that it sends."""
+    with _client_process(directory, *instructions.callgrind(directory)) as (pid, run):
+
+        def measure(name: str, count: int) -> Figures:
+            return {"instructions": instructions.count(pid, directory, partial(run, name, count)) / count}
+
+        run("send", 100)
+        run("batched", 1000)
+        instructions.control(pid, "instrumentation on")
+        yield {"send": partial(measure, "send", 100), "producer.send": partial(measure, "batched", 2000)}
+
+
+@contextmanager
+def join(directory: Path) -> Iterator[Loads]:
+    """The node's CPU time for a join of Avro with Protobuf."""
+    records, encodings = 100_000, ("avro", "proto")
+    with Node(directory) as node:
+        whole_topics.load_join(node, directory, records, encodings)
+        measure = partial(whole_topics.measure_join, node, directory, encodings)
+        measure()  # imports the codecs
+        yield {"join": lambda: {"µs a record": measure().cpu_s / records * 1e6}}
+
+
+@contextmanager
+def start(directory: Path) -> Iterator[Loads]:
+    """The CPU time and memory of a new node when it begins to listen."""
+
+    def measure() -> Figures:
+        with fresh_directory(directory) as empty, ExitStack() as stack:
+            node = Node(empty)
+            node.spawn()
+            stack.callback(node.kill)
+            while time.perf_counter() < node.started_at + 60:
+                with socket.socket() as probe:
+                    if not probe.connect_ex(("127.0.0.1", node.port)):
+                        return {"ms of CPU": 1000 * node.cpu_s(), "MB": node.rss_mb()}
+                time.sleep(0.005)
+            raise RuntimeError(f"the node does not listen: {node.log}")
+
+    yield {"start": measure}
+
+
+@contextmanager
+def pauses(directory: Path) -> Iterator[Loads]:
+    """The slowest of about 5,000 idempotent requests a second, in a minute that includes a checkpoint on three nodes."""
+
+    def measure() -> Figures:
+        features = produce.WORKLOADS['"app" with an idempotency key'].features
+        request = {"METHOD": "POST", "BODY_LINE": wrk.VALUE, "FEATURES": features, "DELAY_MS": 40}
+        with cluster(directory) as nodes:
+            url = nodes.nodes[nodes.leader()].url
+            return {
+                "ms": wrk.fire(url, ["/broker/topics/bench/produce"], connections=256, seconds=60, **request).checked().max_ms
+            }
+
+    yield {"slowest request": measure}
+
+
+WORKLOADS = {
+    "workers": Workload(workers),
+    "production": Workload(production, rounds=5),
+    "job-instructions": Workload(job_instructions, rounds=1, baseline="plain"),
+    "requests": Workload(requests),
+    "queues": Workload(queues),
+    "raft": Workload(raft),
+    "start": Workload(start),
+    "webhooks": Workload(outbound_webhooks),
+    "bursts": Workload(bursts, rounds=5),
+    "client": Workload(client, rounds=1),
+    "join": Workload(join),
+    "pauses": Workload(pauses, rounds=1),
+}

@@ -1,0 +1,119 @@
+"""Counts the instructions that a process executes outside the kernel, with Valgrind's Callgrind.
+
+Counts show small differences that timings hide, but say nothing about system calls, waiting or cache misses.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+
+from bench.node import AUTH, Node
+from bench.requirements import require
+
+CONNECTIONS = 64
+WARM_UP_RECEIVES = 2
+COUNTED_RECEIVES = 3
+MAX_RECEIVES = 12
+
+
+def callgrind(directory: Path) -> tuple[str, ...]:
+    """Return the command that runs a program with counting turned off."""
+    require("valgrind", "vgdb")
+    return "valgrind", "-q", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={directory}/callgrind.out"
+
+
+def control(pid: int, command: str) -> None:
+    subprocess.run(["vgdb", f"--pid={pid}", *command.split()], capture_output=True, check=True)
+
+
+def count(pid: int, directory: Path, work: Callable[[], object]) -> int:
+    """Return the instructions that a process executes during ``work``. Counting must have been turned on."""
+    control(pid, "zero")
+    work()
+    control(pid, "dump")
+    dump = max(directory.glob("callgrind.out.*"), key=lambda path: int(path.suffix[1:]))
+    return int(re.findall(r"^totals: (\d+)", dump.read_text(), re.MULTILINE)[0])
+
+
+def _body(connection: HTTPConnection) -> dict:
+    response = connection.getresponse()
+    content = response.read()
+    assert response.status == 200, content
+    return json.loads(content)
+
+
+class _Queue:
+    """A queue whose jobs were sent one in each request, and are ``plain`` or have a ``header``, ``limit`` or ``priority``."""
+
+    def __init__(self, node: Node, connections: Sequence[HTTPConnection], feature: str) -> None:
+        self._node = node
+        self._connections = connections
+        self._feature = feature
+        self._path = f"/broker/queue/{feature}/g"
+        self._receipts: list[list[str]] = [[] for _ in connections]
+
+        layout = {"priorities": 16} if feature == "priority" else {"partitions": 8}
+        node.call("POST", "/broker/topics", json.dumps({"name": feature, **layout}).encode())
+        node.call("PUT", self._path, b"{}")
+        if feature == "limit":
+            node.call("PUT", f"{self._path}/limits", b'{"concurrency":10000,"rate":1000000,"burst":1000000}')
+        for _ in range(MAX_RECEIVES):
+            self._produce()
+
+    def _produce(self) -> None:
+        for number, connection in enumerate(self._connections):
+            place = "priority=0" if self._feature == "priority" else f"partition={number % 8}"
+            record = {"value": "x" * 64}
+            if self._feature == "header":
+                record["headers"] = {"traceparent": f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"}
+            target = f"/broker/topics/{self._feature}/produce-ndjson?format=records&{place}"
+            connection.request("POST", target, json.dumps(record).encode(), AUTH)
+        for connection in self._connections:
+            _body(connection)
+
+    def receive(self) -> None:
+        """Send the Python client's receive on each connection, which also acknowledges that connection's previous job.
+
+        The node is suspended meanwhile, so that it always finds all the requests together.
+        """
+        target = f"{self._path}/receive?limit=1&lease_ms=600000&encoding=b64&worker=host-1a2b3c4d"
+        os.kill(self._node.pid, signal.SIGSTOP)
+        for connection, held in zip(self._connections, self._receipts, strict=True):
+            connection.request("POST", target, json.dumps({"ack": held}, separators=(",", ":")).encode(), AUTH)
+        os.kill(self._node.pid, signal.SIGCONT)
+        for connection, held in zip(self._connections, self._receipts, strict=True):
+            (message,) = _body(connection)["messages"]
+            assert bool(message.get("headers")) == (self._feature == "header"), message
+            held[:] = [message["receipt"]]
+
+
+@contextmanager
+def job_counter(directory: Path, features: Sequence[str]) -> Iterator[Callable[[str], float]]:
+    """Yield a function that returns the instructions for one job of a feature's queue, on a node with its log in memory."""
+    valgrind, *options = callgrind(directory)
+    program = (*options, sys.executable, "-m", "bench.stopped_clock")
+    with Node(directory, python=valgrind, program=program, storage__log="memory") as node, ExitStack() as stack:
+        connections = [stack.enter_context(closing(node.connect())) for _ in range(CONNECTIONS)]
+        queues = {feature: _Queue(node, connections, feature) for feature in features}
+        os.kill(node.pid, signal.SIGUSR2)
+        for queue in queues.values():
+            for _ in range(WARM_UP_RECEIVES):
+                queue.receive()
+        control(node.pid, "instrumentation on")
+
+        def per_job(feature: str) -> float:
+            # The lowest count leaves out work that a queue does only once.
+            counts = [count(node.pid, directory, queues[feature].receive) for _ in range(COUNTED_RECEIVES)]
+            return min(counts) / CONNECTIONS
+
+        yield per_job

@@ -1,0 +1,462 @@
+"""Measures each section of the benchmarks page. The page describes the methods."""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from pathlib import Path
+from statistics import median, quantiles
+from typing import NamedTuple
+
+import anyio
+
+from ayder.client import Client
+from bench import (
+    baselines,
+    chart,
+    client,
+    delivery_latency,
+    fixed_rate,
+    frontends,
+    jobs,
+    kv,
+    produce,
+    restart,
+    sql,
+    sqs,
+    three_nodes,
+    waiting_clients,
+    webhooks,
+    whole_topic,
+    whole_topics,
+    wrk,
+)
+from bench.cluster import cluster, failover_times
+from bench.node import REPOSITORY, Node, fresh_directory
+from bench.page import CHART, figure, ms, table, us
+from bench.records import Loader
+
+TARGET_RATE = 50_000
+
+
+class Scale(NamedTuple):
+    """How much to measure. ``root`` is an empty directory for data."""
+
+    root: Path
+    is_trial: bool
+
+    def rounds(self, usual: int) -> int:
+        return 1 if self.is_trial else usual
+
+    def records(self, usual: int) -> int:
+        return usual // 20 if self.is_trial else usual
+
+    def seconds(self, usual: float) -> float:
+        return usual / 10 if self.is_trial else usual
+
+
+class Section(NamedTuple):
+    text: str
+    headlines: Mapping[str, str] = {}
+    """The figures that the README repeats."""
+    chart: str = ""
+
+
+def medians(rounds: Iterable[Sequence[float]]) -> list[float]:
+    return [median(column) for column in zip(*rounds, strict=True)]
+
+
+def in_turns(rounds: int, loads: Mapping[object, Callable[[], Sequence[float]]]) -> dict:
+    """Run all loads in each round, in an order that alternates, and return the medians of each one's figures."""
+    found: dict[object, list[Sequence[float]]] = {name: [] for name in loads}
+    for number in range(rounds):
+        for name in list(loads)[:: -1 if number % 2 else 1]:
+            found[name].append(loads[name]())
+    return {name: medians(results) for name, results in found.items()}
+
+
+def rate_and_latency(load: Callable[[], wrk.Seen]) -> tuple[float, float, float]:
+    seen = load().checked()
+    return seen.records_per_s, seen.p50_ms, seen.p99_ms
+
+
+def beside_nats(label: str, found: Mapping[str, Sequence[float]]) -> list[tuple[str, ...]]:
+    ours = found[three_nodes.AYDER][0]
+    return [
+        (label, system, figure(rate), f"{rate / ours:.2f}", ms(p50), ms(p99), us(generator_us))
+        for system, (rate, p50, p99, generator_us, _) in found.items()
+    ]
+
+
+BESIDE_NATS = ("Case", "System", "Requests/s", "÷ ayder", "p50", "p99", "Load generator's CPU")
+
+
+def rates_of(name: str, found: Mapping[str, Sequence[float]]) -> dict[str, str]:
+    systems = {name: three_nodes.AYDER, f"{name}_synced": three_nodes.NATS_SYNCED, f"{name}_default": three_nodes.NATS_DEFAULT}
+    return {key: f"{figure(found[system][0])}/s" for key, system in systems.items()}
+
+
+def production(scale: Scale) -> Section:
+    with three_nodes.systems(scale.root, is_production=True) as loads:
+        found = in_turns(scale.rounds(5), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
+    return Section(table(BESIDE_NATS, beside_nats("Production", found)), rates_of("production", found))
+
+
+def plain(scale: Scale) -> Section:
+    with (
+        three_nodes.systems(scale.root, is_production=False) as loads,
+        three_nodes.ayder_cluster(scale.root, is_production=False, http__accelerator="false") as (_, in_python),
+    ):
+        few = in_turns(scale.rounds(3), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
+        loads["ayder without the accelerator"] = in_python
+        many = in_turns(scale.rounds(3), {system: partial(load, 900, scale.seconds(1)) for system, load in loads.items()})
+    rows = beside_nats("64 connections", few) + beside_nats("900 connections", many)
+    return Section(table(BESIDE_NATS, rows), rates_of("plain", few) | rates_of("highest", many))
+
+
+def drain_in_turns(scale: Scale, workers: Mapping[str, AbstractContextManager[jobs.Worker]]) -> dict[str, float]:
+    """Start the workers, and return the median of each one's jobs a second."""
+    with ExitStack() as stack:
+        started = {name: stack.enter_context(worker) for name, worker in workers.items()}
+        loads = {name: lambda worker=worker: [worker.drain(scale.seconds(0.5))] for name, worker in started.items()}
+        return {name: rate for name, (rate,) in in_turns(scale.rounds(3), loads).items()}
+
+
+def job_rates(scale: Scale) -> Section:
+    rows, headlines = [], {}
+    with Node(scale.root) as node, baselines.redis(scale.root) as redis:
+        for concurrency in (64, 8, 1):
+            options = jobs.Options(concurrency)
+            workers = {
+                "`Queue.run`": jobs.queue_run(node, options),
+                "BullMQ": jobs.bullmq(redis, options),
+                "Dramatiq": jobs.dramatiq(redis, options),
+            }
+            if concurrency == 64:
+                workers["`Queue.run` of `AsyncClient`"] = jobs.queue_run(node, jobs.Options(concurrency, "async"))
+            rates = drain_in_turns(scale, workers)
+            rows += [(concurrency, name, figure(rate), f"{rate / rates['BullMQ']:.2f}") for name, rate in rates.items()]
+            if concurrency == 64:
+                names = {"jobs": "`Queue.run`", "bullmq": "BullMQ", "dramatiq": "Dramatiq"}
+                headlines = {key: f"{figure(rates[name])}/s" for key, name in names.items()}
+    return Section(table(("Concurrency", "Worker", "Jobs/s", "÷ BullMQ"), rows), headlines)
+
+
+def tasks(scale: Scale) -> Section:
+    rows = []
+    with Node(scale.root) as node, baselines.redis(scale.root) as redis:
+        for mode in ("processes", "threads"):
+            systems = {"ayder's tasks": partial(jobs.tasks, node), "Dramatiq": partial(jobs.dramatiq, redis)}
+            if mode == "processes":
+                systems["Celery"] = partial(jobs.celery, redis)
+            workers = {"`Queue.run`": jobs.queue_run(node, jobs.Options(8, mode))}
+            for name, start in systems.items():
+                workers[name] = start(jobs.Options(8, mode))
+                workers[f"{name} with results"] = start(jobs.Options(8, mode, keeps_results=True))
+            rates = drain_in_turns(scale, workers)
+            baseline = rates["`Queue.run`"]
+            rows += [(f"8 {mode}", name, figure(rate), f"{rate / baseline:.2f}") for name, rate in rates.items()]
+    return Section(table(("Mode", "Worker", "Jobs/s", "÷ `Queue.run`"), rows))
+
+
+def waiting(scale: Scale) -> Section:
+    systems = {"ayder": waiting_clients.Ayder(REPOSITORY), "nginx with nchan": waiting_clients.Nchan()}
+    columns = {name: waiting_clients.measure(system, scale.records(15_000)) for name, system in systems.items()}
+    return Section("\n".join(waiting_clients.table(columns)))
+
+
+def requests(scale: Scale) -> Section:
+    rows, headlines = [], {}
+    with baselines.redis(scale.root) as redis:
+        for label, workload in produce.WORKLOADS.items():
+            with produce.started_node(scale.root) as node:
+
+                def ours(node: Node = node, workload: produce.Workload = workload) -> tuple[float, ...]:
+                    seen, cpu_us = produce.measure(node, workload, 64, 1)
+                    return seen.records_per_s, seen.p50_ms, seen.p99_ms, cpu_us
+
+                def xadd() -> list[float]:
+                    return [redis.xadd(connections=64, seconds=0.6).records_per_s]
+
+                found = in_turns(scale.rounds(3), {"ayder": ours, "Redis": xadd})
+            (rate, p50, p99, cpu_us), (theirs,) = found.values()
+            rows.append((label, figure(rate), ms(p50), ms(p99), us(cpu_us), figure(theirs), f"{rate / theirs:.2f}"))
+            if label == '"app"':
+                headlines = {"one_node": f"{figure(rate)}/s", "redis": f"{figure(theirs)}/s"}
+    return Section(table(("Request", "Requests/s", "p50", "p99", "Node CPU", "Redis, requests/s", "× Redis"), rows), headlines)
+
+
+def throughput(scale: Scale) -> Section:
+    app, batches = partial(wrk.produce_app, seconds=1), partial(wrk.ndjson, connections=8, seconds=1)
+    # Pages come before the batches, which would evict their records from the cache.
+    loads = {
+        "pages": ("Reading cached pages of 100 as JSON", 8, (1,), partial(wrk.pages, seconds=1)),
+        "alone": ('"app" requests', 1, (1, 3), partial(app, connections=1)),
+        "forwarded": (
+            '"app" requests to a follower, which forwards them',
+            64,
+            (3,),
+            partial(app, connections=64, query="?forward=1"),
+        ),
+        "idempotent": ('"app" requests with an idempotency key', 64, (3,), partial(app, connections=64, is_idempotent=True)),
+        "hundreds": ("Batches of 100", 8, (1,), partial(batches, lines=100)),
+        "batches": ("Batches of 1,000", 8, (1, 3), partial(batches, lines=1000)),
+    }
+    found: dict[tuple[str, int], list] = {(name, size): [] for name, (_, _, sizes, _) in loads.items() for size in sizes}
+
+    def run_all(size: int, leader: Node, follower: Node) -> None:
+        for name, (_, _, sizes, load) in loads.items():
+            if size in sizes:
+                found[name, size].append(rate_and_latency(partial(load, (follower if name == "forwarded" else leader).url)))
+
+    for _ in range(scale.rounds(3)):
+        with fresh_directory(scale.root) as directory, Node(directory) as node:
+            node.create_topic("bench", 1)
+            node.create_topic("pages", 1)
+            node.call("POST", "/broker/topics/pages/produce-ndjson", f"{wrk.LINE}\n".encode() * 1000)
+            run_all(1, node, node)
+        with cluster(scale.root) as nodes:
+            run_all(3, *nodes.leader_and_follower())
+    rows, headlines = [], {}
+    for (name, size), rounds in found.items():
+        (label, connections, _, _), (rate, p50, p99) = loads[name], medians(rounds)
+        rows.append((label, size, connections, figure(rate), ms(p50), ms(p99)))
+        headlines[f"{name}_{size}"] = f"{figure(rate)} records/s"
+    return Section(table(("Workload", "Nodes", "Connections", "Records/s", "p50", "p99"), rows), headlines)
+
+
+def latency(scale: Scale) -> Section:
+    seconds = scale.seconds(1.25)
+    with cluster(scale.root) as nodes:
+        leader, follower = nodes.leader_and_follower()
+
+        def at(rate: int) -> tuple[float, ...]:
+            before = leader.cpu_s(), follower.cpu_s()
+            paced, per_request = fixed_rate.over_http(leader.url, rate, 1, seconds), 1e6 / (rate * seconds)
+            return *paced, (leader.cpu_s() - before[0]) * per_request, (follower.cpu_s() - before[1]) * per_request
+
+        at(1000)
+        found = in_turns(scale.rounds(3), {rate: partial(at, rate) for rate in (1000, 2500, 5000, 10_000)})
+    points = {rate: chart.Point(rate, *figures[1:]) for rate, figures in found.items()}
+    rows = [
+        (offered(rate, found[rate][0]), ms(p50), ms(p99), us(leader_us), us(follower_us))
+        for rate, p50, p99, leader_us, follower_us in points.values()
+    ]
+    text = table(("Requests/s", "p50", "p99", "Leader's CPU per request", "A follower's"), rows)
+    text += f"\n\n![Median and 99th percentile latency of three nodes against the request rate]({CHART.name})"
+    headline = f"{ms(points[5000].p50_ms)}, {ms(points[5000].p99_ms)}"
+    return Section(text, {"at_5000": headline}, chart.chart({'"app" requests to three nodes': list(points.values())}))
+
+
+def offered(rate: int, reached: float) -> str:
+    return f"{rate:,}" if reached >= fixed_rate.SUSTAINED * rate else f"{figure(reached)} of {rate:,}; not sustained"
+
+
+def target_rate(scale: Scale) -> Section:
+    seconds, rounds = scale.seconds(1), scale.rounds(3)
+    with cluster(scale.root) as nodes:
+        url = nodes.leader_and_follower()[0].url
+        fixed_rate.over_http(url, 1000, 1, scale.seconds(1))
+
+        def sustains(batch: int) -> bool:
+            """Try a short run first, because one that falls far behind takes long to finish."""
+            probe = fixed_rate.over_http(url, TARGET_RATE, batch, seconds / 3)
+            if probe.records_per_s < 0.8 * TARGET_RATE:
+                return False
+            found[batch] = medians(fixed_rate.over_http(url, TARGET_RATE, batch, seconds) for _ in range(rounds))
+            return found[batch][0] >= fixed_rate.SUSTAINED * TARGET_RATE
+
+        found: dict[int, list[float]] = {}
+        smallest = next(filter(sustains, (1, 2, 3, 4, 5, 7, 10, 15, 20, 50)), None)
+        labels = {} if smallest is None else {smallest: f"HTTP, batches of {smallest}, the smallest that sustain the rate"}
+        results = {label: found[batch] for batch, label in labels.items()}
+        results |= in_turns(
+            rounds,
+            {
+                "HTTP, batches of 100": partial(fixed_rate.over_http, url, TARGET_RATE, 100, seconds),
+                "`producer.send()` in one thread": partial(fixed_rate.through_producer, url, TARGET_RATE, seconds),
+            },
+        )
+    rows = [(label, offered(TARGET_RATE, rate), ms(p50), ms(p99)) for label, (rate, p50, p99) in results.items()]
+    return Section(table(("Sent as", "Records/s", "p50", "p99"), rows))
+
+
+def delivery(scale: Scale) -> Section:
+    values = (b"%064d" % number for number in itertools.count())
+    with ExitStack() as stack:
+        nats = stack.enter_context(delivery_latency.nats_trials(scale.root))
+        leader, _ = stack.enter_context(cluster(scale.root)).leader_and_follower()
+        trials = {("ayder", name): trial for name, trial in stack.enter_context(delivery_latency.ayder_trials(leader)).items()}
+        trials |= {("JetStream", name): trial for name, trial in nats.items()}
+        samples: dict[tuple[str, str], list[float]] = {key: [] for key in trials}
+        for _ in range(scale.rounds(3)):
+            for key, trial in trials.items():
+                trial(next(values))  # the first record after a pause is not counted
+                samples[key] += [1000 * trial(next(values)) for _ in range(scale.records(200))]
+    rows = [
+        (
+            system,
+            name,
+            "Yes" if system == "ayder" else "No",
+            ms(median(found)),
+            ms(quantiles(found, n=100, method="inclusive")[98]),
+        )
+        for (system, name), found in samples.items()
+    ]
+    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99"), rows)
+    return Section(text, {"long_poll": ms(median(samples["ayder", "Long poll"]))})
+
+
+def recovery(scale: Scale) -> Section:
+    records = scale.records(2_000_000)
+    with cluster(scale.root) as nodes:
+        time.sleep(scale.seconds(1))
+        before, began = [node.cpu_s() for node in nodes.nodes.values()], time.perf_counter()
+        time.sleep(scale.seconds(3))
+        idle = max(node.cpu_s() - used for node, used in zip(nodes.nodes.values(), before, strict=True))
+        idle /= time.perf_counter() - began
+        pauses = failover_times(nodes, scale.rounds(5))
+    with Node(scale.root) as node:
+        node.create_topic("bench", 4)
+        Loader(node.port, "bench", range(4), lines=1000, connections=8).load(records)
+        wrk.produce_app(node.url, connections=64, seconds=1).checked()
+        peak_mb, starts = node.peak_rss_mb(), []
+        for _ in range(scale.rounds(3)):
+            node.kill()
+            starts.append(restart.first_record(node, 0))
+    failover = f"{figure(median(pauses), 2)} s"
+    rows = [
+        (
+            "From SIGKILL of the leader's process to the next acknowledged write",
+            f"{failover}; at most {figure(max(pauses), 2)} s",
+        ),
+        (f"From a restart after SIGKILL, with {records:,} records, to the first read", f"{figure(median(starts), 2)} s"),
+        ("Peak memory of that node, with 64 connections", f"{figure(peak_mb)} MB"),
+        ("CPU of the busiest member of an idle cluster", f"{figure(100 * idle, 2)} %"),
+    ]
+    return Section(table(("Measurement", "Result"), rows), {"failover": failover})
+
+
+def workloads(scale: Scale) -> Section:
+    names, rounds = (f"g{number}" for number in itertools.count()), scale.rounds(3)
+    with fresh_directory(scale.root) as directory, Node(directory) as node:
+        node.create_topic("jobs", 8)
+        Loader(node.port, "jobs", range(8), lines=1000, connections=8).load(1_000_000)  # more than a second's worth
+        keys = kv.targets(1000)
+        for key in keys:
+            node.call("PUT", key, wrk.VALUE.encode())
+
+        def work(limit: int, connections: int) -> wrk.Seen:
+            return wrk.queue(node.url, f"/broker/queue/jobs/{next(names)}", limit=limit, connections=connections, seconds=1)
+
+        loads = {
+            "Queue: receive and acknowledge single records, 64 workers": partial(work, 1, 64),
+            "Queue: the same in batches of 100, 16 workers": partial(work, 100, 16),
+            "KV: durable put, 64 connections": partial(kv.put, node, keys, 1),
+            "KV: linearizable get, 64 connections": partial(kv.get, node, keys, 1),
+        }
+        found = in_turns(rounds, {label: partial(rate_and_latency, load) for label, load in loads.items()})
+        cycles = (sqs.cycle(node, sqs.SqsApi(node, next(names)), scale.records(20_000)) for _ in range(rounds))
+        found["SQS: send, receive and delete in batches of ten, signed in advance"] = medians(cycles)
+    with fresh_directory(scale.root) as directory:
+        found["Inbound webhooks of 1 KB, 64 connections"] = [webhooks.inbound(directory, 1, rounds)]
+    with fresh_directory(scale.root) as directory, webhooks.backlog(directory, 100_000) as deliver:
+        found |= in_turns(
+            rounds, {f"Outbound webhooks to nginx, concurrency {n}": partial(deliver, n, scale.seconds(0.7)) for n in (8, 64)}
+        )
+    return Section(table(("Workload", "Records/s"), [(label, figure(rate)) for label, (rate, *_) in found.items()]))
+
+
+def python_client(scale: Scale) -> Section:
+    count = scale.records(600)
+    with (
+        Node(scale.root) as node,
+        baselines.redis(scale.root) as server,
+        Client(node.url, token="dev") as ours,
+        importlib.import_module("redis").Redis("127.0.0.1", server.port, protocol=2) as redis,
+    ):
+        ours.topic("jobs").send_batch([client.VALUE] * count, partition=0)
+        client.xadd(redis, "jobs", count)
+        xadd = partial(client.xadd, redis, "sent")
+        pairs = {
+            "`send`": (partial(client.send, ours), xadd, count),
+            "`send` under asyncio": (partial(anyio.run, client.send_async, node.url), xadd, count),
+            "`producer.send`": (partial(client.send_batched, ours), partial(client.xadd_pipelined, redis), 30 * count),
+            "`queue.run()`": (partial(client.run_handler, ours, 1), partial(client.xreadgroup, redis, 1), count),
+            "`queue.run(concurrency=8)`": (partial(client.run_handler, ours, 8), partial(client.xreadgroup, redis, 8), count),
+            "`queue.jobs()`": (partial(client.jobs, ours, 1), partial(client.xreadgroup, redis, 1), count),
+            "`queue.worker().jobs(batch=50)`": (partial(client.worker, ours, 50), partial(client.xreadgroup, redis, 50), count),
+        }
+        rows = []
+        for label, (*both, records) in pairs.items():
+            found = in_turns(scale.rounds(3), {side: partial(client.measure, side, records) for side in both})
+            (rate, cpu_us), (theirs, _) = found.values()
+            rows.append((label, figure(rate), us(cpu_us), figure(theirs), f"{rate / theirs:.2f}"))
+    return Section(table(("Call", "Records/s", "Client CPU per record", "redis-py, records/s", "× redis-py"), rows))
+
+
+def with_frontends(scale: Scale) -> Section:
+    rows = []
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(produce.started_node(scale.root, workers)) for workers in (0, 2)]
+        for label in ('"app"', '"app" with an idempotency key, to 20 topics'):
+            workload = produce.WORKLOADS[label]
+            found = in_turns(scale.rounds(3), {node: partial(frontends.measure, node, workload, 256) for node in nodes})
+            (_, alone_us, _), (_, node_us, frontends_us) = found.values()
+            estimate = min(1e6 / node_us, 3e6 / frontends_us)
+            rows.append((label, us(alone_us), us(node_us), us(frontends_us), figure(estimate, 2)))
+    return Section(table(("Request", "One process", "Node", "Frontends", "Estimated requests/s with three frontends"), rows))
+
+
+def queries(scale: Scale) -> Section:
+    records, rounds, groups, found = scale.records(400_000), scale.rounds(3), scale.records(80_000), {}
+    with fresh_directory(scale.root) as directory, Node(directory) as node:
+        node.create_topic("orders", whole_topic.PARTITIONS)
+        whole_topic.load(node, file := directory / "orders.ndjson", 0, records, groups)
+
+        def aggregate() -> tuple[float, float]:
+            (ours_s, _, ours), (theirs_s, theirs) = whole_topic.in_ayder(node), whole_topic.in_duckdb(file)
+            assert [total for _, total in ours] == [total for _, total in theirs]
+            return ours_s, theirs_s
+
+        def with_sql() -> tuple[float, float]:
+            (_, ours_s), (_, theirs_s) = sql.compare(node, file)
+            return ours_s, theirs_s
+
+        found = in_turns(rounds, {"Built-in aggregate": aggregate, "The same sums with `ayder sql`": with_sql})
+    for label, encodings in {"Join of JSON": ("json", "json"), "Join of Avro with Protobuf": ("avro", "proto")}.items():
+        with fresh_directory(scale.root) as directory, Node(directory) as node:
+            whole_topics.load_join(node, directory, records, encodings)
+            found[label] = medians(whole_topics.measure_join(node, directory, encodings)[1:3] for _ in range(rounds))
+    rows = [
+        (label, f"{records:,}", f"{figure(ours, 2)} s", f"{figure(theirs, 2)} s", figure(ours / theirs, 2))
+        for label, (ours, theirs) in found.items()
+    ]
+    return Section(table(("Query", "Records", "CPU time", "DuckDB's", "× DuckDB"), rows))
+
+
+SECTIONS: dict[str, Callable[[Scale], Section]] = {
+    one.__name__: one
+    for one in (
+        production,
+        plain,
+        job_rates,
+        requests,
+        throughput,
+        latency,
+        delivery,
+        recovery,
+        tasks,
+        waiting,
+        workloads,
+        python_client,
+        with_frontends,
+        queries,
+        target_rate,
+    )
+}
+"""The sections by the names of their regions. Those with the README's figures come first, in case time runs out."""
