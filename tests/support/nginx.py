@@ -21,7 +21,7 @@ def adapted(folder: Path, node_port: int, port: int) -> str:
     text = (DEPLOY / "nginx.conf").read_text()
     for before, after in (
         ("127.0.0.1:1109;", f"127.0.0.1:{node_port};"),
-        ("listen 443 ssl;", f"listen 127.0.0.1:{port} ssl;"),
+        ("listen 443 ", f"listen 127.0.0.1:{port} "),
         ("/etc/nginx/", f"{folder}/"),
     ):
         assert before in text, before
@@ -30,12 +30,12 @@ def adapted(folder: Path, node_port: int, port: int) -> str:
 
 
 @contextmanager
-def running_nginx(folder: Path, servers: str, port: int) -> Iterator[None]:
+def running_nginx(folder: Path, servers: str, port: int, limits: str = "events {}") -> Iterator[None]:
     """Run nginx with these servers for the duration of the block, which starts once nginx is listening."""
     scratch = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     user = "user root root;\n" if os.geteuid() == 0 else ""
     config = folder / "nginx.conf"
-    config.write_text(f"{user}pid {folder}/pid;\nevents {{}}\nhttp {{\naccess_log off;\n{scratch}\n{servers}\n}}\n")
+    config.write_text(f"{user}pid {folder}/pid;\n{limits}\nhttp {{\naccess_log off;\n{scratch}\n{servers}\n}}\n")
     command = [NGINX, "-p", str(folder), "-e", "stderr", "-c", str(config), "-g", "daemon off;"]
 
     def is_listening() -> bool:

@@ -108,7 +108,7 @@ def behind_nginx(machines: Machines) -> None:
     (etc / "conf.d").mkdir(parents=True)
     certificate = make_certificate(etc)
     clients = machines.services["node-1"].port
-    ports = f"s/127.0.0.1:1109;/127.0.0.1:{clients};/; s/listen 443 ssl;/listen 127.0.0.1:{port} ssl;/; s#/etc/nginx/#{etc}/#"
+    ports = f"s/127.0.0.1:1109;/127.0.0.1:{clients};/; s/listen 443 /listen 127.0.0.1:{port} /; s#/etc/nginx/#{etc}/#"
     adapted = f'sed -e "{ports}" {etc}/conf.d/ayder.conf > {etc}/here.conf'
     machines.program("nginx", f'{adapted}\nexec {NGINX} -e stderr -c {etc}/nginx.conf "$@"')
     settings = [f'connect-to = "{NAME}:443:127.0.0.1:{port}"', f'cacert = "{certificate}"']
