@@ -1,0 +1,149 @@
+"""Counts a worker's attempts in memory, while a thread stores the counts at intervals. No job waits for that thread."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Self
+
+from ayder.client.errors import AyderError, Forbidden
+from ayder.client.kv import Keys
+from ayder.client.requests.plans import Blocks
+from ayder.client.tasks.statistics import stored
+from ayder.client.tasks.statistics.stored import HOUR_MS, Figures, LastRun, LiveWorker, bucket_of
+from ayder.client.tasks.statistics.writer import Hours, Writer
+from ayder.client.tasks.store import Store
+
+CHECK_INTERVAL_S = 0.5
+WRITE_INTERVAL_S = 10
+HEARTBEAT_INTERVAL_S = 20
+WORKER_TTL_S = 60
+FORBIDDEN_PAUSE_S = 600
+"""The time after which a token that lacked the scope is tried again."""
+STOP_TIMEOUT_S = 3
+MAX_EXCEPTION_LENGTH = 100
+
+logger = logging.getLogger("ayder.client")
+
+
+class Recorder:
+    """A context manager that lists a worker as live, and stores what it records.
+
+    Entering does not block. Leaving waits up to ``STOP_TIMEOUT_S`` for the last writes.
+    """
+
+    def __init__(self, store: Store, queues: Sequence[str], slots: int, *, clock: Callable[[], float] = time.time) -> None:
+        session = store.client._session  # noqa: SLF001 - a node's request to back off must not pause the worker's jobs
+        session = replace(session, policy=session.policy.independent_copy(STOP_TIMEOUT_S))
+        self._keys: Keys[Blocks] = Keys(session, stored.namespace_of(store.name))
+        self._store = store
+        self._clock = clock
+        self._worker_key = stored.WORKER_PREFIX + session.new_worker_name()
+        self._worker = LiveWorker(sorted(queues), slots, sorted(store.definitions), int(clock() * 1000))
+
+        self._lock = threading.Lock()
+        self._hours: Hours = {}
+        self._last_runs: dict[str, LastRun] = {}
+
+        self._writer = Writer(self._keys, clock)
+        self._heartbeat_at = self._figures_at = self._retry_at = -math.inf
+        self._is_forbidden = False
+        self._reported_errors: set[type[AyderError]] = set()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="ayder statistics", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._stopping.set()
+        self._thread.join(STOP_TIMEOUT_S)
+
+    def record(
+        self,
+        task: str | None,
+        queue: str,
+        outcome: str,
+        wait_s: float | None,
+        duration_s: float | None,
+        exception_type: str | None = None,
+        is_periodic: bool = False,
+    ) -> None:
+        """Count an attempt that has ``succeeded``, is ``retried`` or is ``dead``. Pass ``None`` for a time that is unknown."""
+        now_ms = int(self._clock() * 1000)
+        if task is None or task not in self._store.definitions:
+            task, is_periodic = stored.UNKNOWN_TASKS, False
+        if exception_type:
+            exception_type = exception_type[:MAX_EXCEPTION_LENGTH]
+
+        with self._lock:
+            tasks = self._hours.setdefault(now_ms - now_ms % HOUR_MS, {})
+            figures = tasks.get(task) or tasks.setdefault(task, Figures())
+            figures.queues.add(queue)
+            figures.outcomes[outcome] += 1
+            if wait_s is not None:
+                figures.wait[bucket_of(wait_s)] += 1
+            if duration_s is not None:
+                figures.duration[bucket_of(duration_s)] += 1
+            if outcome == "succeeded":
+                figures.last_success_ms = now_ms
+            else:
+                figures.last_failure_ms = now_ms
+                figures.last_exception = exception_type
+            if is_periodic and outcome != "retried":
+                self._last_runs[task] = LastRun(outcome, now_ms, exception_type)
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            self.write_if_due(time.monotonic())
+            self._stopping.wait(CHECK_INTERVAL_S)
+        if not self._is_forbidden:
+            self._write_last()
+
+    def write_if_due(self, now: float) -> None:
+        """Make the writes that are due at a monotonic time. The thread calls this."""
+        self._hand_over()
+        if now < self._retry_at:
+            return
+        self._is_forbidden = False
+        try:
+            self._writer.write_last_runs()
+            if now >= self._heartbeat_at:
+                self._keys.put(self._worker_key, self._worker._asdict(), ttl=WORKER_TTL_S)
+                self._heartbeat_at = now + HEARTBEAT_INTERVAL_S
+            if now >= self._figures_at and self._writer.has_figures:
+                self._writer.write_figures()
+                self._figures_at = now + WRITE_INTERVAL_S
+        except AyderError as error:
+            self._is_forbidden = isinstance(error, Forbidden)
+            self._retry_at = now + (FORBIDDEN_PAUSE_S if self._is_forbidden else WRITE_INTERVAL_S)
+            self._report_once(error)
+
+    def _write_last(self) -> None:
+        self._hand_over()
+        try:
+            self._writer.write_last_runs()
+            self._writer.write_figures()
+            self._keys.delete(self._worker_key)
+        except AyderError as error:
+            self._report_once(error)
+
+    def _hand_over(self) -> None:
+        with self._lock:
+            hours, self._hours = self._hours, {}
+            last_runs, self._last_runs = self._last_runs, {}
+        self._writer.add(hours, last_runs)
+
+    def _report_once(self, error: AyderError) -> None:
+        if type(error) in self._reported_errors:
+            return
+        self._reported_errors.add(type(error))
+        if error.status == 403:
+            logger.warning("statistics are not stored, because the token lacks kv:%s.*; jobs are not affected", self._store.name)
+        else:
+            logger.warning("statistics cannot be stored at the moment: %s", error)
