@@ -180,3 +180,33 @@ async def test_a_copy_from_before_an_erasure_is_erased_again(tmp_path, pattern, 
         await until(lambda: not node.node.broker.erased.unconfirmed)
         await erased(node, erasure_id)
         assert not holding(tmp_path, VALUE)
+
+
+@pytest.mark.parametrize(
+    ("erased_topic", "deleted", "is_put_back", "warns"),
+    [("other", "after", False, False), ("t", "after", False, False), ("t", "after", True, True), ("t", "before", True, False)],
+)
+async def test_a_deleted_topic_loses_erased_keys_without_a_false_alarm(
+    tmp_path, caplog, erased_topic, deleted, is_put_back, warns
+):
+    async with standalone(tmp_path) as node:
+        await node.post("/broker/topics/other/produce?partition=0", bytes(100_000))
+        await node.post(f"/broker/topics/t/produce?partition=0&key={KEY.decode()}", VALUE)
+        await node.post("/admin/snapshot", {})
+        older = (tmp_path / FIRST_SEGMENT).read_bytes()
+        if deleted == "before":
+            await node.call("DELETE", "/broker/topics/t", ok=200)
+        erasure_id = (await node.post("/broker/erase", {"keys": [KEY.decode()], "topics": [erased_topic]}))["id"]
+        await erased(node, erasure_id)
+        if deleted == "after":
+            await node.call("DELETE", "/broker/topics/t", ok=200)
+        await node.post("/admin/snapshot", {})
+
+    if is_put_back:
+        (tmp_path / FIRST_SEGMENT).write_bytes(older)
+    async with standalone(tmp_path) as node:
+        await until(lambda: not node.node.broker.erased.unconfirmed)
+        assert ("older copy" in caplog.text) == warns
+        if not warns:
+            assert (await node.get(f"/broker/erase/{erasure_id}"))["done"]
+        await until(lambda: not holding(tmp_path, VALUE))
