@@ -79,9 +79,10 @@ class MachineInfo(TypedDict):
 def machine_info(config: Config, busiest_share: float = 0.0) -> MachineInfo:
     """Describe the host. ``busiest_share`` is measured by a running node."""
     files = _limit(resource.RLIMIT_NOFILE, hard=True)
+    waiting_clients = 2 * config.http.max_stream_subscribers  # event streams and long polls have an allowance each
     return {
         "clock_synchronised": platform.clock_is_synchronised(),
-        "open_files": {"limit": files, "wanted": config.http.max_connections + RESERVED_FILES},
+        "open_files": {"limit": files, "wanted": config.http.max_connections + waiting_clients + RESERVED_FILES},
         "memory_bytes": {"limit": memory_limit(), "wanted": _wanted_memory(config)},
         "address_space_bytes": {"limit": _limit(resource.RLIMIT_AS), "wanted": config.kv.map_bytes * 5 // 4},
         "cpu": {"count": platform.cpu_count(), "workers": config.http.workers, "busiest_share": busiest_share},

@@ -25,3 +25,8 @@ async def test_the_checkup_reports_where_the_dev_token_is_accepted() -> None:
     async with running(scoped_tokens(reader="consume:*")) as client:
         assert (await client.holding("reader").call("GET", "/admin/checkup")).status == 403
         assert (await client.get("/admin/checkup"))["clients"] == "loopback"
+
+
+async def test_the_open_files_include_the_allowances_of_streams_and_long_polls() -> None:
+    async with running(http__max_connections=100, http__max_stream_subscribers=3000) as client:
+        assert (await client.get("/admin/checkup"))["open_files"]["wanted"] == 100 + 3000 + 3000 + 384
