@@ -27,6 +27,7 @@ class Node:
         tls: PeerTls | None = None,
         limits: PeerLimits = QUICK,
         cluster_id: bytes = CLUSTER,
+        host: str = "127.0.0.1",
         port: int = 0,
         jitter: float = 0.5,
     ) -> None:
@@ -44,7 +45,7 @@ class Node:
             node_id=node_id,
             cluster_id=cluster_id,
             addresses={},
-            bind=("127.0.0.1", port),
+            bind=(host, port),
             tls=tls,
             limits=limits,
             receive=self.receive,

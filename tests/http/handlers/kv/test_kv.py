@@ -417,6 +417,24 @@ async def test_a_full_store_accepts_only_deletes_and_reads() -> None:
         assert (await client.call("DELETE", "/kv/app/0", ok=200)).json()["deleted"] is True
 
 
+@pytest.mark.slow
+async def test_ready_warns_for_as_long_as_the_store_is_full() -> None:
+    async with running(kv__map_bytes=16 << 20, kv__history_bytes=1 << 20) as client:
+
+        async def put(key: int) -> int:
+            await client.node.kv_flusher.flush()
+            async with client.node.kv_flusher.paused():
+                warns = "the KV store is full" in str(await client.get("/ready"))
+                status = (await client.call("PUT", f"/kv/app/{key}", bytes(1 << 20))).status
+            assert warns == (status == 507)
+            return status
+
+        assert {await put(key) for key in range(18)} == {200, 507}
+        for key in range(8):
+            await client.call("DELETE", f"/kv/app/{key}", ok=200)
+        assert await put(0) == 200
+
+
 async def test_ready_warns_while_unflushed_changes_make_puts_fail() -> None:
     async with running(kv__max_overlay_bytes=1 << 20) as client:
         async with client.node.kv_flusher.paused():
