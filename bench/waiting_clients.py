@@ -1,6 +1,6 @@
 """What waiting clients cost a node, beside an earlier release and nginx with nchan. Linux only.
 
-    python -m bench.waiting_clients [--clients 15000] [--only checkout,0.6.0,nchan] [--hypercorn] [--set http.workers=1]
+    python -m bench.waiting_clients [--clients 15000] [--only checkout,0.7.0,nchan] [--hypercorn] [--set http.workers=1]
 
 Each client has its own key, and each workload has a server of its own on 127.0.0.1.
 
@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[1]
-RELEASE, RELEASE_COMMIT = "0.6.0", "e284ad7d"
+RELEASE, RELEASE_COMMIT = "0.7.0", "e284ad7d"
 HEARTBEAT_S = 10
 EVENTS_PER_S = 50
 CLUSTER_STREAMS = 3000

@@ -167,35 +167,35 @@ class OpBatcher:
     _queue_id: int
     _open: _Command | None = None
     _block: PendingBlock | None = None
+    commands_begun: int = 0
 
-    def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> bool:
-        """Submit operations, and return whether they started a new command. If this raises ``AyderError``, none was submitted."""
+    def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> None:
+        """Submit operations. If this raises ``AyderError``, none was submitted."""
         more = encode_op(ops[0]) if len(ops) == 1 else b"".join(map(encode_op, ops))
-        is_new = self._append(self._proposals.admit(len(more)), more)
+        self._append(self._proposals.admit(len(more)), more)
         command = self._open
         assert command is not None
-        if not is_new:
-            command.open_ops.clear()
+        command.open_ops.clear()
         command.waiters.append((waiter, command.count, command.count + len(ops)))
         command.count += len(ops)
-        return is_new
 
-    def acknowledge_one(self, partition: int, offset: int, lease: int, waiter: SingleRecordWaiter) -> bool:
-        """Acknowledge one record, and return whether a new log command began. After ``AyderError``, nothing was submitted."""
-        return self._add_one(_ACK, partition, offset, lease, 0, waiter)
+    def acknowledge_one(self, partition: int, offset: int, lease: int, waiter: SingleRecordWaiter) -> None:
+        """Acknowledge one record. After ``AyderError``, nothing was submitted."""
+        self._add_one(_ACK, partition, offset, lease, 0, waiter)
 
-    def lease_next(self, partition: int, offset: int, key: int | None, ms: int, waiter: SingleRecordWaiter) -> bool:
-        """Lease one unread record for ``ms`` milliseconds. Return whether a new log command began. Raises ``AyderError``.
+    def lease_next(self, partition: int, offset: int, key: int | None, ms: int, waiter: SingleRecordWaiter) -> None:
+        """Lease one unread record for ``ms`` milliseconds. Raises ``AyderError``.
 
         ``key`` is the hash of its key if the queue is ordered by key. An operation with keys cannot be shared.
         """
         if key is None:
-            return self._add_one(_LEASE, partition, offset, 0, ms, waiter)
+            self._add_one(_LEASE, partition, offset, 0, ms, waiter)
+            return
         op = QueueOp(_LEASE, partition, offset, 1, 0, ms, array("Q", (key,)))
-        return self._start_op(self._proposals.admit(OP_BYTES + KEY_BYTES), op, waiter)
+        self._start_op(self._proposals.admit(OP_BYTES + KEY_BYTES), op, waiter)
 
-    def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> bool:
-        """Submit an operation of ``kind`` on one record, and return whether that started a new log command.
+    def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> None:
+        """Submit an operation of ``kind`` on one record.
 
         If the previous operation of that kind ends just before ``offset``, it is extended instead.
         """
@@ -209,13 +209,13 @@ class OpBatcher:
                     merged.waiters.append(waiter)
                     set_op_count(command.body, merged.at, count + 1)
                     block.requests += 1
-                    return False
-        return self._start_op(block, QueueOp(kind, partition, offset, 1, lease, ms, is_each=True), waiter)
+                    return
+        self._start_op(block, QueueOp(kind, partition, offset, 1, lease, ms, is_each=True), waiter)
 
-    def _start_op(self, block: PendingBlock, op: QueueOp, waiter: SingleRecordWaiter) -> bool:
-        """Submit a new operation on one record, and return whether that started a new log command."""
+    def _start_op(self, block: PendingBlock, op: QueueOp, waiter: SingleRecordWaiter) -> None:
+        """Submit a new operation on one record."""
         encoded = encode_op(op)
-        is_new = self._append(block, encoded)
+        self._append(block, encoded)
         command = self._open
         assert command is not None
         merged = _MergedOp(command.count, len(command.body) - len(encoded), op.partition, op.first, op.lease, op.ms, [waiter])
@@ -223,19 +223,18 @@ class OpBatcher:
         if op.is_each:
             command.open_ops[op.kind] = merged
         (command.acks if op.kind == _ACK else command.leases).append(merged)
-        return is_new
 
-    def _append(self, block: PendingBlock, more: bytes) -> bool:
-        """Append encoded operations to this queue's open command in ``block``, and return whether one had to be started."""
+    def _append(self, block: PendingBlock, more: bytes) -> None:
+        """Append encoded operations to this queue's open command in ``block``, starting one if necessary."""
         if self._open is not None and block is self._block:
             self._open.body += more
             block.requests += 1
             self._proposals.grew(block, len(more))
-            return False
+            return
         self._open = _Command(self._queue_id, self._proposer.deadline_ns(), self._release, block.callbacks)
         self._open.body += more
         self._block = self._proposer.submit_open(QUEUE_OPS, self._open.body, self._open)
-        return True
+        self.commands_begun += 1
 
     def _release(self, command: _Command) -> None:
         """Drop a finished command, so that an idle or deleted queue does not keep its last delivered records in memory."""
