@@ -14,6 +14,10 @@ def environment(**more: str) -> dict[str, str]:
     return {**os.environ, **more}
 
 
+def set_variables(**values: str) -> None:
+    os.environ.update(values)
+
+
 def settings_path(file: str) -> str:
     """Return the path of a user configuration file in ``$XDG_CONFIG_HOME/ayder`` or ``~/.config/ayder``."""
     root = variable("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")

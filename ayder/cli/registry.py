@@ -21,6 +21,7 @@ CLIENT_COMMANDS: Final = {
         "topic": "list, create, show, change, trim and delete topics",
         "group": "list, show, reset and delete consumer groups",
         "queue": "manage work queues: pause them, cancel jobs, redrive dead letters",
+        "tasks": "deploy and run Python tasks; see which fail, and redrive or cancel their jobs",
         "schedule": "create, list, show and delete schedules, which produce records periodically",
         "webhook": "show the status of inbound and outbound webhooks",
         "kv": "read, write, list, lock and watch keys in the KV store",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import time
 from typing import Any
 
 from ayder.cli.output.progress import amount
@@ -12,7 +13,12 @@ from ayder.cli.remote.listing import paginate, print_json, print_table, report_r
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Once, Options, argument, value_of
+from ayder.client import Forbidden
 from ayder.client.records import text_or_base64
+from ayder.client.tasks.inspection.discovery import periodic_task
+from ayder.client.tasks.inspection.report import last_run_text
+from ayder.client.tasks.statistics.stored import PERIODIC_PREFIX, read_statistics
+from ayder.client.tasks.store import Store
 from ayder.formats.printable import printable
 
 _SHOWN_UNCHANGED = ("schedule", "topic", "partition", "priority", "key", "key_b64", "value", "value_b64")
@@ -59,11 +65,16 @@ def _run(options: Options) -> None:
 
 
 def _list(options: Options) -> None:
-    schedules = list(paginate(Node(options), path_of("schedules"), "schedules"))
+    node = Node(options)
+    schedules = list(paginate(node, path_of("schedules"), "schedules"))
     if options.output == "json":
         print_json(schedules)
         return
-    print_table(("SCHEDULE", "TOPIC", "WHEN", "NEXT", "OCCURRENCES", "MISSED"), map(_row, schedules))
+    heads = ("SCHEDULE", "TOPIC", "WHEN", "NEXT", "OCCURRENCES", "MISSED")
+    if any(map(periodic_task, schedules)):
+        print_table((*heads, "LAST RUN"), [(*_row(schedule), _last_run(node, schedule)) for schedule in schedules])
+    else:
+        print_table(heads, map(_row, schedules))
     for schedule in schedules:
         if schedule["problem"]:
             print(printable(f"{schedule['schedule']} cannot fire: {schedule['problem']}"))
@@ -74,8 +85,22 @@ def _row(schedule: dict[str, Any]) -> tuple[object, ...]:
     return schedule["schedule"], schedule["topic"], _timing(schedule), _time(schedule["next_at_ms"]) or "paused", *counts
 
 
+def _last_run(node: Node, schedule: dict[str, Any]) -> str | None:
+    """Say how the last run ended, if the schedule belongs to a periodic task."""
+    names = periodic_task(schedule)
+    if names is None:
+        return None
+    application, task = names
+    try:
+        run = read_statistics(Store(application, node.client), PERIODIC_PREFIX + task).last_runs.get(task)
+    except Forbidden:
+        return f"needs the scope kv:{application}.*"
+    return last_run_text(None if run is None else run._asdict(), time.time() * 1000)
+
+
 def _show(options: Options) -> None:
-    schedule = Node(options).get("schedules", options.name)
+    node = Node(options)
+    schedule = node.get("schedules", options.name)
     if options.output == "json":
         print_json([schedule])
         return
@@ -86,6 +111,7 @@ def _show(options: Options) -> None:
         "catch up": duration_text(schedule["catch_up_ms"]) if schedule["catch_up_ms"] else "only the latest occurrence",
         "next": _time(schedule["next_at_ms"]) or "paused",
         "last": _time(schedule["last_at_ms"]),
+        "last run": _last_run(node, schedule),
         "occurrences": amount(schedule["occurrences"]),
         "missed": amount(schedule["missed"]),
         "problem": schedule["problem"],

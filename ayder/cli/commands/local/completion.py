@@ -68,7 +68,7 @@ _ARGUMENTS: Final = {
     "schema show": ["schema"], "schema put": ["schema"], "schema check": ["schema"], "schema rm": ["schema"],
     "stream show": ["stream"], "stream pause": ["stream"], "stream resume": ["stream"], "stream rm": ["stream"],
     "context use": ["context"], "context set": ["context"], "context rm": ["context"], "completion": ["shell"], "erase": [],
-    "docs": ["page"], "schedule ls": [], "webhook ls": [], "bench compare": [],
+    "docs": ["page"], "schedule ls": [], "webhook ls": [], "bench compare": [], "tasks status": [],
 }  # fmt: skip
 """The kind of name that each positional argument of a command takes.
 
