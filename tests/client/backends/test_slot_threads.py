@@ -7,13 +7,17 @@ import sqlite3
 import sys
 import threading
 import time
+import uuid
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
 
+from ayder.client import Client
 from ayder.client.backends.slot_threads import SlotThreads, ThreadEvent
 from ayder.client.requests.plans import Pause, Wait
 from ayder.client.workers.attempts import Attempt
@@ -92,6 +96,50 @@ def test_each_job_is_called_once_in_a_limited_number_of_threads(seed, concurrenc
     assert len(used) <= concurrency + sum(slot.kinds.count("stuck") for slot in slots)
     assert {thread.name for thread in used} == {"ayder handler"}
     wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 60)
+
+
+@pytest.mark.usefixtures("frequent_switches")
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 30))])
+def test_a_loop_that_keeps_its_thread_changes_it_only_after_a_timeout(seed):
+    choices = partial(random.Random(seed).choices, ["quick", "blocking", "renewed", "stuck"], [8, 4, 8, 1])
+    may_return = threading.Event()
+    slots = [ModelSlot(choices(k=40), may_return) for _ in range(4)]
+    others = set(threading.enumerate())
+
+    with closing(SlotThreads(lambda pause: time.sleep(pause.seconds))) as threads:
+        for slot in slots:
+            threads.add(slot.plan, slot.call, keeps_thread=lambda: True)
+        assert all(slot.has_ended.wait(60) for slot in slots)
+    may_return.set()
+
+    for slot in slots:
+        changes = [before is not after for (_, before), (_, after) in pairwise(slot.calls)]
+        assert changes == [kind == "stuck" for kind in slot.kinds[:-1]]
+    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [1, 5])
+def test_in_partition_order_each_slot_has_its_own_thread(ayder, ayder_node, monkeypatch, batch):
+    renew_every(monkeypatch, 0.005)
+    topic, seen = ayder.topic(uuid.uuid4().hex), set()
+    topic.create(4)
+    queue = ayder.queue(topic.name, "g")
+    queue.configure(order="partition")
+
+    def handler(job):
+        seen.add((job.record.partition, threading.current_thread()))
+        time.sleep(0.002)
+
+    with ThreadPoolExecutor() as executor, Client(ayder_node.url) as client:
+        executor.submit(client.queue(topic.name, "g").run, handler, concurrency=4, batch=batch, lease=LONG_LEASE_S)
+        wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 4, "the slots did not share the partitions", 60)
+        for partition in range(4):
+            topic.send_batch(["1"] * 20, partition=partition)
+        wait_for(lambda: not list(queue.list_jobs()), "jobs are left", 60)
+
+    assert sorted(partition for partition, _ in seen) == [0, 1, 2, 3]
+    assert len({thread for _, thread in seen}) == 4
 
 
 def wait_for_renewal(job):

@@ -345,6 +345,61 @@ def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, monkeypatch
     assert states == ["dead" if cause == "lease" else "leased"]
 
 
+@pytest.mark.parametrize("first_cause", ["cancel", "grace", "timeout"])
+def test_further_cancellations_of_run_do_not_interrupt_a_cleanup(ayder, ayder_node, monkeypatch, first_cause):
+    monkeypatch.setattr("ayder.client.backends.async_backend.CLEANUP_TIMEOUT_S", 60)
+    queue, workers, steps = queue_of(ayder, "a"), [], []
+
+    async def handler(job):
+        try:
+            if first_cause == "grace":
+                signal.raise_signal(signal.SIGTERM)
+            elif first_cause == "cancel":
+                workers[0].cancel()
+            await anyio.sleep_forever()
+        finally:
+            for _ in range(3):
+                workers[0].cancel()
+                await asyncio.sleep(0.01)
+            steps.append("cleaned up")
+
+    async def main():
+        async with AsyncClient(ayder_node.url) as client:
+            timeout = 0.01 if first_cause == "timeout" else None
+            workers.append(asyncio.create_task(client.queue(queue.topic, "g").run(handler, timeout=timeout, grace=0)))
+            await asyncio.wait(workers)
+            steps.append("ended")
+
+    asyncio.run(main())
+    assert steps == ["cleaned up", "ended"]
+    assert workers[0].cancelled()
+    assert remaining(queue) == ("" if first_cause == "timeout" else "a")
+
+
+def test_the_end_of_asyncio_run_cancels_a_handler_once(ayder_node, queue, monkeypatch):
+    monkeypatch.setattr("ayder.client.backends.async_backend.CLEANUP_TIMEOUT_S", 60)
+    has_started, workers, steps = asyncio.Event(), [], []
+
+    async def handler(job):
+        try:
+            has_started.set()
+            await anyio.sleep_forever()
+        finally:
+            await asyncio.sleep(0.05)
+            steps.append("cleaned up")
+
+    async def work():
+        async with AsyncClient(ayder_node.url) as client:
+            await client.queue(queue.topic, "g").run(handler)
+
+    async def main():
+        workers.append(asyncio.create_task(work()))
+        await has_started.wait()
+
+    asyncio.run(main())
+    assert steps == ["cleaned up"]
+
+
 def test_a_cleanup_that_hangs_is_cancelled_too(ayder_node, queue, monkeypatch):
     monkeypatch.setattr("ayder.client.backends.async_backend.CLEANUP_TIMEOUT_S", 0.01)
 
