@@ -1,4 +1,4 @@
-"""Waits until a membership change is complete, for the admin API.
+"""Checks that a membership change can be committed, and waits until it is complete, for the admin API.
 
 Invariants: success is reported only when the entry is committed in the term in which it was proposed and no joint
 configuration remains. An error raised by the proposal itself means that nothing changed. References: thesis 4.3; guarantee
@@ -7,12 +7,13 @@ R-14.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 import trio
 
-from ayder.model.entries import LogEntry, Term
+from ayder.model.entries import EntryKind, LogEntry, LogIndex, Term
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Consensus, Role, TooFewVoters
 from ayder.raft.driver import Driver
@@ -21,21 +22,29 @@ _Result = TypeVar("_Result")
 _RETRY_S: Final = 0.01
 
 
-async def with_fresh_contact(driver: Driver, change: Callable[[], Awaitable[_Result]], timeout_s: float) -> _Result:
-    """Run an idempotent ``change``, for which only the voters that reply to a new heartbeat count as a majority.
+async def with_storage_check(driver: Driver, change: Callable[[LogIndex], Awaitable[_Result]]) -> _Result:
+    """Run an idempotent ``change``, for which only the voters that store the next log entry count as a majority.
 
-    The change is refused until enough of them have replied, and so is retried for up to ``timeout_s``.
+    Heartbeats would not do, because a member whose disk is full or hangs still replies to them. ``change`` gets the index of
+    that entry, and is retried until enough voters have it. The caller must set a timeout. The retries take at most half of what
+    remains of it, which leaves the other half for the commit.
     """
-    if (lead := driver.consensus.leadership) is not None:
-        lead.check_contact()
-        driver.advance()
-    deadline = trio.current_time() + timeout_s
+    consensus = driver.consensus
+    is_only_member = consensus.membership.members == (consensus.node_id,)
+    stored_index = 0 if is_only_member else consensus.last_index + 1
+    deadline = math.inf
     while True:
         try:
-            return await change()
+            return await change(stored_index)
         except TooFewVoters as refusal:
             if not refusal.may_still_reply or trio.current_time() >= deadline:
                 raise
+        halfway = (trio.current_time() + trio.current_effective_deadline()) / 2
+        deadline = min(deadline, halfway)
+        if consensus.last_index < stored_index:  # not done earlier, so that an invalid or repeated request appends nothing
+            consensus.propose(EntryKind.NOOP, b"", consensus.last_time_ms)
+            driver.advance()
+            driver.poke()
         await trio.sleep(_RETRY_S)
 
 

@@ -95,6 +95,8 @@ class Progress:
     """The commit index that the follower has learned from an append."""
     last_activity: int = 0
     """The last tick at which an append was sent or got a reply. After a long silence, a message may have been lost."""
+    last_stored: int = 0
+    """The last tick at which the follower acknowledged a new entry, or lacked none."""
     waiting: bool = False
     """Whether a probe or a snapshot is in flight."""
     is_overdue: bool = False
@@ -157,7 +159,8 @@ class Progress:
     def accepted(self, index: LogIndex, now: int) -> None:
         """Record that the follower has synced the leader's log up to ``index``."""
         self.last_activity, self.is_overdue = now, False
-        self.match_index = max(self.match_index, index)
+        if index > self.match_index:
+            self.match_index, self.last_stored = index, now
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]
         self.next_index = max(self.next_index, self.match_index + 1)

@@ -1,5 +1,6 @@
 """A membership change is accepted exactly if the members that run are a majority afterwards, and is then committed."""
 
+from functools import partial
 from itertools import combinations
 
 import pytest
@@ -33,7 +34,7 @@ def down_before_the_election(group, running):
 
 def down_for_a_moment(group, running):
     group.elect("a")
-    group["a"].leadership.check_contact()
+    group["a"].propose(EntryKind.NOOP, b"", 0)
     group.work("a")
     group.run(*running)
 
@@ -43,12 +44,12 @@ def assert_outcome(group, running, voters_after, change):
     before = leader.membership, leader.last_index
     if 2 * len(voters_after & running) <= len(voters_after):
         with pytest.raises(TooFewVoters) as refusal:
-            change()
+            change(stored_index=leader.last_index)
         assert (leader.membership, leader.last_index) == before
         assert min(voters_after - running) in refusal.value.message
         entry = leader.propose(EntryKind.BLOCK, b"", 0)
     else:
-        entry = change()
+        entry = change(stored_index=leader.last_index)
     group.work("a")
     group.run(*running)
     assert leader.commit_index >= entry.index and not leader.membership.is_joint
@@ -62,7 +63,7 @@ def test_removing_any_members_while_any_minority_is_down(names, fail):
         for removed in subsets(names, (1, 2)):
             group, running = Group(*names), set(names) - down
             fail(group, running)
-            assert_outcome(group, running, set(names) - removed, lambda: group["a"].remove(removed, 0))  # noqa: B023
+            assert_outcome(group, running, set(names) - removed, partial(group["a"].remove, removed, 0))
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
@@ -77,6 +78,6 @@ def test_promoting_learners_of_which_some_have_just_failed(names):
         for name in sorted(learners):
             leader.add_learner(name, 0)
             pass_time(group, names, 3)
-        leader.leadership.check_contact()
+        leader.propose(EntryKind.NOOP, b"", 0)
         pass_time(group, running, 1)
-        assert_outcome(group, running, set(names), lambda: leader.promote(learners, 0))  # noqa: B023
+        assert_outcome(group, running, set(names), partial(leader.promote, learners, 0))

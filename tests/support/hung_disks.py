@@ -1,4 +1,4 @@
-"""A disk that stops responding, for nodes in the test process."""
+"""A disk that stops responding or is full, for nodes in the test process."""
 
 import itertools
 from contextlib import contextmanager
@@ -16,3 +16,14 @@ def hung_disk(node, after_calls=0):
         del thread.begin
         for call in held:
             thread.begin(call)
+
+
+@contextmanager
+def full_disk(node):
+    """Fail every append to a log in memory until the block exits."""
+    disk = node.broker.store._disk
+    disk.full = True
+    try:
+        yield
+    finally:
+        disk.full = False

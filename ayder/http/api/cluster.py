@@ -44,7 +44,7 @@ class Membership(Ok):
 class Replication(TypedDict):
     state: NodeState
     lag_entries: Annotated[Count | None, "Number of log entries that are not yet on the node's disk"]
-    reason: Annotated[str | None, "Why the node rejects the leader"]
+    reason: Annotated[str | None, "Why the node rejects the leader, or is `behind`"]
 
 
 class NodeStatus(Replication):

@@ -119,23 +119,41 @@ def _replication_status(context: Context, name: NodeId) -> api.Replication:
     """Return whether the leader can reach a node, and by how many log entries the node lags."""
     consensus = context.broker.driver.consensus
     if name == consensus.node_id:
-        return {"state": "ready", "lag_entries": 0, "reason": None}
+        return _own_status(context)
     peer = context.node.members.peer_status().get(name)
-    progress = None if consensus.leadership is None else consensus.leadership.progress.get(name)
+    lead = consensus.leadership
+    progress = None if lead is None else lead.progress.get(name)
     lag = None  # after an election, the lag is unknown until the node has responded
     if progress and progress.match_index:
         lag = consensus.last_index - progress.match_index
     needs_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
+    reason = (peer.refusal or None) if peer else None
     state: api.NodeState
     if peer is None or not peer.connected or _is_silent(context, name):
         state = "unreachable"
     elif progress and progress.damaged:
         state = "repairing"
+    elif lead and progress and lead.has_stopped_storing(name):
+        state = "behind"
+        stalled_s = (lead.now - progress.last_stored) * context.config.raft.tick_ms / 1000
+        cause = "it needs a snapshot first" if needs_snapshot else "check whether its disk is full or hangs"
+        reason = f"it has stored no log entry for {stalled_s:.0f} s; {cause}"
     elif needs_snapshot or (lag or 0) > consensus.limits.catch_up_entries:
         state = "behind"
     else:
         state = "ready"
-    return {"state": state, "lag_entries": lag, "reason": (peer.refusal or None) if peer else None}
+    return {"state": state, "lag_entries": lag, "reason": reason}
+
+
+def _own_status(context: Context) -> api.Replication:
+    """Return the leader's own status. It remains the leader with a failed disk if no other voter can take over."""
+    driver = context.broker.driver
+    lag = driver.consensus.last_index - driver.consensus.persisted_index
+    if not driver.alone and driver.stalls.is_disk_stalled:
+        return {"state": "behind", "lag_entries": lag, "reason": "its disk does not respond"}
+    if not driver.alone and driver.refuse_until_ns and lag:
+        return {"state": "behind", "lag_entries": lag, "reason": "its disk is full"}
+    return {"state": "ready", "lag_entries": 0, "reason": None}
 
 
 def _is_silent(context: Context, name: NodeId) -> bool:

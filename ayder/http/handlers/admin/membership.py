@@ -32,7 +32,7 @@ from ayder.http.handlers.admin.cluster import DEFAULT_PRIORITY, format_address, 
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Route, Scope
-from ayder.model.entries import NodeId
+from ayder.model.entries import LogIndex, NodeId
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.cluster.members import (
     PeerEndpoint,
@@ -45,7 +45,7 @@ from ayder.node.cluster.members import (
 )
 from ayder.raft.consensus import Consensus
 from ayder.raft.membership import MemberAddress
-from ayder.raft.membership_change import confirm, settle, with_fresh_contact
+from ayder.raft.membership_change import confirm, settle, with_storage_check
 
 _NODE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _NO_TIME_MS: Final = 0
@@ -78,7 +78,7 @@ class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
     this_node: ThisNode | None = None
 
 
-_Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[api.ChangeResult]]
+_Change = Callable[[Context, MemberBody, tuple[NodeId, ...], LogIndex], Awaitable[api.ChangeResult]]
 
 
 def change_membership(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -107,7 +107,7 @@ def _names(body: MemberBody) -> tuple[NodeId, ...]:
 async def _run_with_timeout(context: Context, change: _Change, body: MemberBody, names: tuple[NodeId, ...]) -> Response:
     timeout_s = context.config.http.default_produce_timeout_ms / 1000
     with trio.move_on_after(timeout_s):
-        result = await with_fresh_contact(context.broker.driver, partial(change, context, body, names), timeout_s / 4)
+        result = await with_storage_check(context.broker.driver, partial(change, context, body, names))
         if body.node_id is not None:
             return json_response(api.MembershipChanged(ok=True, node_id=body.node_id, **result))
         return json_response(api.MembershipChanged(ok=True, node_ids=list(names), **result))
@@ -115,7 +115,7 @@ async def _run_with_timeout(context: Context, change: _Change, body: MemberBody,
 
 
 # -- add ----------------------------------------------------------------------------------------------------------
-async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) -> api.ChangeResult:
+async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...], stored_index: LogIndex) -> api.ChangeResult:
     driver, conversion = context.broker.driver, context.node.conversion
     (name,), consensus = names, driver.consensus
     member = context.config.cluster.member(name)
@@ -125,6 +125,9 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
         _require_same_endpoint(body.this_node, conversion.endpoint)
     if name in consensus.membership.members:
         await confirm(driver)
+    added = next((address for address in consensus.membership.addresses if address.node_id == name), None)
+    if member is None and added is not None:
+        _require_address_as_added(body, added)
     if name not in consensus.membership.members:  # checked again, because an uncommitted membership may have been discarded
         endpoint, own_address = conversion.endpoint, None
         if endpoint is None:  # this is a standalone node
@@ -135,7 +138,7 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
             await conversion.begin(endpoint, own_address)
         if conversion.address is not None:
             addresses.append(conversion.address)
-        await settle(driver, lambda: consensus.add_learner(name, _NO_TIME_MS, addresses))
+        await settle(driver, lambda: consensus.add_learner(name, _NO_TIME_MS, addresses, stored_index=stored_index))
     return {"index": known_nodes(context).index(name), "role": "voter" if consensus.membership.is_voter(name) else "learner"}
 
 
@@ -182,6 +185,22 @@ def _require_same_address(body: MemberBody, member: MemberConfig) -> None:
         raise invalid("advertise_addr", f"differs from cluster.nodes, which has {format_address(member.host, member.raft_port)}")
     if body.http_addr not in (None, format_address(*member.client_address), member.client_url):
         raise invalid("http_addr", f"differs from cluster.nodes, which has {format_address(*member.client_address)}")
+
+
+def _require_address_as_added(body: MemberBody, added: MemberAddress) -> None:
+    """Raise ``AyderError`` if the request's addresses for a member differ from those with which it was added."""
+    advertise_addr = body.advertise_addr or added.advertise_addr
+    http_addr = body.http_addr or added.http_url
+    scheme = added.http_url.partition(":")[0]
+    try:
+        given = member_address(added.node_id, advertise_addr, http_addr, added.priority, scheme)
+    except ValueError as error:
+        raise invalid("advertise_addr" if body.http_addr is None else "http_addr", str(error)) from error
+    advice = "nothing was changed. To change an address, remove the member and add it again"
+    if given.advertise_addr.lower() != added.advertise_addr.lower():
+        raise invalid("advertise_addr", f"differs from the member's address, {added.advertise_addr}; {advice}")
+    if given.http_url.lower() != added.http_url.lower():
+        raise invalid("http_addr", f"differs from the member's address, {added.http_url}; {advice}")
 
 
 # -- converting a standalone node ---------------------------------------------------------------------------------
@@ -240,7 +259,7 @@ def _require_same_endpoint(given: ThisNode, endpoint: PeerEndpoint) -> None:
 
 
 # -- promote and remove -------------------------------------------------------------------------------------------
-async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...]) -> api.ChangeResult:
+async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...], stored_index: LogIndex) -> api.ChangeResult:
     driver = context.broker.driver
     consensus = driver.consensus
     if set(names) <= set(consensus.voters):
@@ -248,7 +267,7 @@ async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...
     learners = [name for name in names if name not in consensus.voters]
     if learners:
         await _wait_for_catch_up(context, consensus, learners)
-        await settle(driver, lambda: consensus.promote(learners, _NO_TIME_MS))
+        await settle(driver, lambda: consensus.promote(learners, _NO_TIME_MS, stored_index=stored_index))
     return {"role": "voter"}
 
 
@@ -264,7 +283,7 @@ async def _wait_for_catch_up(context: Context, consensus: Consensus, names: Coll
             await context.broker.driver.wait_moved()
 
 
-async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]) -> api.ChangeResult:
+async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...], stored_index: LogIndex) -> api.ChangeResult:
     driver = context.broker.driver
     consensus = driver.consensus
     if not set(names) & set(consensus.membership.members):
@@ -272,7 +291,7 @@ async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]
     # Skip configured nodes that were already removed. Keep unknown names, so that ``consensus.remove`` reports them as an error.
     removed = [name for name in names if name in consensus.membership.members or context.config.cluster.member(name) is None]
     if removed:
-        await settle(driver, lambda: consensus.remove(removed, _NO_TIME_MS))
+        await settle(driver, lambda: consensus.remove(removed, _NO_TIME_MS, stored_index=stored_index))
     return {"removed": True}
 
 

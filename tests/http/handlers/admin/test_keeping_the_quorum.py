@@ -1,9 +1,10 @@
-"""No membership or transfer request stops a cluster in which one member is down."""
+"""No membership or transfer request stops a cluster in which one member is down, or has a disk that is full or hangs."""
 
 import pytest
 import trio
 
 from tests.support.growing import FIRST, growing
+from tests.support.hung_disks import full_disk, hung_disk
 from tests.support.ports import free_ports
 from tests.support.three_nodes import cluster_of, eligible, leads, name_of, three_nodes
 from tests.support.waiting import until
@@ -15,6 +16,12 @@ CELLS = [
     for target in range(size)
 ]
 """Members are numbered with the first leader as 0."""
+DISK_CELLS = [
+    pytest.param(size, failed, target, marks=[] if size == 3 else [pytest.mark.soak])
+    for size in (3, 5)
+    for failed in range(size)
+    for target in range(size)
+]
 
 
 async def ask(cluster, path, **body):
@@ -50,6 +57,109 @@ async def test_every_request_for_every_target_while_a_member_is_down(size, down,
         assert (await ask(cluster, "/ha/membership/add", node_id=name)).status == 200
         assert (await ask(cluster, "/ha/membership/promote", node_id=name)).status == (409 if is_down else 200)
         assert (await ask(cluster, "/ha/transfer", node_id=name)).status == (400 if is_down else 200)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [full_disk, hung_disk])
+@pytest.mark.parametrize(("size", "failed", "target"), DISK_CELLS)
+async def test_every_request_for_every_target_while_a_disk_has_failed(size, failed, target, fault, virtual_time):
+    async with cluster_of(size) as cluster:
+        clients = [cluster.leader, *cluster.followers]
+        names = [await eligible(client) for client in clients]
+        name, has_failed = names[target], target == failed
+        with fault(clients[failed].node):
+            # The removal comes first, while the member still has the whole log.
+            removal = await ask(cluster, "/ha/membership/remove", node_id=name)
+            if failed == 0 and removal.status != 200:  # the leader has handed over, so a client would ask the next one
+                removal = await ask(cluster, "/ha/membership/remove", node_id=name)
+            if size == 3 and not has_failed:
+                assert (removal.status, removal.json()["outcome"]) == (409, "not_applied")
+                assert names[failed] in removal.json()["message"]
+                assert (await cluster.leader.get("/ha/membership"))["membership"]["voters_new_mask"] == 0b111
+            else:
+                assert removal.status == 200
+
+            assert (await ask(cluster, "/ha/membership/add", node_id=name)).status == 200
+            assert (await ask(cluster, "/ha/membership/promote", node_id=name)).status == (409 if has_failed else 200)
+            assert (await ask(cluster, "/ha/transfer", node_id=name)).status == (400 if has_failed else 200)
+
+
+async def status_of(cluster, client):
+    nodes = (await cluster.leader.get("/ha/nodes"))["nodes"]
+    return next(node for node in nodes if node["node_id"] == name_of(client))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", [1, 100])
+@pytest.mark.parametrize("fault", [full_disk, hung_disk])
+async def test_a_member_that_stores_no_entries_is_behind_until_it_resumes(fault, writes, virtual_time):
+    async with three_nodes() as cluster:
+        failed, healthy = cluster.followers
+        with fault(failed.node):
+            for _ in range(writes):
+                await cluster.leader.call("PUT", "/kv/a/b", b"1", ok=200)
+            await trio.sleep(12)
+            status = await status_of(cluster, failed)
+            assert status["state"] == "behind"
+            assert "stored no log entry" in status["reason"]
+            assert (await status_of(cluster, healthy))["state"] == "ready"
+            assert (await failed.call("GET", "/ready")).status == 200
+        await trio.sleep(2)
+        status = await status_of(cluster, failed)
+        assert (status["state"], status["reason"]) == ("ready", None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [full_disk, hung_disk])
+async def test_no_change_begins_while_every_disk_has_failed(fault, virtual_time):
+    async with three_nodes() as cluster:
+        leader, (first, second) = cluster.leader, cluster.followers
+        with fault(leader.node), fault(first.node), fault(second.node):
+            assert (await leader.call("POST", "/ha/membership/remove", {"node_id": name_of(first)})).status == 409
+            await trio.sleep(4)
+            assert [node["state"] for node in (await leader.get("/ha/nodes"))["nodes"]] == ["behind"] * 3
+
+
+@pytest.mark.slow
+async def test_a_voter_that_lags_under_constant_writes_still_counts(virtual_time):
+    async def write():
+        while True:
+            await leader.call("PUT", "/kv/a/b", b"1")
+            await trio.sleep(0.01)
+
+    async def pause_the_disk():
+        with hung_disk(slow.node):
+            await trio.sleep(2)
+
+    async with three_nodes() as cluster, trio.open_nursery() as nursery:
+        leader, (slow, other) = cluster.leader, cluster.followers
+        nursery.start_soon(write)
+        nursery.start_soon(pause_the_disk)
+        await trio.sleep(0.2)
+        assert (await leader.call("POST", "/ha/membership/remove", {"node_id": name_of(other)})).status == 200
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.slow
+async def test_a_member_can_be_added_again_only_with_its_own_addresses(virtual_time):
+    peer, http, other = (f"127.0.0.1:{port}" for port in free_ports(3))
+    async with three_nodes() as cluster:
+        await cluster.leader.post("/ha/membership/add", {"node_id": "d", "advertise_addr": peer, "http_addr": http})
+        before = (await cluster.leader.get("/ha/membership"))["membership"]["nodes"]
+        for addresses, expected in [
+            ({}, (200, None)),
+            ({"advertise_addr": peer}, (200, None)),
+            ({"advertise_addr": peer, "http_addr": http}, (200, None)),
+            ({"http_addr": f"http://{http}"}, (200, None)),
+            ({"advertise_addr": other}, (400, "advertise_addr")),
+            ({"advertise_addr": other, "http_addr": http}, (400, "advertise_addr")),
+            ({"advertise_addr": "no port"}, (400, "advertise_addr")),
+            ({"advertise_addr": peer, "http_addr": other}, (400, "http_addr")),
+            ({"http_addr": f"https://{http}"}, (400, "http_addr")),
+        ]:
+            reply = await cluster.leader.call("POST", "/ha/membership/add", {"node_id": "d", **addresses})
+            assert (reply.status, reply.json().get("parameter")) == expected, addresses
+        assert (await cluster.leader.get("/ha/membership"))["membership"]["nodes"] == before
 
 
 @pytest.mark.slow
