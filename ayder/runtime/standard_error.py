@@ -1,10 +1,11 @@
-"""Keeps a standard error that nobody reads from blocking the process.
+"""Keeps output that nobody reads, or that cannot be written, from blocking or stopping the process.
 
 A write to a pipe, socket or terminal blocks once its reader stops. ``install`` therefore replaces ``sys.stderr`` with a stream
 whose lines are buffered, and written by a thread. The descriptor itself cannot be made non-blocking, because other processes
 share that flag. A regular file has no reader to wait for, and is still written directly.
 
-When the buffer is half full, only lines of the audit log are accepted. When it is full, those are dropped too.
+When the buffer is half full, only lines of the audit log are accepted. When it is full, those are dropped too. So is any
+line whose write fails, as on a full disk.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ class Dropped:
         if self.last_at is None or time.monotonic() - self.last_at >= _WARNING_S:
             return []
         warning = (
-            f"log lines were dropped in the last {_WARNING_S // 60} minutes, because standard error was not read "
-            f"(since the start: {self.audit_lines} of the audit log, {self.lines} others); check the log collector"
+            f"log lines were dropped in the last {_WARNING_S // 60} minutes, because standard error was not read or not writable "
+            f"(since the start: {self.audit_lines} of the audit log, {self.lines} others); check the log collector or the disk"
         )
         return [warning]
 
@@ -74,9 +75,10 @@ dropped: Final = Dropped()
 
 
 class LineWriter(io.RawIOBase):
-    """Writes lines to a descriptor in order, without making the caller wait. Safe to use from any thread."""
+    """Writes lines to a descriptor in order, without making the caller wait for a reader. Safe to use from any thread."""
 
-    def __init__(self, descriptor: int, counts: Dropped) -> None:
+    def __init__(self, descriptor: int, counts: Dropped, *, has_reader: bool = True) -> None:
+        self._has_reader = has_reader
         self._descriptor = descriptor
         self._dropped = counts
         self._lines: deque[_Line] = deque()
@@ -84,7 +86,8 @@ class LineWriter(io.RawIOBase):
         """The size of the buffered lines, including those that are being written."""
         self._has_unreported_drops = False
         self._changed = threading.Condition()  # its lock is reentrant, and a finalizer may print while it is held
-        threading.Thread(target=self._run, name="standard error", daemon=True).start()
+        if has_reader:
+            threading.Thread(target=self._run, name="standard error", daemon=True).start()
 
     def fileno(self) -> int:
         return self._descriptor
@@ -98,7 +101,11 @@ class LineWriter(io.RawIOBase):
         return len(line)
 
     def add(self, line: bytes, *, is_audit: bool) -> None:
-        """Buffer a line, or drop it if there is no space for its kind."""
+        """Buffer a line, or drop it if there is no space for its kind. Without a reader, write it at once."""
+        if not self._has_reader:
+            if not self._write_all(line):
+                self._dropped.add(is_audit=is_audit)
+            return
         limit_bytes = BUFFER_BYTES if is_audit else BUFFER_BYTES // 2
         with self._changed:
             if self._size_bytes >= limit_bytes:
@@ -161,28 +168,39 @@ class LineWriter(io.RawIOBase):
 
 
 def install() -> LineWriter | None:
-    """Buffer ``sys.stderr`` from now on, and return its writer, or ``None`` if it needs no buffer. Idempotent."""
+    """Protect ``sys.stderr`` from now on, and return its writer, or ``None`` if the program captures the stream. Idempotent."""
     original = sys.stderr
-    if isinstance(writer := getattr(original, "buffer", None), LineWriter):
-        return writer
-    if not _has_reader(original):
-        return None
-
-    writer = LineWriter(original.fileno(), dropped)
-    atexit.register(writer.drain, EXIT_WAIT_S)
-    sys.stderr = io.TextIOWrapper(writer, original.encoding, "backslashreplace", line_buffering=True)
+    sys.stderr = _protected(original, dropped)
     for existing in logging.root.manager.loggerDict.values():  # hypercorn's logger has a handler of its own
         for handler in getattr(existing, "handlers", ()):
             if isinstance(handler, logging.StreamHandler) and handler.stream is original:
                 handler.setStream(sys.stderr)
-    return writer
+    return _writer_of(sys.stderr)
 
 
 def standard_output() -> TextIO:
-    """Return the stream for text that belongs on standard output. After ``2>&1``, that is the buffered ``sys.stderr``."""
+    """Return a protected stream for text that belongs on standard output. After ``2>&1``, that is the buffered ``sys.stderr``."""
     both_have_readers = _has_reader(sys.stdout) and _has_reader(sys.stderr)
-    is_shared = both_have_readers and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    return sys.stderr if is_shared else sys.stdout
+    if both_have_readers and os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno()):
+        return sys.stderr
+    sys.stdout = _protected(sys.stdout, Dropped())
+    return sys.stdout
+
+
+def _protected(stream: TextIO, counts: Dropped) -> TextIO:
+    """Return a replacement for a standard stream that neither blocks nor raises, or the stream if it needs none."""
+    has_reader = _has_reader(stream)
+    is_inherited = stream is not None and stream in (sys.__stdout__, sys.__stderr__)
+    if _writer_of(stream) is not None or not (has_reader or is_inherited):
+        return stream
+    writer = LineWriter(stream.fileno(), counts, has_reader=has_reader)
+    atexit.register(writer.drain, EXIT_WAIT_S)
+    return io.TextIOWrapper(writer, stream.encoding, "backslashreplace", line_buffering=True)
+
+
+def _writer_of(stream: TextIO) -> LineWriter | None:
+    buffer = getattr(stream, "buffer", None)
+    return buffer if isinstance(buffer, LineWriter) else None
 
 
 def _has_reader(stream: TextIO | None) -> bool:

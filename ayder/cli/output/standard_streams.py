@@ -23,6 +23,13 @@ def prepare_streams() -> None:
     escape_unencodable_output()
 
 
+def open_closed_descriptors() -> None:
+    """Open the null device for each closed standard descriptor. A data file would otherwise get its number, and any output."""
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
+        os.set_inheritable(descriptor, True)
+    os.close(descriptor)
+
+
 def escape_unencodable_output() -> None:
     """Print characters that the locale's encoding lacks as escapes, instead of failing."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":

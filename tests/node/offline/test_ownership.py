@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from ayder.cli.main import main
 from ayder.config.loading import load_config
 from ayder.node.offline.restore import restore
 from ayder.node.offline.verify import verify
@@ -23,7 +24,7 @@ def mount_point(path):
 
 
 @pytest.mark.slow
-async def test_every_kind_of_restore_gives_its_files_to_the_owner(tmp_path):
+async def test_every_kind_of_restore_gives_its_files_to_the_owner(tmp_path, capsys):
     async with archiving(tmp_path / "data") as node:
         await node.produce("t", b"tea")
         await node.call("PUT", "/kv/app/key", b"value", ok=200)
@@ -41,8 +42,9 @@ async def test_every_kind_of_restore_gives_its_files_to_the_owner(tmp_path):
         assert not verify(str(target)).damages
 
     os.chown(target / "log/meta", 0, 0)
-    (damage,) = verify(str(target)).damages
-    assert f"cannot use {target}/log/meta; run `chown -R {USER} {target}`" in damage
+    capsys.readouterr()
+    assert main(["verify", str(target)]) == 0
+    assert f"cannot use {target}/log/meta; run `chown -R {USER} {target}`" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

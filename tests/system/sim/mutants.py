@@ -346,7 +346,7 @@ def _no_rollback(self: MembershipHistory, first_gone: int) -> None:
             return
 
 
-def _change_any_time(self: Consensus, change: Callable[[], Membership], now_ms: int, caught_up: Any = None) -> LogEntry:
+def _change_any_time(self: Consensus, change: Callable[[], Membership], now_ms: int, *_: Any, **__: Any) -> LogEntry:
     self._require_leadership()
     try:
         membership = change()
