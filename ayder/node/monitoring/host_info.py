@@ -19,6 +19,7 @@ from ayder.config.settings import Config, is_loopback
 from ayder.formats.x509 import common_validity
 from ayder.runtime import platform
 from ayder.runtime.process import RESERVED_FILES
+from ayder.storage.filesystem.inodes import free_inodes
 
 _SYNC_SAMPLES: Final = 40
 _SAMPLE_DATA: Final = bytes(4096)
@@ -46,6 +47,7 @@ class Cpu(TypedDict):
 
 class Disk(TypedDict):
     free_bytes: _Count
+    free_inodes: _Count | None
     total_bytes: _Count
     reserve_bytes: _Count
     segment_bytes: _Count
@@ -137,6 +139,7 @@ def _disk(config: Config) -> Disk | None:
         return None
     return Disk(
         free_bytes=stats.f_bavail * stats.f_frsize,
+        free_inodes=free_inodes(config.storage.data_dir),
         total_bytes=stats.f_blocks * stats.f_frsize,
         reserve_bytes=config.storage.reserve_bytes,
         segment_bytes=config.storage.segment_bytes,

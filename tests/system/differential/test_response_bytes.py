@@ -25,7 +25,7 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {"GET /broker/queue": "held_ms"}
+ADDED = {"/admin/checkup": "free_inodes", "GET /broker/queue": "held_ms"}
 """The same for fields that the newest release does not have."""
 NEW_REQUESTS = ["/hold"]
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""

@@ -6,6 +6,7 @@ import trio
 from tests.support.growing import FIRST, growing
 from tests.support.hung_disks import full_disk, hung_disk
 from tests.support.ports import free_ports
+from tests.support.soak import in_soak
 from tests.support.three_nodes import cluster_of, eligible, leads, name_of, three_nodes
 from tests.support.waiting import until
 
@@ -90,7 +91,7 @@ async def status_of(cluster, client):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("writes", [1, 100])
+@pytest.mark.parametrize("writes", [1, in_soak(100)])
 @pytest.mark.parametrize("fault", [full_disk, hung_disk])
 async def test_a_member_that_stores_no_entries_is_behind_until_it_resumes(fault, writes, virtual_time):
     async with three_nodes() as cluster:
@@ -103,7 +104,7 @@ async def test_a_member_that_stores_no_entries_is_behind_until_it_resumes(fault,
             assert status["state"] == "behind"
             assert "stored no log entry" in status["reason"]
             assert (await status_of(cluster, healthy))["state"] == "ready"
-            assert (await failed.call("GET", "/ready")).status == 200
+            assert (await failed.call("GET", "/ready")).status == (200 if fault is full_disk else 503)
         await trio.sleep(2)
         status = await status_of(cluster, failed)
         assert (status["state"], status["reason"]) == ("ready", None)
