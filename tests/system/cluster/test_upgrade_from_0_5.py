@@ -10,7 +10,7 @@ from tests.system.cluster.local import Cluster
 from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import Load, levels, register, restart
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = [pytest.mark.chaos, pytest.mark.soak]
 
 RAISE = "/admin/feature-level/raise"
 FARE = {"a": 1, "b": 2}

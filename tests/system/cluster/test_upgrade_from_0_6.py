@@ -10,7 +10,7 @@ from tests.system.cluster.local import Cluster
 from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import Load, client_of, levels, replace, restart
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = [pytest.mark.chaos, pytest.mark.soak]
 
 THIS_CHECKOUT = ""
 RAISE = "/admin/feature-level/raise"

@@ -20,14 +20,14 @@ VARYING = {
     "/tickets": "url ticket",
     "/ha/membership$": "state_hash",
     "/metrics/history": "append_p50_ms append_p99_ms bytes_out log_bytes",
-    "/admin/checkup": "release free_bytes busiest_share current newest",
+    "/admin/checkup": "release free_bytes busiest_share current newest wanted",
     "/admin/feature-level": "feature_level previous_level",
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {"/admin/checkup": "free_inodes", "GET /broker/queue": "held_ms"}
+ADDED = {"/admin/checkup": "free_inodes"}
 """The same for fields that the newest release does not have."""
-NEW_REQUESTS = ["/hold"]
+NEW_REQUESTS = []
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
 
 
