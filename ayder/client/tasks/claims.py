@@ -3,8 +3,10 @@
 **Unique: the first unfinished job wins.** The claim holds a job's id, and is free once that job is finished or dead. Nobody has
 to release it, so no crash, cancellation or purge can leave a name stuck. A worker runs a job only after claiming the name for
 it, which keeps runs from overlapping. The sender claims too, but only so that duplicates do not pile up in the queue.
+The worker deletes the claim of a job that has ended, but only to free its space.
 
 **Debounced: the latest job wins.** The transaction that sends a job puts its result key in the claim. Only that job runs.
+A job without a claim runs too, so the claim must outlast the delays of all the jobs that it has replaced.
 """
 
 from __future__ import annotations
@@ -12,11 +14,14 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 
-from ayder.client.errors import Conflict, NotFound, Unavailable
+from ayder.client.errors import AyderError, Conflict, NotFound, Unavailable
+from ayder.client.requests.plans import Plan
+from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.tasks.messages import TaskMessage, decode, plain_json
-from ayder.client.tasks.store import RETENTION_S, JobId, Store
+from ayder.client.tasks.store import NO_SPACE_CODES, RETENTION_S, JobId, Store
 
 MAX_CONFLICTS = 100
+DELETE_TIMEOUT_S = 2.0
 
 
 class Claim:
@@ -26,6 +31,9 @@ class Claim:
         kind = "unique" if message.unique else "debounce"
         # A hash has a fixed length, and keeps names such as email addresses out of the KV store.
         self.key = hashlib.sha256(plain_json([kind, message.task, message.unique or message.debounce])).hexdigest()
+        self.version = 0
+        """The version that was last read or written; 0 if the key did not exist."""
+        self._path = f"/kv/{store.names_namespace}/{self.key}"
         self._name = message.task, message.unique
         self._store = store
         self._claims = store.client.kv(store.names_namespace)
@@ -35,29 +43,64 @@ class Claim:
         entry = self._claims.get(self.key)
         return None if entry is None else entry.text
 
-    def holder(self) -> JobId | None:
-        """Return the unfinished job that has a unique name."""
-        return self._read()[0]
+    def remaining_s(self) -> float:
+        """Return the time until the claim expires, as the node counts it."""
+        try:
+            fields = self._store.client.api("GET", f"{self._path}/meta").json()
+        except NotFound:
+            fields = {"cas": 0, "ttl_ms": 0}
+        self.version = fields["cas"]
+        return float(fields["ttl_ms"]) / 1000
 
-    def acquire(self, job: JobId, delay_s: float = 0) -> JobId:
-        """Give a unique name to ``job`` unless another one has it, and return the job that has it now."""
-        for _ in range(MAX_CONFLICTS):
-            holder, version = self._read(job)
-            if holder is not None and holder != job:
-                return holder
-            with suppress(Conflict):  # also if it is the holder already, or the claim might expire while it runs
-                self._claims.put(self.key, str(job), cas=version, ttl=RETENTION_S + delay_s)
-                return job
-        raise Unavailable(f"the job's unique name could not be claimed, because it changed {MAX_CONFLICTS} times in a row")
-
-    def _read(self, unfinished: JobId | None = None) -> tuple[JobId | None, int]:
-        """Return the holder and the claim's version. The state of the job ``unfinished`` is not looked up."""
+    def holder(self, unfinished: JobId | None = None) -> JobId | None:
+        """Return the unfinished job that has a unique name. The state of the job ``unfinished`` is not looked up."""
         entry = self._claims.get(self.key)
+        self.version = 0 if entry is None else entry.cas
         if entry is None:
-            return None, 0
+            return None
         job = JobId.parse(entry.text)
         is_held = job == unfinished or not self._has_ended(job)
-        return job if is_held else None, entry.cas
+        return job if is_held else None
+
+    def acquire(self, job: JobId) -> JobId:
+        """In a worker, give a unique name to ``job`` unless another one has it. Return the job that has it now."""
+        for _ in range(MAX_CONFLICTS):
+            holder = self.holder(job)
+            if holder is not None and holder != job:
+                return holder
+            try:
+                self._write(job, 0)  # also if it is the holder already, or the claim might expire while it runs
+            except Conflict:
+                continue
+            except Unavailable as error:
+                if holder is None or error.code not in NO_SPACE_CODES:  # a store that is full of claims must be able to drain
+                    raise
+            return job
+        raise Unavailable(f"the job's unique name could not be claimed, because it changed {MAX_CONFLICTS} times in a row")
+
+    def offer(self, job: JobId, delay_s: float) -> JobId:
+        """Like ``acquire``, in a sender whose ``holder`` found the name free before it sent ``job``.
+
+        A worker can be faster. The sender must then leave the version as it is, or the worker could not delete the claim.
+        """
+        try:
+            self._write(job, delay_s)
+        except Conflict:
+            return self.holder(job) or job
+        with suppress(AyderError):
+            if self._has_ended(job):
+                session = self._store.session
+                session.backend.run(self.delete(session.policy, self.version))
+        return job
+
+    def delete(self, policy: RetryPolicy, version: int) -> Plan[None]:
+        """Delete the claim of a job that has ended. The request has no idempotency key, which a full store would reject."""
+        call = Call("DELETE", self._path, json_of, {"cas": version}, repeatable=False, timeout=DELETE_TIMEOUT_S)
+        with suppress(AyderError):  # another job has the name by now, or else the claim expires
+            yield from policy.execute(call)
+
+    def _write(self, job: JobId, delay_s: float) -> None:
+        self.version = self._claims.put(self.key, str(job), cas=self.version, ttl=RETENTION_S + delay_s)
 
     def _has_ended(self, job: JobId) -> bool:
         try:

@@ -2,11 +2,8 @@
 
 import hashlib
 import json
-import os
 import signal
-import subprocess
-import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
@@ -14,14 +11,14 @@ from ayder.client import Client
 from ayder.client.tasks import TaskFailed, command
 from ayder.client.testing import running_cluster
 from tests.client.tasks import application
+from tests.client.tasks.commands import APPLICATION, LIMIT_S, reason_of, run, started, use
 from tests.support.waiting import wait_for
-from tests.system.docs.pages import ROOT, text_of
+from tests.system.docs.pages import text_of
 
-APPLICATION = "tests.client.tasks.application:tasks"
-LIMIT_S = 120
 SCOPES = {
     "deploy": ["admin", "produce:shop.*", "consume:shop.*"],
     "worker": ["consume:shop.*", "kv:shop.*"],
+    "workflows": ["produce:shop.*", "consume:shop.*", "kv:shop.*"],
     "sender": ["produce:shop.*"],
     "reader": ["produce:shop.*", "read:shop.*", "kv:shop.*"],
 }
@@ -32,35 +29,6 @@ def tasks(tasks, monkeypatch, ayder_node):
     """The application's module, under a new name."""
     use(monkeypatch, tasks.name, tasks.client, ayder_node.url, ayder_node.token)
     return application.tasks
-
-
-def use(monkeypatch, name, client, url, token):
-    store = type(application.tasks.store)(name, client)
-    store.definitions = application.tasks.store.definitions
-    monkeypatch.setattr(application.tasks.store, "__dict__", vars(store))
-    for variable, value in {"TASKS_NAME": name, "AYDER_URL": url, "AYDER_TOKEN": token}.items():
-        monkeypatch.setenv(variable, value)
-
-
-@contextmanager
-def started(*arguments, **environment):
-    line = [sys.executable, "-m", "ayder.client.tasks", arguments[0], APPLICATION, *arguments[1:]]
-    with subprocess.Popen(line, cwd=ROOT, env=os.environ | environment) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def run(*arguments, **environment):
-    with started(*arguments, **environment) as process:
-        return process.wait(LIMIT_S)
-
-
-def reason_of(result):
-    with pytest.raises(TaskFailed) as raised:
-        result.get(0)
-    return raised.value.reason
 
 
 @pytest.mark.slow
@@ -156,6 +124,10 @@ def test_tasks_survive_a_failover_with_scoped_tokens(monkeypatch, tmp_path):
             failing.get(LIMIT_S)
         worker.terminate()
         assert worker.wait(LIMIT_S) == 0
+
+        workflow = application.recover.enqueue()
+        with started("worker", "--queue", "default", "--concurrency", "1", AYDER_TOKEN=secrets["workflows"]):
+            assert "SIGKILL" in workflow.get(LIMIT_S)
 
 
 @pytest.mark.parametrize("token", SCOPES)

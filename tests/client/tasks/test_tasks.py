@@ -93,7 +93,8 @@ def test_arguments_that_json_would_change_are_rejected(echo, topic, value):
     [
         {"priority": 16}, {"priority": True}, {"queue": "a.dead"}, {"max_attempts": 0}, {"backoff": 5}, {"backoff": [-1]},
         {"retry_on": "Error"}, {"timeout": 0}, {"keep_result": -1}, {"every": 1, "cron": "* * * * *"}, {"time_zone": "UTC"},
-        {"every": 60}, {"name": ""}, {"name": "echo"}, {"retries": 3},
+        {"every": 60}, {"name": ""}, {"name": "echo"}, {"retries": 3}, {"expires": 0}, {"jitter": 2}, {"soft_timeout": 0},
+        {"soft_timeout": 5, "timeout": 5}, {"on_failure": print},
     ],
     ids=str,
 )  # fmt: skip
@@ -232,15 +233,28 @@ def test_a_delivery_beyond_max_attempts_does_not_run(tasks, echo, calls):
 
 
 MALFORMED = [
-    b"", b"\xff", b"[]", b"{}", b"[" * 100_000, {"task": 1}, {"task": "echo", "args": "ab"}, {"task": "echo", "kwargs": []},
-    {"task": "echo", "id": 5}, {"task": "echo", "id": "x" * 129}, {"task": "echo", "unique": "a", "debounce": "a"},
-]  # fmt: skip
+    (b"", "not JSON"),
+    (b"\xff", "not JSON"),
+    (b"[" * 100_000, "not JSON"),
+    (b"[]", "not a JSON object"),
+    (b"{}", '"task" is missing'),
+    ({"task": 1}, '"task" must be a string'),
+    ({"task": "echo", "args": "ab"}, '"args" must be an array'),
+    ({"task": "echo", "kwargs": []}, '"kwargs" must be an object'),
+    ({"task": "echo", "id": 5}, '"id" must be a string'),
+    ({"task": "echo", "id": "x" * 129}, '"id" must be up to 128'),
+    ({"task": "echo", "id": "\n"}, "printable"),
+    ({"task": "echo", "unique": "a", "debounce": "a"}, "cannot be combined"),
+]
 
 
 def test_a_malformed_record_is_dead_at_once(tasks, topic, calls):
-    topic.send_batch(MALFORMED)
+    topic.send_batch([value for value, _ in MALFORMED])
     drain(tasks)
-    assert (dead_reasons(tasks), calls) == (["not a task"] * len(MALFORMED), [])
+    assert calls == []
+    for reason, (_, cause) in zip(dead_reasons(tasks), MALFORMED, strict=True):
+        assert reason.startswith("not a task: ")
+        assert cause in reason
 
 
 @pytest.mark.parametrize("message", [{"task": "os.getpid"}, {"task": "echo", "kwargs": {"new": 1}}], ids=["name", "arguments"])

@@ -25,6 +25,9 @@ async def fetch(url: str) -> str: return url
 @tasks.task(timeout=5)
 async def count(*, words: list[str]) -> int: return len(words)
 
+@tasks.workflow
+def total(count: int) -> int: return sum(part.get() for part in [add.enqueue(n) for n in range(count)])
+
 async def main() -> None:
     assert_type(add(1), int)
     assert_type(add.enqueue(1, b=2), Result[int])
@@ -34,6 +37,9 @@ async def main() -> None:
     assert_type(fetch.enqueue("u").get(), str)
     assert_type(await (await count.using(priority=1).aenqueue(words=[])).aget(), int)
 
+    assert_type(total.enqueue(3).get(), int)
+
+    total.enqueue("3")  # wrong
     add.enqueue("1")  # wrong
     add.enqueue()  # wrong
     add.using(priority=1).enqueue(1, c=2)  # wrong

@@ -3,9 +3,14 @@
 from ayder.client.tasks.worker import WorkerOptions, run_worker
 
 
-def drain(tasks, *queues, concurrency=1, **options):
+def drain(tasks, *queues, concurrency=1, statistics=False, **options):
     """Run the due jobs in threads of this process."""
-    run_worker(lambda: tasks.store, queues, WorkerOptions(concurrency, processes=False, drain=True, **options), signals=False)
+    run_worker(
+        lambda: tasks.store,
+        queues,
+        WorkerOptions(concurrency, processes=False, drain=True, statistics=statistics, **options),
+        signals=False,
+    )
 
 
 def dead_reasons(tasks, queue="default"):

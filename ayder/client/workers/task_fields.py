@@ -1,0 +1,41 @@
+"""The attributes that a ``Job`` has for tasks. A task's process and its worker's own communicate through them."""
+
+from __future__ import annotations
+
+from ayder.client.records import Record
+
+MAX_SHOWN_LENGTH = 200
+
+
+class TaskFields:
+    """A base class of ``Job``. In a plain queue, the attributes keep these defaults."""
+
+    record: Record
+    task_name: str = ""
+    """The name of the job's task."""
+    result_id: str = ""
+    """The ``Result.id`` of a task's job."""
+    is_eager: bool = False
+    """Whether the task runs in eager mode, within the call of ``enqueue``."""
+
+    result: bytes | None = None
+    """What is stored with the acknowledgement. For internal use."""
+    claim_version: int = 0
+    """The version of the claim on a unique name, once this job has it. For internal use."""
+    is_skipped: bool = False
+    """Whether the task was not called in this delivery. For internal use."""
+    error_type: str = ""
+    """The class name of an exception that failed the attempt without leaving the handler. For internal use."""
+    TASK_OUTCOME_ATTRIBUTES = ("claim_version", "is_skipped", "error_type")
+
+    @property
+    def label(self) -> str:
+        """What log messages call the job. For internal use."""
+        place = f"job {self.record.partition}:{self.record.offset} of topic {self.record.topic}"
+        return f"{shown(self.task_name)} ({place})" if self.task_name else place
+
+
+def shown(text: str, max_length: int = MAX_SHOWN_LENGTH) -> str:
+    """Escape and shorten text from a record, which could otherwise forge lines of a log, or fill it."""
+    escaped = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text[: max_length + 1])
+    return escaped if len(escaped) <= max_length else escaped[:max_length] + "..."
