@@ -1,4 +1,4 @@
-"""A backend for the Tasks API of Django 6, and an app with the commands ``ayder_deploy`` and ``ayder_worker``.
+"""A backend for Django's Tasks API, and an app with the commands ``ayder_deploy`` and ``ayder_worker``.
 
 Read ``backend.py`` first.
 """

@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
+import logging
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+
 import django
 from django.apps import apps
+from django.conf import settings
 from django.core.management.base import CommandError
-from django.tasks import task_backends
 from django.utils.module_loading import autodiscover_modules
 
-from ayder.client.django.backend import Backend
+from ayder.client.django.apis import DEFAULT_API
+from ayder.client.django.backend import Backend, modules_being_imported
 from ayder.client.tasks.command import log_to_stderr
 from ayder.client.tasks.store import Store
 
+logger = logging.getLogger("ayder.client")
 
-def load(alias: str) -> Store:
-    """Import the ``tasks`` module of each app, and return the tasks of the backend ``alias``."""
+
+def load(alias: str, modules: Sequence[str] = ()) -> Store:
+    """Import ``modules`` and the ``tasks`` module of each app, and return the tasks of the backend ``alias``."""
     if not apps.ready:
         django.setup()
-    backend = task_backends[alias] if alias in task_backends.settings else None
-    if not isinstance(backend, Backend):
-        raise CommandError(f'TASKS["{alias}"]["BACKEND"] must be "ayder.client.django.Backend"; choose another with --backend')
+    backend = _backend(alias)
+    for module in modules:
+        _import_unless_removed(module)
     autodiscover_modules("tasks")
     log_to_stderr()
     return backend.tasks.store
@@ -27,4 +35,34 @@ def load(alias: str) -> Store:
 
 def queue_names(alias: str) -> list[str]:
     """Return the queues in the backend's ``QUEUES``, and those that its tasks declare."""
-    return load(alias).queue_names(task_backends[alias].queues)
+    return load(alias).queue_names(_backend(alias).queues)
+
+
+def modules_for_children(alias: str) -> list[str]:
+    """Return the modules that a child must import to know the tasks of this process.
+
+    A command's system checks import views, template tags and more, and running them in each child would be slow.
+    """
+    urlconf = getattr(settings, "ROOT_URLCONF", "")  # views can also connect signals and register hooks
+    modules = [*_backend(alias).registry.modules, urlconf]
+    callers = modules_being_imported()  # importing one of these would start another worker
+    return [module for module in modules if module in sys.modules and module not in callers]
+
+
+def _backend(alias: str) -> Backend:
+    backends = DEFAULT_API.task_backends
+    backend = backends[alias] if alias in backends.settings else None
+    if not isinstance(backend, Backend):
+        raise CommandError(f'TASKS["{alias}"]["BACKEND"] must be "ayder.client.django.Backend"; choose another with --backend')
+    return backend
+
+
+def _import_unless_removed(module: str) -> None:
+    """A child can start after a deployment has replaced the files from which its worker was started."""
+    try:
+        import_module(module)
+    except ModuleNotFoundError as error:
+        is_removed = f"{module}.".startswith(f"{error.name}.")
+        if not is_removed:
+            raise
+        logger.warning("a child process cannot find module %s, so the jobs of its tasks are postponed", module)

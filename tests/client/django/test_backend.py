@@ -1,7 +1,7 @@
-"""The backend for Django's Tasks API.
+"""The backend for Django's Tasks API, with Django's own package and with the backport. The tests are in ``project/``.
 
-Django 6 needs Python 3.12, so the tests in ``project/checks.py`` run in another interpreter: ``TEST_DJANGO_PYTHON``, or the one
-that ``.ci/run`` installs with the packages of ``constraints/django.txt``. Failing that, this one if its Django is new enough.
+Django 6 needs Python 3.12, so it runs in another interpreter: ``TEST_DJANGO_PYTHON``, or the one that ``.ci/run`` installs with
+the packages of ``constraints/django.txt``. Failing that, this one if its Django is new enough.
 """
 
 import os
@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from ayder.client.testing import running_node
 from tests.system.docs.pages import ROOT
 
 
-def interpreter():
+def interpreter_with_django_6():
     named = os.environ.get("TEST_DJANGO_PYTHON") or ROOT / "build/programs/django/bin/python"
     if os.path.isfile(named):
         return named
@@ -25,11 +26,21 @@ def interpreter():
 
 
 @pytest.mark.slow
-def test_the_backend(ayder_node):
-    variables = {"PYTHONPATH": str(ROOT), "SITE_URL": ayder_node.url, "SITE_TOKEN": ayder_node.token}
-    command = [interpreter(), "-m", "django", "test", "project.checks", "--settings=project.settings"]
-    done = subprocess.run(
-        command, cwd=Path(__file__).parent, env=os.environ | variables, capture_output=True, text=True, timeout=300
-    )
+@pytest.mark.timeout(360)
+@pytest.mark.parametrize("package", ["django.tasks", "django_tasks"])
+def test_the_backend(package, tmp_path):
+    python = interpreter_with_django_6() if package == "django.tasks" else sys.executable
+    command = [python, "-m", "django", "test", "project", "--pattern=*checks.py", "--noinput", "--settings=project.settings"]
+    with running_node() as node:
+        variables = {
+            "PYTHONPATH": str(ROOT),
+            "SITE_URL": node.url,
+            "SITE_TOKEN": node.token,
+            "SITE_PACKAGE": package,
+            "SITE_DATABASE": str(tmp_path / "site.db"),
+        }
+        done = subprocess.run(
+            command, cwd=Path(__file__).parent, env=os.environ | variables, capture_output=True, text=True, timeout=300
+        )
     assert done.returncode == 0, done.stderr
-    assert "Ran 7 tests" in done.stderr
+    assert "Ran 27 tests" in done.stderr

@@ -1,1 +1,1 @@
-"""A Django project that needs Django 6. ``test_backend.py`` runs its tests with another interpreter."""
+"""A Django project, whose tests ``test_backend.py`` runs in another process."""

@@ -1,30 +1,33 @@
 """The backend's tests. The name of this file keeps pytest from collecting it."""
 
 import logging
+import subprocess
+import sys
 from contextlib import redirect_stderr
 from datetime import timedelta
+from importlib import import_module
 from io import StringIO
+from unittest import skipIf
 from unittest.mock import patch
 
+import django
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.tasks import default_task_backend, signals
-from django.tasks.exceptions import TaskResultDoesNotExist
 from django.test import SimpleTestCase
 from django.utils import timezone
 from django.utils.log import configure_logging
 
 from ayder.client.django import Backend
 from ayder.client.django.backend import queue_priority
-from ayder.client.tasks import TaskFailed
-from project.tasks import add, describe_context, fail, greet
-
-
-def work(*arguments):
-    call_command("ayder_worker", "--drain", "--concurrency=1", *arguments)
+from ayder.client.django.loading import load
+from ayder.client.tasks import TaskFailed, Tasks
+from project.api import PACKAGE, TaskResultDoesNotExist, default_task_backend, signals, work
+from project.tasks import add, describe_context, fail, greet, query, query_async, with_session
 
 
 class BackendTests(SimpleTestCase):
+    databases = ("default",)
+
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
@@ -49,7 +52,7 @@ class BackendTests(SimpleTestCase):
     def test_exceptions_are_final_and_keep_their_tracebacks(self):
         classes = {"raise": KeyError, "exit": SystemExit, "result": TypeError, "dead letter": TaskFailed}
         results = {how: fail.enqueue(how) for how in classes}
-        with self.assertLogs("django.tasks", "ERROR"):
+        with self.assertLogs(PACKAGE, "ERROR"):
             work("--threads")
         for how, result in results.items():
             result.refresh()
@@ -105,5 +108,64 @@ class BackendTests(SimpleTestCase):
             add.enqueue()
         with self.assertRaisesMessage(ImproperlyConfigured, "no option URLS"):
             Backend("other", {"OPTIONS": {"URLS": ""}})
+        with self.assertRaisesMessage(ImproperlyConfigured, "True or False"):
+            Backend("other", {"OPTIONS": {"ON_COMMIT": "False"}})
         with self.assertRaisesMessage(CommandError, "must be"):
             work("--backend=immediate")
+
+    def test_children_know_the_tasks_that_the_system_checks_import(self):
+        results = [
+            import_module("project.urls").welcome.enqueue(),
+            import_module("project.templatetags.names").capitalize.enqueue("ann lee"),
+        ]
+        subprocess.run([sys.executable, "-m", "django", "ayder_worker", "--drain", "--queue=default"], check=True)
+        for result in results:
+            result.refresh()
+        assert [result.return_value for result in results] == ["Welcome", "Ann Lee"]
+
+    def test_a_child_starts_after_a_deployment_has_removed_a_module(self):
+        with self.assertLogs("ayder.client", "WARNING") as logs:
+            load("default", ["project.removed.views"])
+        assert "project.removed.views" in logs.output[0]
+
+    def test_deploying_keeps_the_schedules_of_periodic_tasks(self):
+        tasks = Tasks(default_task_backend.tasks.name, default_task_backend.tasks.client)
+        tasks.task(lambda: None, name="nightly", queue="periodic", cron="0 3 * * *")
+        tasks.deploy()
+        call_command("ayder_deploy")
+        assert "site.periodic.nightly" in tasks.client.schedules()
+
+    def test_a_decorator_can_supply_an_argument(self):
+        result = with_session.enqueue(1)
+        work("--threads")
+        assert with_session.get_result(result.id).return_value == [1, "a session"]
+
+    def test_a_broken_connection_is_replaced(self):
+        for options in (["--threads"], []):
+            results = [task.enqueue() for task in (query, query, query_async, query_async, query)]
+            work("--queue=default", *options)
+            for result in results:
+                result.refresh()
+            assert [result.status for result in results] == ["SUCCESSFUL"] * 5, options
+
+    @skipIf(django.VERSION < (6,), "only Django 6 has both packages")
+    def test_each_kind_of_task_gets_the_classes_and_signals_of_its_package(self):
+        both = import_module("project.both")
+        for name, task in [("django.tasks", both.built_in), ("django_tasks", both.backported)]:
+            base = import_module(f"{name}.base")
+            exceptions = import_module(f"{name}.exceptions")
+            with self.assertLogs(name, "DEBUG") as logs:  # each package logs its own signals
+                result = task.enqueue()
+                work("--threads")
+            result.refresh()
+
+            assert len(logs.output) == 3, logs.output
+            assert type(task) is base.Task
+            assert type(result) is base.TaskResult
+            assert result.status is base.TaskResultStatus.FAILED
+            assert type(result.errors[0]) is base.TaskError
+            assert f"KeyError: '{name}.base'" in result.errors[0].traceback
+            with self.assertRaisesMessage(exceptions.TaskResultDoesNotExist, "123"):
+                task.get_result("123")
+            with self.assertRaisesMessage(exceptions.TaskException, "not valid"):
+                task.using(queue_name="undeclared")

@@ -1,12 +1,22 @@
 import os
 
 INSTALLED_APPS = ["ayder.client.django", "project"]
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+ROOT_URLCONF = "project.urls"
+TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+
+database = os.environ["SITE_DATABASE"]  # a file, which the worker's children share with the tests
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": database, "TEST": {"NAME": database}},
+    "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+}
+
+options = {"NAME": "site", "URL": os.environ["SITE_URL"], "TOKEN": os.environ["SITE_TOKEN"], "TIMEOUT": 60}
+backend = {"BACKEND": "ayder.client.django.Backend", "QUEUES": ["default", "mail"]}
 TASKS = {
-    "default": {
-        "BACKEND": "ayder.client.django.Backend",
-        "QUEUES": ["default", "mail"],
-        "OPTIONS": {"NAME": "site", "URL": os.environ["SITE_URL"], "TOKEN": os.environ["SITE_TOKEN"], "TIMEOUT": 60},
-    },
-    "immediate": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"},
+    "default": backend | {"OPTIONS": options | {"ON_COMMIT": True}},
+    "at_once": backend | {"OPTIONS": options | {"ON_COMMIT": False}},
+    "undecided": backend | {"OPTIONS": options},
+    "undeployed": backend | {"OPTIONS": options | {"ON_COMMIT": True, "NAME": "undeployed"}},
+    "immediate": {"BACKEND": f"{os.environ['SITE_PACKAGE']}.backends.immediate.ImmediateBackend"},
 }

@@ -1,10 +1,14 @@
 import os
 import signal
 import sys
+from functools import wraps
 
-from django.tasks import task
+from asgiref.sync import sync_to_async
+from django.db import connection
 
 from ayder.client.tasks import current_job
+from project.api import task
+from project.models import Page
 
 
 @task
@@ -34,3 +38,34 @@ def fail(how):
     if how == "dead letter":
         return current_job().dead_letter("given up")
     raise KeyError(how)
+
+
+def supply_session(function):
+    @wraps(function)
+    def wrapper(*args):
+        return function(*args, session="a session")
+
+    return wrapper
+
+
+@task
+@supply_session
+def with_session(number, session):
+    return [number, session]
+
+
+@task
+def query():
+    Page.objects.count()
+    connection.connection.close()  # as a restart of the database does
+
+
+@task
+async def query_async():
+    await Page.objects.acount()
+    await sync_to_async(query.func)()
+
+
+@task
+def read_title(page_id):
+    return Page.objects.get(id=page_id).title

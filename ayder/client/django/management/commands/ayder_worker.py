@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from ayder.client.django.loading import load, queue_names
+from ayder.client.django.loading import load, modules_for_children, queue_names
 from ayder.client.errors import AyderError
 from ayder.client.tasks.command import add_worker_arguments, describe_error, worker_options
 from ayder.client.tasks.worker import run_worker
@@ -23,6 +23,7 @@ class Command(BaseCommand):
 
     def handle(self, *_args: object, backend: str, **options: Any) -> None:
         try:
-            run_worker(partial(load, backend), options["queue"] or queue_names(backend), worker_options(options))
+            load_tasks = partial(load, backend, modules_for_children(backend))
+            run_worker(load_tasks, options["queue"] or queue_names(backend), worker_options(options))
         except (AyderError, ValueError) as error:
             raise CommandError(describe_error(error)) from error

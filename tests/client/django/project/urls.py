@@ -1,0 +1,8 @@
+from project.api import task
+
+urlpatterns = []
+
+
+@task
+def welcome():
+    return "Welcome"
