@@ -1,5 +1,3 @@
-from django.db import close_old_connections
-
 from ayder.client.tasks import current_job
 from shop import payments
 from shop.models import Invoice, Order
@@ -10,7 +8,6 @@ from shop.queues import OPTIONS, tasks
 @tasks.task(queue="billing", **OPTIONS)
 def bill(order_id: str) -> None:
     """Charge for an order and pass it on to shipping. Every step is safe to repeat."""
-    close_old_connections()
     order = Order.objects.get(id=order_id)
     try:
         payment = payments.charge(order.card, idempotency_key=order.id)
@@ -29,6 +26,5 @@ def send_order(order: Order) -> None:
 
 @tasks.task(queue="billing", every=60, **OPTIONS)
 def send_unsent_orders() -> None:
-    close_old_connections()
     for order in Order.objects.filter(job_sent=False):
         send_order(order)

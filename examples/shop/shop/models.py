@@ -1,4 +1,4 @@
-"""The order is the primary key of its invoice and its shipment, so a redelivered job cannot create a second one."""
+"""The order is the primary key of its invoice, shipment and refund, so a redelivered job cannot create a second one."""
 
 from django.db import models
 
@@ -25,3 +25,16 @@ class Shipment(models.Model):
 
     order = models.OneToOneField(Order, models.PROTECT, primary_key=True)
     tracking_number = models.CharField(max_length=100)
+
+
+class Refund(models.Model):
+    order = models.OneToOneField(Order, models.PROTECT, primary_key=True)
+    payment = models.CharField(max_length=100)
+
+
+class Recall(models.Model):
+    """The report of a recall, which is written when all its refunds have ended."""
+
+    item = models.CharField(max_length=100, primary_key=True)
+    refunded = models.PositiveIntegerField()
+    failures = models.JSONField(help_text="The reason of each failed refund, by the order's id.")

@@ -11,6 +11,17 @@ class CardDeclined(Exception):
 
 def charge(card: str, *, idempotency_key: str) -> str:
     """Charge a card, once for each key, and return the id of the payment."""
+    _contact_bank(card)
+    return f"payment-{idempotency_key}"
+
+
+def refund(card: str, *, idempotency_key: str) -> str:
+    """Pay a charge back, once for each key, and return the id of the payment."""
+    _contact_bank(card)
+    return f"refund-{idempotency_key}"
+
+
+def _contact_bank(card: str) -> None:
     match card:
         case "test-declined":
             raise CardDeclined("the card was declined")
@@ -21,4 +32,3 @@ def charge(card: str, *, idempotency_key: str) -> str:
             time.sleep(3600)
         case "test-crash":
             os.kill(os.getpid(), signal.SIGKILL)  # as the kernel does when memory runs out
-    return f"payment-{idempotency_key}"

@@ -1,11 +1,13 @@
-"""Tests of billing, in eager mode. Run them with ``python manage.py test``."""
+"""Tests of billing and recalls, in eager mode. Run them with ``python manage.py test``."""
 
 from unittest import mock
 
-from django.test import TransactionTestCase
+from django.test import TestCase, TransactionTestCase
 
-from shop.billing import bill, tasks
-from shop.models import Invoice
+from shop.billing import bill
+from shop.models import Invoice, Order, Recall
+from shop.recalls import recall
+from shop.worker import tasks
 
 
 class BillingTests(TransactionTestCase):
@@ -27,3 +29,23 @@ class BillingTests(TransactionTestCase):
         self.client.post("/orders/1", {"item": "tea", "card": "test-declined"})
         assert bill.enqueue("1").state() == "dead"
         assert Invoice.objects.count() == 0
+
+
+class RecallTests(TestCase):
+    def setUp(self):
+        self.enterContext(tasks.eager())
+        for order_id, item, card in [("1", "tea", "visa"), ("2", "tea", "test-declined"), ("3", "jam", "visa")]:
+            Invoice.objects.create(order=Order.objects.create(id=order_id, item=item, card=card))
+        Order.objects.create(id="unpaid", item="tea", card="visa")
+
+    def test_a_failed_refund_is_reported(self):
+        recall.enqueue("tea")
+        report = Recall.objects.get()
+        assert report.refunded == 1
+        assert list(report.failures) == ["2"]
+
+    def test_a_second_recall_retries_the_failed_refunds(self):
+        recall.enqueue("tea")
+        Order.objects.update(card="visa")
+        recall.enqueue("tea")
+        assert Recall.objects.get().refunded == 2

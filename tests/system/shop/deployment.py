@@ -30,12 +30,12 @@ SHOP = Path(__file__).parents[3] / "examples" / "shop"
 LIMIT_S = 120
 TASK_OPTIONS = {"timeout": 3, "backoff": [1], "max_attempts": 10_000}
 """With so many attempts, the speed of the machine decides no outcome."""
-BILLING_WORKER = "-m ayder.client.tasks worker shop.worker:tasks --queue billing --lease 10 --tracebacks"
+BILLING_WORKER = "-m ayder.client.tasks worker shop.worker:tasks --queue billing --queue recalls --lease 10 --tracebacks"
 REMOTE_LIMIT = HttpConfig().max_connections_per_address
 SCOPES = {
     "deploy": ["admin", "produce:shop.*", "consume:shop.*", "consume:orders.scanned", "kv:parcels"],
     "web": ["produce:shop.billing", "read:shop.billing", "kv:shop.names"],
-    "billing": ["consume:shop.billing", "produce:shop.*", "kv:shop.names"],
+    "billing": ["consume:shop.billing", "consume:shop.recalls", "produce:shop.*", "kv:shop.*"],
     "shipping": ["consume:shop.shipping", "produce:orders.scanned", "read:orders.scanned", "kv:parcels"],
 }
 _OVER_TLS = attrs.evolve(by_serve, url=re.compile(r"listens on (https://\S+)"))
@@ -166,6 +166,7 @@ class Shop:
         self.billed = operator.topic("shop.shipping")
         self.billing_queue = operator.queue("shop.billing", "workers")
         self.shipping_queue = operator.queue("shop.shipping", "workers")
+        self.recalls_queue = operator.queue("shop.recalls", "workers")
         self.schedule = operator.schedule("shop.periodic.shop.billing.send_unsent_orders")
 
         web_port, shipping_port = free_ports(2)
@@ -182,6 +183,8 @@ class Shop:
         }
         self.orders = {}
         """The card of each order that the web server has accepted, by the order's id."""
+        self.recalls = {}
+        """For each recalled item, the cards that its refunds go to, by the order's id."""
 
     def _environment(self, token):
         return {
@@ -209,12 +212,12 @@ class Shop:
         with self.connect() as connection:
             return {value for (value,) in connection.execute(query)}
 
-    def order(self, card="visa", *, express=False):
+    def order(self, card="visa", *, item="tea", express=False):
         """Place an order as a customer does, who repeats a request that fails. Return its id."""
         order_id = f"{card}-{len(self.orders)}"
 
         def is_accepted():
-            status, _ = request(f"{self.web_url}/orders/{order_id}", {"item": "tea", "card": card, "express": express})
+            status, _ = request(f"{self.web_url}/orders/{order_id}", {"item": item, "card": card, "express": express})
             return status in (200, 201)
 
         wait_for(is_accepted, f"order {order_id} was not accepted", LIMIT_S)

@@ -1,19 +1,20 @@
-"""``examples/shop`` processes every order through the ordinary failures of production, and its guide quotes it correctly."""
+"""``examples/shop`` processes every order and recall through the ordinary failures of production, and its guide quotes it."""
 
 import http.client
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 
 import pytest
 
-from ayder.client import OutcomeUnknown
+from ayder.client import Conflict, OutcomeUnknown
 from tests.support.event_streams import read_events
 from tests.support.postgresql import postgresql, programs
 from tests.support.waiting import wait_for
@@ -36,12 +37,12 @@ GUIDE = "guides/django-and-fastapi.md"
 MAXIMUM_USAGE = {
     "web processes": 3,
     "web threads": 8,
-    "billing processes": 7,  # a sample may catch both a killed child and its replacement
-    "billing threads": 30,
+    "billing processes": 11,  # four children for each queue; a sample may catch both a killed child and its replacement
+    "billing threads": 50,
     "shipping processes": 1,
     "shipping threads": 10,
-    "database processes": 30,
-    "connections to a node": 25,
+    "database processes": 34,
+    "connections to a node": 32,
 }
 REASONS = {
     "test-declined": "the card was declined",
@@ -49,6 +50,8 @@ REASONS = {
     "test-hang": "TimeoutError",
     "test-crash": "SIGKILL",
 }
+UNREFUNDABLE = "unrefundable"
+"""An item whose refunds fail in each of those ways, so that its recall lasts until they are given up."""
 
 
 @pytest.fixture
@@ -83,6 +86,7 @@ def test_every_order_is_processed_with_bounded_threads_and_connections(tmp_path,
                 started = time.monotonic()
                 step(shop)
                 wait_until_shipped(shop)
+                wait_until_recalled(shop, shop.recalls.keys() - {UNREFUNDABLE})
                 print(f"{step.__name__} took {time.monotonic() - started:.1f} s; peak usage: {peaks}")
         assert shop.select("SELECT order_id FROM shop_invoice") == payable_orders(shop)
         assert {name: peaks[name] for name, maximum in MAXIMUM_USAGE.items() if not 0 < peaks[name] <= maximum} == {}
@@ -100,33 +104,35 @@ def ship_the_first_order(shop):
 
 def restart_the_database(shop):
     place_orders(shop, 40)  # so that the handlers have open connections
-    wait_until_shipped(shop)
-    prepare_jobs(shop, shipping=10, billing=10)
+    prepare_jobs(shop, "restart", shipping=10, billing=10)
     shop.database.stop()
     for queue in (shop.billing_queue, shop.shipping_queue):
         queue.resume()
         wait_for_failure(queue, "Error")
+    wait_for_failure(shop.billing_queue, "Error", task="refund")
     shop.database.start()
     place_orders(shop, 10)
 
 
 def lock_the_tables(shop):
     """Every slot of both workers times out, inside a transaction or while it waits for a connection."""
-    prepare_jobs(shop, shipping=110, billing=10)
+    prepare_jobs(shop, "lock", shipping=110, billing=10)
     with shop.connect() as connection:
-        connection.execute("LOCK TABLE shop_invoice, shop_shipment")
+        connection.execute("LOCK TABLE shop_invoice, shop_shipment, shop_refund")
         shop.billing_queue.resume()
         shop.shipping_queue.resume()
         query = "SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'shop_invoice'::regclass"
         blocked = poll(lambda: shop.select(query), "no handler waits for the lock")
-        wait_for_failure(shop.billing_queue, "TimeoutError")
+        wait_for_failure(shop.billing_queue, "TimeoutError", task="bill")
+        wait_for_failure(shop.billing_queue, "TimeoutError", task="refund")
         wait_for_failure(shop.shipping_queue, "TimeoutError")
         poll(lambda: blocked.isdisjoint(shop.select(query)), "the query of a killed handler still waits")
 
 
 def order_without_a_quorum(shop):
-    for node in shop.cluster.nodes[:2]:
-        node.kill()
+    with refunds_running(shop, "quorum"):
+        for node in shop.cluster.nodes[:2]:
+            node.kill()
     order_id = shop.order()
     assert unsent_orders(shop) == {order_id}
     shop.cluster.start()
@@ -138,21 +144,25 @@ def order_without_a_quorum(shop):
 
 def send_jobs_that_always_fail(shop):
     """There are enough of them that a retry is always due."""
+    sell(shop, UNREFUNDABLE, ["visa", *REASONS])
+    start_recall(shop, UNREFUNDABLE)
     for card in ["test-declined", "test-hang", "test-crash", *["test-error"] * 50]:
         shop.order(card)
     place_orders(shop, 100)
     wait_for_failure(shop.billing_queue, REASONS["test-declined"], "dead")
     for card in ("test-error", "test-hang", "test-crash"):
-        wait_for_failure(shop.billing_queue, REASONS[card])
+        wait_for_failure(shop.billing_queue, REASONS[card], task="bill")
+        wait_for_failure(shop.billing_queue, REASONS[card], task="refund")
 
 
 def redeploy_the_workers(shop):
-    place_orders(shop, 20)
     billing = shop.services["billing"]
     shipping = shop.services["shipping"]
-    old_processes = with_children(billing.process.pid, live_processes()).keys()
-    for service in (billing, shipping):
-        os.killpg(service.process.pid, signal.SIGTERM)
+    with refunds_running(shop, "redeploy"):
+        place_orders(shop, 20)
+        old_processes = with_children(billing.process.pid, live_processes()).keys()
+        for service in (billing, shipping):
+            os.killpg(service.process.pid, signal.SIGTERM)
     assert billing.process.wait(LIMIT_S) == 0
     assert old_processes.isdisjoint(live_processes())
     assert shipping.process.wait(LIMIT_S) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
@@ -163,8 +173,9 @@ def redeploy_the_workers(shop):
 
 
 def kill_the_leader(shop):
-    place_orders(shop, 20)
-    shop.cluster.leader().kill()
+    with refunds_running(shop, "failover"):
+        place_orders(shop, 20)
+        shop.cluster.leader().kill()
     place_orders(shop, 20)
     wait_until_shipped(shop)
     shop.cluster.start()
@@ -175,6 +186,7 @@ def give_up_the_failing_jobs(shop):
         return orders_of(shop.billing_queue.list_jobs())
 
     poll(lambda: unfinished_orders().isdisjoint(payable_orders(shop)), "a shipped order was not acknowledged")
+    assert UNREFUNDABLE not in shop.select("SELECT item FROM shop_recall")
     shop.billing_queue.update(max_attempts=1)
     poll(lambda: not list(shop.billing_queue.list_jobs()), "billing jobs are unfinished")
     poll(lambda: not list(shop.shipping_queue.list_jobs()), "shipping jobs are unfinished")
@@ -182,6 +194,18 @@ def give_up_the_failing_jobs(shop):
     assert dead == shop.orders.keys() - payable_orders(shop)
     assert list(shop.shipping_queue.list_jobs("dead")) == []
     shop.billing_queue.update(max_attempts=10_000)  # on a busy machine, a later order may time out too
+
+    def has_ended():
+        """A step that the node gives up wakes no workflow, which would look again only after minutes."""
+        jobs = list(shop.recalls_queue.list_jobs())
+        for job in jobs:
+            with suppress(Conflict):
+                shop.recalls_queue.run_now((job.partition, job.offset))
+        return not jobs
+
+    poll(has_ended, "a recall is unfinished")
+    wait_until_recalled(shop, [UNREFUNDABLE])
+    assert list(shop.recalls_queue.list_jobs("dead")) == []
 
 
 def bill_an_express_order_first(shop):
@@ -233,7 +257,7 @@ def track_a_parcel(shop):
 
 
 def kill_the_billing_worker(shop):
-    """An operator finds the worker of a job that hangs, and kills it. No child outlives it."""
+    """An operator finds the worker of a job that hangs, and kills it. No child outlives it, and a recall goes on."""
 
     def hanging_jobs():
         return [
@@ -246,9 +270,56 @@ def kill_the_billing_worker(shop):
     worker = shop.services["billing"].process
     (job,) = poll(hanging_jobs, "the job is not listed as running")
     assert str(worker.pid) in job.worker
-    children = poll(lambda: with_children(worker.pid, live_processes()).keys() - {worker.pid}, "the worker has no children")
-    worker.kill()
+    with refunds_running(shop, "kill"):
+        children = poll(lambda: with_children(worker.pid, live_processes()).keys() - {worker.pid}, "the worker has no children")
+        worker.kill()
     poll(lambda: children.isdisjoint(live_processes()), "a child has outlived the worker")
+    worker.wait()
+    shop.services["billing"].start()
+    wait_until_recalled(shop, ["kill"])
+
+
+# -- recalls --
+def sell(shop, item, cards=("visa", "test-declined")):
+    """Sell an item to customers who then change to these cards."""
+    shop.recalls[item] = {shop.order(item=item): card for card in cards}
+    wait_until_shipped(shop)
+    with shop.connect() as connection:
+        for order_id, card in shop.recalls[item].items():
+            connection.execute("UPDATE shop_order SET card = %s WHERE id = %s", [card, order_id])
+
+
+def start_recall(shop, item):
+    def has_sent_refunds():
+        return not orders_of(shop.billing_queue.list_jobs(), "refund").isdisjoint(shop.recalls[item])
+
+    poll(lambda: shop.manage("billing", "recall", item) == 0, "the recall was not started")
+    poll(has_sent_refunds, "the recall has sent no refunds")
+
+
+@contextmanager
+def refunds_running(shop, item):
+    """Start a recall, and keep one of its steps in a query until the block ends."""
+    sell(shop, item)
+    with shop.connect() as connection:
+        connection.execute("LOCK TABLE shop_refund IN SHARE MODE")
+        start_recall(shop, item)
+        query = "SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'shop_refund'::regclass"
+        poll(lambda: shop.select(query), "no refund waits for the lock")
+        yield
+
+
+def wait_until_recalled(shop, items):
+    """A report counts the refunds in the database, so it would be wrong if it had been written before one of them."""
+    poll(lambda: set(items) <= shop.select("SELECT item FROM shop_recall"), "a recall has no report")
+    with shop.connect() as connection:
+        for item in items:
+            cards = shop.recalls[item]
+            refunded, failures = connection.execute(
+                "SELECT refunded, failures FROM shop_recall WHERE item = %s", [item]
+            ).fetchone()
+            assert failures.keys() == {order_id for order_id, card in cards.items() if card in REASONS}
+            assert refunded == len(cards) - len(failures)
 
 
 # -- helpers --
@@ -257,9 +328,10 @@ def poll(condition, complaint):
     return wait_for(condition, complaint, LIMIT_S, interval=0.2)
 
 
-def orders_of(jobs):
-    """The jobs of the periodic task have no order."""
-    return {order_id for job in jobs for order_id in json.loads(job.preview)["args"]}
+def orders_of(jobs, task="bill"):
+    """Return the orders of one task's jobs. The preview of a step is cut off, so it is not valid JSON."""
+    pattern = re.compile(rf'\.{task}","args":\["([^"]+)"')
+    return {order_id for job in jobs for order_id in pattern.findall(job.preview)}
 
 
 def payable_orders(shop):
@@ -282,18 +354,20 @@ def place_orders(shop, count, card="visa"):
     send_unsent_orders(shop)
 
 
-def prepare_jobs(shop, *, shipping, billing):
-    """Pause both queues, with the given numbers of jobs waiting in them."""
+def prepare_jobs(shop, recalled_item, *, shipping, billing):
+    """Pause both queues, with the given numbers of jobs and the refunds of a recall waiting in them."""
+    sell(shop, recalled_item)
     shop.shipping_queue.pause()
     place_orders(shop, shipping)
     poll(lambda: not list(shop.billing_queue.list_jobs()), "billing jobs are unfinished")
     shop.billing_queue.pause()
+    start_recall(shop, recalled_item)
     place_orders(shop, billing)
 
 
-def wait_for_failure(queue, reason, state=None):
+def wait_for_failure(queue, reason, state=None, *, task=None):
     def reasons():
-        return {job.reason for job in queue.list_jobs(state) if job.reason}
+        return {job.reason for job in queue.list_jobs(state) if job.reason and (task is None or orders_of([job], task))}
 
     poll(lambda: any(reason in text for text in reasons()), lambda: f"no job failed with {reason!r}: {reasons()}")
 
@@ -334,7 +408,7 @@ def test_the_tests_of_the_example_pass(database):
         command, cwd=SHOP, env=os.environ | database.environment, capture_output=True, text=True, timeout=LIMIT_S
     )
     assert done.returncode == 0, done.stderr
-    assert "Ran 3 tests" in done.stderr
+    assert "Ran 5 tests" in done.stderr
 
 
 def test_the_code_in_the_guide_comes_from_the_example():

@@ -1,5 +1,5 @@
 from django.core.management.base import BaseCommand
-from shop.billing import tasks
+from shop.worker import tasks
 
 
 class Command(BaseCommand):
