@@ -3,7 +3,7 @@
 import logging
 import subprocess
 import sys
-from contextlib import redirect_stderr
+from contextlib import contextmanager, redirect_stderr
 from datetime import timedelta
 from importlib import import_module
 from io import StringIO
@@ -139,6 +139,23 @@ class BackendTests(SimpleTestCase):
         result = with_session.enqueue(1)
         work("--threads")
         assert with_session.get_result(result.id).return_value == [1, "a session"]
+
+    def test_a_hook_sees_an_exception_that_only_django_logs(self):
+        seen = []
+
+        @default_task_backend.tasks.around
+        @contextmanager
+        def hook(job):
+            try:
+                yield
+            except KeyError:
+                seen.append(job.result_id)
+                raise
+
+        result = fail.enqueue("raise")
+        with self.assertNoLogs("ayder.client", "ERROR"):
+            work("--threads")
+        assert seen == [result.id]
 
     def test_a_broken_connection_is_replaced(self):
         for options in (["--threads"], []):

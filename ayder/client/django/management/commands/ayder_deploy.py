@@ -21,6 +21,7 @@ class Command(BaseCommand):
 
     def handle(self, *_args: object, backend: str, **_options: Any) -> None:
         try:
-            deploy(load(backend), queue_names(backend))
+            # Django has no periodic tasks, so any schedule belongs to a Tasks object that shares the backend's name.
+            deploy(load(backend), queue_names(backend), delete_schedules=False)
         except (AyderError, ValueError) as error:
             raise CommandError(describe_error(error)) from error
