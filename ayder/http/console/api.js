@@ -82,6 +82,9 @@ export async function call(method, path, options = {}) {
 
 export const get = (path, options) => call("GET", path, options);
 
+/** Pass this to `catch` to turn a 404 into null. */
+export const nullIfMissing = (error) => (error.status === 404 ? null : Promise.reject(error));
+
 /** Fetch an NDJSON response and return its parsed lines. Throws `ApiError`, also if the transfer breaks. */
 export async function getLines(path, options) {
   const response = await send("GET", path, options);

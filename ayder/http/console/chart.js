@@ -106,7 +106,7 @@ const tickTimes = (end, span, maxLabels) => {
 /**
  * Return round tick values from 0 to at least `highest`. The step is 1, 2 or 5 times a power of ten, or a power of two for bytes.
  */
-function scale(highest, binary) {
+export function scale(highest, binary) {
   const rough = (highest || 1) / 3;
   const power = 10 ** Math.floor(Math.log10(rough));
   const decimal = [1, 2, 5, 10].find((digit) => digit * power >= rough) * power;

@@ -18,6 +18,7 @@ import { queuesView } from "./queues.js";
 import { schedulesView } from "./schedules.js";
 import { schemasView } from "./schemas.js";
 import { streamsView } from "./streams.js";
+import { tasksView } from "./tasks.js";
 import { topicsView } from "./topics.js";
 import { webhooksView } from "./webhooks.js";
 
@@ -26,6 +27,7 @@ const VIEWS = {
   topics: ["Topics", topicsView],
   groups: ["Groups", groupsView],
   queues: ["Queues", queuesView],
+  tasks: ["Tasks", tasksView],
   schedules: ["Schedules", schedulesView],
   webhooks: ["Webhooks", webhooksView],
   keys: ["KV store", keysView],

@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { h, plural } from "./dom.js";
 import { deadJobs } from "./jobs.js";
-import { topicLink } from "./location.js";
+import { fragment, topicLink } from "./location.js";
 import { curlDetails, field, form } from "./parts.js";
 
 /** Return the tab's `element` and its `load` function. `letters` is the queue's dead-letter topic, or null. */
@@ -17,14 +17,20 @@ export function deadLetters(queue, letters) {
   return { element: h("div", {}, list.element, about, h("div.box", {}, redriveForm(queue))), load: () => list.load() };
 }
 
-function redriveForm({ path, reload, signal }) {
+function redriveForm({ path, reload, signal, hasTasks }) {
+  const task = h("input", { placeholder: "any", autocomplete: "off", value: fragment().query.get("task") });
   const reason = h("input", { placeholder: "any", autocomplete: "off" });
   const limit = h("input", { type: "number", min: 1, max: 10_000, value: 1000, required: true });
+  const taskField = hasTasks || task.value ? field("Task", task) : null;
   return form(
-    [h("div.fields", {}, field("Reason prefix", reason), field("Maximum records", limit))],
+    [h("div.fields", {}, taskField, field("Reason prefix", reason), field("Maximum records", limit))],
     "Redrive",
     async (_form, outcome) => {
-      const filter = reason.value ? { filter: { field: "reason", op: "prefix", value: reason.value } } : {};
+      const conditions = [
+        task.value && { field: "value.task", op: "eq", value: task.value },
+        reason.value && { field: "reason", op: "prefix", value: reason.value },
+      ].filter(Boolean);
+      const filter = conditions.length ? { filter: { all: conditions } } : {};
       const requestFor = (fields) => ["POST", [...path, "redrive"], { body: JSON.stringify({ ...filter, ...fields }) }];
       const maximum = Number(limit.value);
       let [redriven, failed, mismatches, done] = [0, 0, 0, {}];

@@ -128,6 +128,13 @@ export function clock(milliseconds) {
   return `${pad2(at.getHours())}:${pad2(at.getMinutes())}:${pad2(at.getSeconds())}`;
 }
 
+/** Show how long ago a time was, with the time itself as a tooltip. */
+export function ago(time) {
+  if (!time) return "never";
+  const seconds = Math.max(1, Math.round((Date.now() - time) / 1000));
+  return h("time", { title: dateTime(time) }, `${duration(seconds * 1000)} ago`);
+}
+
 /** Make the browser download `parts` as one file. */
 export function saveFile(name, parts, type = "application/octet-stream") {
   const url = URL.createObjectURL(new Blob(parts, { type }));

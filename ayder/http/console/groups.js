@@ -2,7 +2,7 @@
 
 import { call, get, poll } from "./api.js";
 import { followerNote } from "./cluster.js";
-import { count, dateTime, duration, h, lagText, plural, show, sum, TIME_LABEL } from "./dom.js";
+import { ago, count, dateTime, h, lagText, plural, show, sum, TIME_LABEL } from "./dom.js";
 import { recordUrl, topicLink } from "./location.js";
 import {
   action,
@@ -95,12 +95,6 @@ export async function groupsOfTopic({ page, topic, signal }) {
 // A group with no committed offset in a partition starts at the log start.
 const next = ({ committed_offset: last, log_start_offset: start }) => Math.max((last ?? -1) + 1, start);
 const progress = ({ log_start_offset: start, high_watermark: end, lag }) => (end > start ? 1 - lag / (end - start) : 1);
-
-function ago(time) {
-  if (!time) return "never";
-  const seconds = Math.max(1, Math.round((Date.now() - time) / 1000));
-  return h("time", { title: dateTime(time) }, `${duration(seconds * 1000)} ago`);
-}
 
 const percentage = (item) => `${Math.floor(progress(item) * 100)}%`;
 

@@ -3,10 +3,12 @@
 import { get, poll } from "./api.js";
 import { count, duration, h, show } from "./dom.js";
 import { actionButton, appliesTo, applyAction, positionText, runningTime, stateBadge, taskName, workerName } from "./jobs.js";
-import { queueUrl, recordUrl, topicLink } from "./location.js";
+import { queueBreadcrumbs, queueUrl, recordUrl } from "./location.js";
 import { properties } from "./parts.js";
 import { recordDetails } from "./records.js";
 import { decodeMessages } from "./schema_values.js";
+import { taskOutcome } from "./task_result.js";
+import { queueTitle, taskQueue, withPriorities } from "./task_store.js";
 
 const LABELS = { "run-now": "Run now", cancel: "Cancel job", redrive: "Redrive" };
 
@@ -14,17 +16,18 @@ export async function jobView({ page, path: [topic, group, partition, offset], s
   const queuePath = ["broker", "queue", topic, group];
   const path = [...queuePath, "jobs", partition, offset];
   const [tools, outcome] = [h("div.buttons"), h("div.outcome", { "aria-live": "polite" })];
-  const [status, reason, record] = [h("section"), h("section"), h("section")];
-  const queueLink = h("a", { href: queueUrl({ topic, group }) }, group);
+  const [status, reason, result, record] = [h("section"), h("section"), h("section"), h("section")];
+  const breadcrumbs = h("p.breadcrumbs");
   page.append(
-    h("p.breadcrumbs", {}, h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(topic), " / ", queueLink, " /"),
+    breadcrumbs,
     h("div.title", {}, h("h1", {}, `Job ${positionText({ partition, offset })}`), tools),
     outcome,
     status,
     reason,
+    result,
     record,
   );
-  let shown = null;
+  let [info, details, shown, shownResult] = [null, null, null, null];
   const button = (verb, job) => {
     const run = async () => {
       if (await applyAction(verb, LABELS[verb], queuePath, [job], outcome)) await reload();
@@ -33,30 +36,41 @@ export async function jobView({ page, path: [topic, group, partition, offset], s
   };
   let buttons = null;
   const reload = async () => {
+    info ??= await withPriorities(await get(queuePath, { query: { limit: 1 }, signal }), signal);
+    show(breadcrumbs, queueBreadcrumbs(info), " ", h("a", { href: queueUrl(info) }, queueTitle(info)), " /");
     const job = await get(path, { signal });
     buttons ??= Object.keys(LABELS).map((verb) => [verb, button(verb, job)]);
     show(tools, buttons.map(([verb, element]) => appliesTo(verb, job) && element));
-    show(status, jobStatus(job));
     // The record may be large, so it is fetched only when the job has changed.
     const version = `${job.state} ${job.attempt}`;
-    if (version === shown) return;
-    const details = await get(path, { query: { details: 1 }, signal });
-    show(reason, failureReason(details));
-    record.replaceChildren(h("h2", {}, "Record"), ...(await recordParts(topic, details, signal)));
-    shown = version;
+    if (version !== shown) {
+      if (shown === null) show(status, jobStatus(job, null)); // in case the record cannot be read
+      details = await get(path, { query: { details: 1 }, signal });
+      show(reason, failureReason(details));
+      record.replaceChildren(h("h2", {}, "Record"), ...(await recordParts(topic, details, signal)));
+      shown = version;
+    }
+    const ofTask = taskQueue(info) && (await taskOutcome(taskQueue(info), job, details.record, signal));
+    show(status, jobStatus(job, ofTask));
+    // Comparing with the page would undo "Show more" in a long result.
+    const parts = h("div", {}, ofTask?.parts);
+    if (parts.textContent !== shownResult) result.replaceChildren(parts);
+    shownResult = parts.textContent;
   };
   await poll(2000, signal, reload);
 }
 
-function jobStatus(job) {
+function jobStatus(job, ofTask) {
+  const task = ofTask?.task ?? taskName(job);
   const isLeased = job.state === "leased";
   return properties([
-    taskName(job) && ["Task", taskName(job)],
-    ["State", stateBadge(job)],
+    task && ["Task", task],
+    ["State", stateBadge(ofTask ?? job)],
     job.attempt !== undefined && ["Attempts", count(job.attempt)],
     isLeased && ["Worker", workerName(job)],
     isLeased && ["Running for", runningTime(job)],
     job.ends_in_ms > 0 && [isLeased ? "Lease expires in" : "Due in", duration(job.ends_in_ms)],
+    ...(ofTask?.properties ?? []),
   ]);
 }
 

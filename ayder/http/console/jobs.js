@@ -6,11 +6,13 @@ import { fragment, jobUrl, setParameters, withParameters } from "./location.js";
 import { action, askToConfirm, errorNotice, Table } from "./parts.js";
 
 const PAGE = 25;
+const FILTERED_PAGE = 200;
+const MAX_JOBS_PER_REQUEST = 1000;
 const MAX_REQUESTS = 10;
 
 /** The name of each state of an unfinished job, for counters, columns and tabs. */
 export const STATES = { waiting: "Waiting", delayed: "Delayed", leased: "Leased", retrying: "Retrying" };
-const LEVELS = { leased: "good", retrying: "warn", dead: "bad" };
+const LEVELS = { succeeded: "good", leased: "good", retrying: "warn", dead: "bad" };
 const BINARY = /[\0-\x08\x0e-\x1f]|\ufffd./;
 const LEADING_TASK = /^\s*{\s*"task"\s*:\s*"(?:[^"\\]|\\.)*"/;
 const REFUSALS = {
@@ -57,7 +59,7 @@ const ACTIONS = {
 
 export const positionText = ({ partition, offset }) => `${partition} : ${offset}`;
 const jobKey = (job) => `${positionText(job)} ${job.dead_letter ? positionText(job.dead_letter) : ""}`;
-const firstLine = (text) => (text ? h("span", { title: text }, text.trim().split("\n")[0]) : "–");
+export const firstLine = (text) => (text ? h("span", { title: text }, text.trim().split("\n")[0]) : "–");
 
 export const stateBadge = ({ state }) => h("span.badge", { class: LEVELS[state] }, state);
 export const runningTime = ({ running_ms: time }) => duration(time >= 1000 ? Math.round(time / 1000) * 1000 : time);
@@ -70,12 +72,15 @@ const HOLDER_COLUMNS = [
   { title: "Running for", kind: "number", of: runningTime, by: (job) => job.running_ms ?? -1 },
 ];
 
+/** Return a job's task in a form that is safe to show, or null. */
+export const taskName = (job) => keyText(taskField(job)) ?? null;
+
 /** Return the `task` field of a JSON record, or null. The preview of a long record has it only if it is the first field. */
-export function taskName({ preview = "" }) {
+export function taskField({ preview = "" }) {
   const firstField = preview.match(LEADING_TASK)?.[0];
   try {
     const { task } = JSON.parse(firstField ? `${firstField}}` : preview);
-    return typeof task === "string" && task ? keyText(task) : null;
+    return typeof task === "string" && task ? task : null;
   } catch {
     return null;
   }
@@ -102,19 +107,36 @@ export async function applyAction(verb, label, path, chosen, outcome) {
   const jobs = chosen.map(({ partition, offset }) => ({ partition, offset }));
   const confirm = () => askToConfirm(question(plural(jobs.length, "job")), consequence, label, { decline: "Keep" });
   if (consequence && !(await confirm())) return false;
-  let [changed, response] = [0, {}];
+  let changed = 0;
+  let failure = null;
   const problems = [];
-  do {
-    response = await call("POST", [...path, verb], { body: { jobs, cursor: response.next_cursor } });
-    changed += response[counted];
-    for (const job of response.refused ?? []) {
-      problems.push(`${positionText(job)} was not changed: ${REFUSALS[job.reason] ?? job.reason}.`);
+  try {
+    for await (const response of sendInBatches([...path, verb], jobs)) {
+      changed += response[counted];
+      for (const job of response.refused ?? []) {
+        problems.push(`${positionText(job)} was not changed: ${REFUSALS[job.reason] ?? job.reason}.`);
+      }
+      if (response.failed) problems.unshift(`${plural(response.failed, "job")} could not be moved.`);
     }
-    if (response.failed) problems.push(`${plural(response.failed, "job")} could not be moved.`);
-  } while (response.next_cursor);
-  const lines = [`${plural(changed, "job")} ${done}.`, ...problems].map((line) => h("p", {}, line));
-  outcome.replaceChildren(h(`div.notice.${problems.length ? "forbidden" : "done"}`, {}, lines));
+  } catch (error) {
+    if (!changed) throw error;
+    failure = errorNotice(error, "The request for the remaining jobs failed");
+  }
+  const omitted = problems.length > PAGE ? [`And ${count(problems.length - PAGE)} more.`] : [];
+  const lines = [`${plural(changed, "job")} ${done}.`, ...problems.slice(0, PAGE), ...omitted].map((line) => h("p", {}, line));
+  show(outcome, h(`div.notice.${problems.length || failure ? "forbidden" : "done"}`, {}, lines), failure);
   return true;
+}
+
+async function* sendInBatches(path, allJobs) {
+  for (let start = 0; start < allJobs.length; start += MAX_JOBS_PER_REQUEST) {
+    const jobs = allJobs.slice(start, start + MAX_JOBS_PER_REQUEST);
+    let response = {};
+    do {
+      response = await call("POST", path, { body: { jobs, cursor: response.next_cursor } });
+      yield response;
+    } while (response.next_cursor);
+  }
 }
 
 /** One page of a queue's jobs, with a check box for each and buttons that act on the selection. */
@@ -127,7 +149,7 @@ class JobList {
    * and the view's signal.
    */
   constructor(queue, { state, columns, verbs, empty }) {
-    Object.assign(this, { queue, state });
+    Object.assign(this, { queue, state, empty, task: fragment().query.get("task") });
     [this.problem, this.pages, this.outcome] = [h("div"), h("span.buttons"), h("div.outcome", { "aria-live": "polite" })];
     this.table = new Table(
       [
@@ -162,6 +184,7 @@ class JobList {
     for (const key of this.#choices.keys()) if (!keys.has(key)) this.#choices.delete(key);
     show(this.problem, problem);
     this.table.update(page.jobs);
+    show(this.table.empty, this.#emptyText(page));
     this.table.element.hidden = problem !== null;
     this.tools.hidden = !page.jobs.length && !cursor && !page.next_cursor;
     // The old buttons stay while their labels are the same, so they must look up the cursor when they are clicked.
@@ -171,16 +194,22 @@ class JobList {
     this.#selectionChanged();
   }
 
-  /** The node examines a limited number of records per request, so a page may take several. */
+  #emptyText({ next_cursor: hasMore }) {
+    if (hasMore) return "None found so far. The next page continues the search.";
+    return this.task ? `None found for the task ${keyText(this.task)}.` : this.empty;
+  }
+
+  /** The node examines a limited number of records per request, and cannot filter by task, so a page may take several. */
   async #fetchPage(start) {
     const { path, signal } = this.queue;
     const jobs = [];
     let cursor = start;
     for (let requests = 0; requests < MAX_REQUESTS; requests += 1) {
-      const page = await get([...path, "jobs"], { query: { state: this.state, limit: PAGE - jobs.length, cursor }, signal });
-      jobs.push(...page.jobs);
+      const limit = this.task ? FILTERED_PAGE : PAGE - jobs.length;
+      const page = await get([...path, "jobs"], { query: { state: this.state, limit, cursor }, signal });
+      jobs.push(...page.jobs.filter((job) => !this.task || taskField(job) === this.task));
       cursor = page.next_cursor;
-      if (cursor === null || jobs.length === PAGE) break;
+      if (cursor === null || jobs.length >= PAGE) break;
     }
     return { jobs, next_cursor: cursor };
   }
@@ -226,6 +255,16 @@ class JobList {
     this.#selectAll(false);
     await this.queue.reload();
   }
+}
+
+/** Create the field that restricts the lists to the jobs of one task. */
+export function taskFilter() {
+  const value = fragment().query.get("task");
+  const input = h("input", { type: "search", placeholder: "Full name of a task", spellcheck: "false", value });
+  input.addEventListener("change", () => {
+    location.hash = withParameters({ task: input.value.trim(), cursor: null });
+  });
+  return h("label.filter", {}, h("span.visually-hidden", {}, "Filter by task"), input);
 }
 
 /** Create the tabs that select a state. */

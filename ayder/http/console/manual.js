@@ -8,6 +8,7 @@ const PAGES = {
   Topics: "guides/topics",
   Groups: "guides/consumer-groups",
   Queues: "guides/work-queues",
+  Tasks: "guides/tasks",
   Schedules: "guides/schedules",
   Webhooks: "guides/webhooks",
   "KV store": "guides/kv-store",

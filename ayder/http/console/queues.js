@@ -5,8 +5,8 @@ import { Chart } from "./chart.js";
 import { deadLetters } from "./dead_letters.js";
 import { count, duration, h, lagText, plural, short, show } from "./dom.js";
 import { jobView } from "./job.js";
-import { runningTime, STATES, stateTabs, unfinishedJobs } from "./jobs.js";
-import { queueUrl, topicLink } from "./location.js";
+import { runningTime, STATES, stateTabs, taskFilter, unfinishedJobs } from "./jobs.js";
+import { queueBreadcrumbs, queueUrl, topicLink } from "./location.js";
 import {
   action,
   askToConfirm,
@@ -20,7 +20,9 @@ import {
   properties,
   Table,
 } from "./parts.js";
+import { backlogSection, unfinishedCount } from "./queue_backlog.js";
 import { filterForm, filterProperties, limitProperties, limitsForm } from "./queue_limits.js";
+import { attemptsText, queueTitle, taskQueue, withPriorities } from "./task_store.js";
 
 const PAGE = 200;
 const SHOWN_PROBLEMS = 20;
@@ -29,9 +31,9 @@ const HISTORY_MS = 30 * 60_000;
 
 export const queuesView = (route) => (({ 2: queueView, 4: jobView })[route.path.length] ?? listView)(route);
 
-const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
+export const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
 
-function limitedBadge({ limited, held_ms: heldMs }) {
+export function limitedBadge({ limited, held_ms: heldMs }) {
   if (heldMs) return [" ", h("span.badge", { title: `For another ${holdTime(heldMs)}` }, "held")];
   return limited ? [" ", h("span.badge", { title: `At its ${limited} limit` }, "limited")] : [];
 }
@@ -52,10 +54,10 @@ async function listView({ page, query, signal }) {
     by: (item) => item.states?.[state] ?? 0,
   });
   const badges = (item) => [pausedBadge(item), limitedBadge(item), retainingBadge(item)];
-  const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), ...badges(item)];
+  const nameOf = (item) => [h("a", { href: queueUrl(item) }, queueTitle(item)), ...badges(item)];
   const table = new Table(
     [
-      { title: "Queue", kind: "wide", of: nameOf, by: ({ group }) => group },
+      { title: "Queue", kind: "wide", of: nameOf, by: queueTitle },
       { title: "Topic", kind: "topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       ...Object.entries(STATES).map(stateColumn),
       { title: "Dead letters", kind: "number", of: deadBadge, by: (item) => item.dead_letters ?? Infinity },
@@ -73,12 +75,14 @@ async function listView({ page, query, signal }) {
   page.append(title, problems, table.element, more, note);
   await poll(3000, signal, async () => {
     const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after"), states: 1 }, signal });
-    listed = response.queues;
+    const recognise = (queues) => Promise.all(queues.map((item) => withPriorities(item, signal)));
+    listed = await recognise(response.queues);
     update();
     show(more, pageLinks(response.next_after));
     const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: PAGE }, signal });
-    const link = (item) => [h("a", { href: queueUrl(item) }, `${item.group} on ${item.topic}`), " is "];
-    const notices = queues.flatMap((item) => problemNotices(item, link(item)));
+    const fullName = (item) => (taskQueue(item) ? item.topic : `${item.group} on ${item.topic}`);
+    const link = (item) => [h("a", { href: queueUrl(item) }, fullName(item)), " is "];
+    const notices = (await recognise(queues)).flatMap((item) => problemNotices(item, link(item)));
     show(problems, notices.slice(0, SHOWN_PROBLEMS));
     show(note, listed.some(isRetaining) && retainingNote("Queues marked as retaining have"));
   });
@@ -90,18 +94,18 @@ const problemNotices = ({ problems = [] }, subject = ["This queue is "]) =>
     .map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
 
 /** Show the number of jobs in a state. In a long backlog, some jobs that count as waiting may be delayed. */
-function stateCount({ states = {} }, state) {
+export function stateCount({ states = {} }, state) {
   const bound = states.unchecked > 0 && { waiting: "≤", delayed: "≥" }[state];
   if (!bound) return count(states[state]);
   return h("span", { title: `${plural(states.unchecked, "job")} not checked for a delay` }, `${bound} ${count(states[state])}`);
 }
 
-const deadBadge = ({ dead_letters: letters }) => (letters === null ? "counting …" : problemCount(letters));
+export const deadBadge = ({ dead_letters: letters }) => (letters === null ? "counting …" : problemCount(letters));
 
 async function queueView({ page, path: [topic, group], query, signal }) {
   const state = [...Object.keys(STATES), "dead"].find((name) => name === query.get("state")) ?? "";
   const path = ["broker", "queue", topic, group];
-  const describe = () => get(path, { query: { limit: 1, states: 1, history: 1 }, signal });
+  const describe = async () => withPriorities(await get(path, { query: { limit: 1, states: 1, history: 1 }, signal }), signal);
   const [head, pausing, tab, outcome] = [h("div"), h("div.buttons"), h("section"), h("div.outcome")];
   const workers = workerList();
   const chart = attemptChart();
@@ -117,23 +121,25 @@ async function queueView({ page, path: [topic, group], query, signal }) {
     if (!jobs || letters !== info.dead_letter) {
       letters = info.dead_letter;
       jobs = state === "dead" ? deadLetters(queue, letters) : unfinishedJobs(queue, state);
-      tab.replaceChildren(h("h2", {}, "Jobs"), stateTabs(state), jobs.element);
+      const heading = h("h2", {}, "Jobs");
+      tab.replaceChildren(queue.hasTasks ? h("div.title", {}, heading, taskFilter()) : heading, stateTabs(state), jobs.element);
     }
-    await jobs.load();
+    await Promise.all([jobs.load(), backlog.load(info)]);
   };
-  const queue = { topic, group, path, reload, signal };
+  info = await describe();
+  const queue = { topic, group, path, reload, signal, title: queueTitle(info), hasTasks: taskQueue(info) !== null };
+  const backlog = backlogSection(queue);
   const control = (label, verb) => action(label, () => call("POST", [...path, verb]).then(reload), { where: outcome });
   const [pause, resume] = [control("Pause", "pause"), control("Resume", "resume")];
   page.append(
-    h("p.breadcrumbs", {}, h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(topic), " /"),
-    h("div.title", {}, h("h1", {}, group), pausing),
+    h("p.breadcrumbs", {}, queueBreadcrumbs(info)),
+    h("div.title", {}, h("h1", {}, queue.title), pausing),
     outcome,
     head,
   );
-  info = await describe();
-  page.append(h("section", {}, chart.element), tab, workers.element, settings(path, info, reload));
+  page.append(h("section", {}, chart.element), backlog.element, tab, workers.element, settings(path, info, reload));
   page.append(limitsForm(path, info, reload), filterForm(path, info, reload));
-  page.append(purgeSection(queue, group, () => info), deleteSection(queue, () => info));
+  page.append(purgeSection(queue, () => info), deleteSection(queue, () => info));
   await poll(2000, signal, reload);
 }
 
@@ -172,7 +178,7 @@ function workerList() {
   return { element: h("section", {}, h("h2", {}, "Workers"), table.element, others), update };
 }
 
-function deleteSection({ path, group }, latestInfo) {
+function deleteSection({ path, title }, latestInfo) {
   const outcome = h("div.outcome");
   const remove = async () => {
     const workers = latestInfo().recent_workers?.length;
@@ -180,7 +186,7 @@ function deleteSection({ path, group }, latestInfo) {
       "A running worker would start the queue again from the beginning of the topic, and repeat finished jobs.",
       workers ? ` ${plural(workers, "worker")} used it in the last 5 minutes.` : "",
     ];
-    if (!(await askToConfirm(`Delete ${group}?`, consequence.join(""), "Delete", { name: group }))) return;
+    if (!(await askToConfirm(`Delete ${title}?`, consequence.join(""), "Delete", { name: title }))) return;
     const { warning } = await call("DELETE", path);
     notify(warning ? `Queue deleted, but ${warning}.` : "Queue deleted.", warning ? "failed" : "done");
     location.hash = "#/queues";
@@ -190,14 +196,14 @@ function deleteSection({ path, group }, latestInfo) {
   return h("section.danger", {}, h("h2", {}, "Delete"), about, button, outcome);
 }
 
-function purgeSection({ path, reload }, group, latestInfo) {
+function purgeSection({ path, reload, title }, latestInfo) {
   const outcome = h("div.outcome");
   const purge = action(
     "Purge queue",
     async () => {
-      const { ready, in_flight: leased, delayed } = latestInfo();
-      const lost = `This queue will skip ${plural(ready + leased + delayed, "job")}, even if leased. The records are kept.`;
-      if (!(await askToConfirm(`Purge ${group}?`, lost, "Purge", { name: group }))) return;
+      const jobs = plural(unfinishedCount(latestInfo()), "job");
+      const lost = `This queue will skip ${jobs}, even if leased. The records are kept.`;
+      if (!(await askToConfirm(`Purge ${title}?`, lost, "Purge", { name: title }))) return;
       notify(`${plural((await call("POST", [...path, "purge"])).purged, "record")} purged.`);
       await reload();
     },
@@ -222,11 +228,17 @@ const queueStats = (info) =>
     ["Failed attempts since restart or failover", count(info.failed_attempts)],
     longestRunning(info) >= 0 && ["Longest running", runningTime({ running_ms: longestRunning(info) })],
     ["Ordering", ORDERS[info.order]],
-    ["Maximum attempts", info.max_attempts ?? "no limit"],
+    taskQueue(info) ? ["Retries", attemptsText(info)] : ["Maximum attempts", info.max_attempts ?? "no limit"],
     ...limitProperties(info),
     ...filterProperties(info),
     info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],
   ]);
+
+const HINTS = { max_attempts: "Requires a dead-letter topic", backoff_ms: "One per attempt, separated by commas" };
+const TASK_HINTS = {
+  max_attempts: "Each task decides with its max_attempts, which this setting can only lower",
+  backoff_ms: "Each task decides with its backoff, which this setting does not change",
+};
 
 function settings(path, info, load) {
   const order = dropdown(
@@ -240,13 +252,15 @@ function settings(path, info, load) {
   const letters = h("input", { value: info.dead_letter ?? "", placeholder: "none", autocomplete: "off", spellcheck: "false" });
   const attempts = h("input", { type: "number", min: 1, max: 10_000, value: info.max_attempts ?? "", placeholder: "5" });
   const backoff = h("input", { value: info.backoff_ms.map((item) => item / 1000).join(", "), placeholder: "1, 10, 60" });
+  const hasTasks = taskQueue(info) !== null;
+  const hints = hasTasks ? TASK_HINTS : HINTS;
   const parts = h(
     "div.fields",
     {},
     field("Ordering", order),
     field("Dead-letter topic", letters),
-    field("Maximum attempts", attempts, "Requires a dead-letter topic"),
-    field("Retry delays (seconds)", backoff, "One per attempt, separated by commas"),
+    field("Maximum attempts", attempts, hints.max_attempts),
+    field("Retry delays (seconds)", backoff, hints.backoff_ms),
   );
   const values = () => ({
     order: order.value,
@@ -264,7 +278,9 @@ function settings(path, info, load) {
     const changed = Object.entries(current).filter(([name, value]) => String(value) !== String(saved[name]));
     const done = await call("PATCH", path, { body: Object.fromEntries(changed) });
     saved = current;
-    notify(done.warning ? `Settings saved, but ${done.warning}.` : "Settings saved.");
+    const isOverridden = hasTasks && changed.some(([name]) => name in TASK_HINTS);
+    const warnings = [isOverridden && "each task decides its own attempts and retry delays", done.warning].filter(Boolean);
+    notify(warnings.length ? `Settings saved, but ${warnings.join(", and ")}.` : "Settings saved.");
     await load();
   });
   return h("details.sheet", {}, h("summary.button", {}, "Settings"), sheet);

@@ -1,10 +1,12 @@
 // Schedule view: the schedules with their next and last occurrences, and the form that creates one.
 
-import { call, get, poll } from "./api.js";
-import { count, dateTime, duration, h, plural, show } from "./dom.js";
-import { topicLink } from "./location.js";
+import { call, get, nullIfMissing, poll } from "./api.js";
+import { ago, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
+import { applicationUrl, topicLink } from "./location.js";
 import { action, askToConfirm, dropdown, field, filterField, form, notify, pageLinks, Table } from "./parts.js";
 import { valueField } from "./schema_values.js";
+import { readLastRuns } from "./task_statistics.js";
+import { periodicTask } from "./task_store.js";
 
 const PAGE = 200;
 const PREVIEW = 200;
@@ -16,19 +18,35 @@ const UNITS = [
 ];
 
 const timeText = (time) => (time ? dateTime(time) : "–");
-const ruleText = (item) => (item.cron ? `${item.cron} (${item.time_zone})` : `every ${duration(item.every_ms)}`);
+export const ruleText = (item) => (item.cron ? `${item.cron} (${item.time_zone})` : `every ${duration(item.every_ms)}`);
 const valueText = ({ value }) => (value === undefined ? h("em", {}, "binary") : h("span.preview", {}, value.slice(0, PREVIEW)));
 const lines = (first, second) => [first, h("br"), h("small", {}, second)];
 const topicText = ({ topic, priority }) => [topicLink(topic), priority !== undefined && `, priority ${priority}`];
 const nextText = (item) => (item.paused ? "paused" : timeText(item.next_at_ms));
 const occurrences = (item) => lines(nextText(item), item.last_at_ms ? timeText(item.last_at_ms) : "not fired yet");
-const nullIfMissing = (error) => (error.status === 404 ? null : Promise.reject(error));
+
+async function statisticsByApplication(schedules, signal) {
+  const names = new Set(schedules.map((item) => periodicTask(item)?.application).filter(Boolean));
+  return new Map(await Promise.all([...names].map(async (name) => [name, await readLastRuns(name, signal)])));
+}
+
+/** Say how the last run of a periodic task ended. That its schedule has fired means only that a job was enqueued. */
+function lastRun(item, statistics) {
+  const { application, task } = periodicTask(item) ?? {};
+  if (!application) return null;
+  const { lastRuns, isForbidden } = statistics.get(application);
+  const run = lastRuns.get(task);
+  if (!run) return h("small.last-run", {}, `Last run: ${isForbidden ? `needs kv:${application}.statistics` : "not recorded"}`);
+  const [level, outcome] = run.outcome === "dead" ? ["bad", "died"] : ["good", run.outcome];
+  const badge = h("a.badge", { class: level, href: applicationUrl(application) }, `Last run ${outcome}`);
+  return h("small.last-run", {}, badge, run.exception && ` with ${keyText(run.exception)},`, " ", ago(run.at_ms));
+}
 
 export async function schedulesView({ page, query, signal }) {
   const [problems, more, outcome] = [h("div"), h("p.buttons"), h("div.outcome")];
   const table = new Table(
     [
-      { title: "Schedule", kind: "wide", of: (item) => item.schedule, by: (item) => item.schedule },
+      { title: "Schedule", kind: "wide", of: (item) => [item.schedule, lastRun(item, statistics)], by: (item) => item.schedule },
       { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicText(item), valueText(item)) },
       { title: "When", kind: "long", of: (item) => (item.cron ? lines(item.cron, item.time_zone) : ruleText(item)) },
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },
@@ -39,10 +57,12 @@ export async function schedulesView({ page, query, signal }) {
     { key: (item) => item.schedule, empty: "No schedules found. A schedule produces a record at set times." },
   );
   let schedules = [];
+  let statistics = new Map();
   const update = () => table.update(schedules.filter(({ schedule, topic }) => filter.matches(`${schedule} ${topic}`)));
   const filter = filterField("Filter schedules", update);
   const load = async () => {
     const listed = await get(["schedules"], { query: { limit: PAGE, after: query.get("after") }, signal });
+    statistics = await statisticsByApplication(listed.schedules, signal);
     schedules = listed.schedules;
     update();
     const notice = (item) => h("div.notice", {}, h("strong", {}, `${item.schedule} cannot fire: `), item.problem);

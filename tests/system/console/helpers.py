@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.system.console.chromium import Browser
 
-__all__ = ["Node", "go", "sign_in"]
+__all__ = ["Node", "findings", "go", "rows", "sign_in"]
 
 TYPED = "application/vnd.ayder.records+ndjson"
 
@@ -41,3 +41,15 @@ def sign_in(browser: Browser, node: Node, token: str = "dev") -> None:
 
 def go(browser: Browser, place: str) -> None:
     browser.evaluate(f"void (location.hash = {json.dumps(place)})")
+
+
+def rows(browser: Browser, selector: str) -> list[dict[str, str]]:
+    """Wait for the table within an element to have rows, and return the text of their cells by column."""
+    cells = "Object.fromEntries([...row.cells].map((cell) => [cell.dataset.title, cell.innerText.trim()]))"
+    return list(browser.until(f"[...document.querySelectorAll('{selector} tbody tr')].map((row) => {cells})"))
+
+
+def findings(browser: Browser) -> list[list[str]]:
+    """Wait for the list at the top of the view of tasks, and return the label and the subject of each entry."""
+    parts = "[...item.querySelectorAll('.badge, span > :first-child')].map((part) => part.innerText)"
+    return list(browser.until(f"[...document.querySelectorAll('.findings li')].map((item) => {parts})"))
