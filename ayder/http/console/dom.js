@@ -55,6 +55,9 @@ const DIRECTION_MARKS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 export const keyText = (key) =>
   key?.replace(DIRECTION_MARKS, (mark) => `<U+${mark.charCodeAt(0).toString(16).toUpperCase().padStart(4, "0")}>`);
 
+/** Show a name such as `shop.jobs.charge` so that it wraps after a dot. */
+export const dottedName = (name) => keyText(name).split(/(?<=\.)/).map((part) => [part, h("wbr")]);
+
 const INTEGER = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 

@@ -137,7 +137,7 @@ async function queueView({ page, path: [topic, group], query, signal }) {
     outcome,
     head,
   );
-  page.append(h("section", {}, chart.element), backlog.element, tab, workers.element, settings(path, info, reload));
+  page.append(h("section", {}, chart.element), tab, backlog.element, workers.element, settings(path, info, reload));
   page.append(limitsForm(path, info, reload), filterForm(path, info, reload));
   page.append(purgeSection(queue, () => info), deleteSection(queue, () => info));
   await poll(2000, signal, reload);
@@ -227,6 +227,7 @@ const queueStats = (info) =>
     ["Acknowledged since restart or failover", count(info.acked_attempts)],
     ["Failed attempts since restart or failover", count(info.failed_attempts)],
     longestRunning(info) >= 0 && ["Longest running", runningTime({ running_ms: longestRunning(info) })],
+    taskQueue(info) && ["Topic", topicLink(info.topic)],
     ["Ordering", ORDERS[info.order]],
     taskQueue(info) ? ["Retries", attemptsText(info)] : ["Maximum attempts", info.max_attempts ?? "no limit"],
     ...limitProperties(info),

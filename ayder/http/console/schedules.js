@@ -1,7 +1,7 @@
 // Schedule view: the schedules with their next and last occurrences, and the form that creates one.
 
 import { call, get, nullIfMissing, poll } from "./api.js";
-import { ago, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
+import { ago, count, dateTime, dottedName, duration, h, keyText, plural, show } from "./dom.js";
 import { applicationUrl, topicLink } from "./location.js";
 import { action, askToConfirm, dropdown, field, filterField, form, notify, pageLinks, Table } from "./parts.js";
 import { valueField } from "./schema_values.js";
@@ -30,6 +30,8 @@ async function statisticsByApplication(schedules, signal) {
   return new Map(await Promise.all([...names].map(async (name) => [name, await readLastRuns(name, signal)])));
 }
 
+const nameCell = (item, statistics) => [dottedName(item.schedule), lastRun(item, statistics)];
+
 /** Say how the last run of a periodic task ended. That its schedule has fired means only that a job was enqueued. */
 function lastRun(item, statistics) {
   const { application, task } = periodicTask(item) ?? {};
@@ -46,7 +48,7 @@ export async function schedulesView({ page, query, signal }) {
   const [problems, more, outcome] = [h("div"), h("p.buttons"), h("div.outcome")];
   const table = new Table(
     [
-      { title: "Schedule", kind: "wide", of: (item) => [item.schedule, lastRun(item, statistics)], by: (item) => item.schedule },
+      { title: "Schedule", kind: "wide", of: (item) => nameCell(item, statistics), by: (item) => item.schedule },
       { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicText(item), valueText(item)) },
       { title: "When", kind: "long", of: (item) => (item.cron ? lines(item.cron, item.time_zone) : ruleText(item)) },
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },

@@ -1,6 +1,6 @@
 // The list at the top of an application's section: its problems, and then its slowest task and longest-running job.
 
-import { ago, count, duration, h, keyText, lagText, plural } from "./dom.js";
+import { ago, count, dottedName, duration, h, keyText, lagText, plural } from "./dom.js";
 import { runningTime } from "./jobs.js";
 import { jobUrl, queueUrl } from "./location.js";
 import { unfinishedCount } from "./queue_backlog.js";
@@ -16,9 +16,9 @@ export const roughDuration = (milliseconds) => duration(milliseconds && Number(m
 
 /** Link a task to its jobs in a queue: the dead ones if it has any, and otherwise the unfinished ones. */
 export function taskLink({ name, queue, deadJobs }) {
-  if (!queue || PSEUDO_TASKS.includes(name)) return h("span", {}, keyText(name));
+  if (!queue || PSEUDO_TASKS.includes(name)) return h("span", {}, dottedName(name));
   const query = new URLSearchParams({ task: name, ...(deadJobs && { state: "dead" }) });
-  return h("a", { href: `${queueUrl(queue)}?${query}` }, keyText(name));
+  return h("a", { href: `${queueUrl(queue)}?${query}` }, dottedName(name));
 }
 
 export const queueLink = (queue) => h("a", { href: queueUrl(queue) }, queue.topic);

@@ -12,6 +12,7 @@ const MAX_ID_LENGTH = 128;
 const SHOWN_STEPS = 50;
 const PREVIEW = 200;
 const NO_RESULT = "No result is stored. The job was cancelled or redriven, or its result has expired or is not kept.";
+const CANCELLING = "Cancelling a workflow here does not cancel its steps. The command ayder tasks cancel does.";
 const NO_ID = "This job has no id, as with any periodic task, so no result says whether it succeeded or was cancelled.";
 
 const textOrNull = (value) => (typeof value === "string" ? value : null);
@@ -80,7 +81,8 @@ async function stepParts(store, prefix) {
   const steps = [...fetched, ...ended.slice(0, SHOWN_STEPS)];
   const omitted = others.length + ended.length - steps.length;
   const note = `And ${after ? "at least " : ""}${plural(omitted, "more step")}.`;
-  return [title, stepTable(store, steps), (omitted > 0 || after) && h("p.quiet", {}, note)];
+  const notes = [(omitted > 0 || after) && note, others.length > 0 && CANCELLING].filter(Boolean);
+  return [title, stepTable(store, steps), notes.map((text) => h("p.quiet", {}, text))];
 }
 
 function failuresFirst(one, other) {

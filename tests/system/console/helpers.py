@@ -51,5 +51,5 @@ def rows(browser: Browser, selector: str) -> list[dict[str, str]]:
 
 def findings(browser: Browser) -> list[list[str]]:
     """Wait for the list at the top of the view of tasks, and return the label and the subject of each entry."""
-    parts = "[...item.querySelectorAll('.badge, span > :first-child')].map((part) => part.innerText)"
+    parts = "[...item.querySelectorAll('.badge, li > span > :first-child')].map((part) => part.innerText)"
     return list(browser.until(f"[...document.querySelectorAll('.findings li')].map((item) => {parts})"))
