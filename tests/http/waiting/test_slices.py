@@ -108,6 +108,21 @@ async def test_many_clients_are_served_in_slices(event, name, monkeypatch):
         assert iterations.most <= CLIENTS // 2
 
 
+@pytest.mark.slow
+async def test_streams_that_share_a_ticket_end_in_slices(monkeypatch):
+    async with node_with_crowd() as (node, crowd):
+        ticket = await node.client.post("/tickets", {"url": "/broker/topics/t/records", "end_at_expiry": True})
+        monkeypatch.setattr("ayder.runtime.clocks.wall_clock_ms", lambda: ticket["expires_at_ms"] - 3000)
+        await crowd.add(*[f"GET {ticket['url']} HTTP/1.1\r\nHost: localhost\r\n{STREAM}\r\n\r\n".encode()] * CLIENTS)
+        await trio.sleep(2)
+        crowd.received()
+        iterations = Iterations(monkeypatch)
+        with trio.move_on_after(2):
+            await node.client.application.expiries.run()
+        assert all(b'"unauthorized"' in data for data in crowd.received())
+        assert iterations.most <= CLIENTS // 2
+
+
 @pytest.mark.parametrize("name", STREAMS)
 async def test_streams_that_are_reset_end_later_instead_of_in_the_poll(name):
     async with node_with_crowd() as (node, crowd):

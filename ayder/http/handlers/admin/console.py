@@ -4,80 +4,44 @@ All files are read once, at import, so a request path never reaches the file sys
 page asks for a token and sends it with its own requests. The content security policy allows only same-origin scripts, styles
 and requests, and forbids converting text to markup (Trusted Types), so the content of a record is never executed.
 
-References: RFC 9110 sections 8.8.3 and 13.1.2; Content Security Policy Level 3.
+Reference: Content Security Policy Level 3.
 """
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 from typing import Final
 
-import attrs
-
 from ayder.http.context import Context
-from ayder.http.messages import HandlerResult, Headers, Request, Response
-from ayder.http.parsing.params import entity_tags
+from ayder.http.handlers.static_files import CONTENT_TYPES, StaticFile
+from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
 _DIRECTORY: Final = Path(__file__).parents[2] / "console"
-_TYPES: Final = {
-    ".css": b"text/css; charset=utf-8",
-    ".html": b"text/html; charset=utf-8",
-    ".js": b"text/javascript; charset=utf-8",
-    ".svg": b"image/svg+xml",
-}
 _POLICY: Final = (
     b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 _PAGE: Final = "index.html"
-
-
-@attrs.frozen(slots=True)
-class _File:
-    body: bytes
-    content_type: bytes
-    headers: Headers
-    etag: bytes
-
-
-def _read(path: Path) -> _File:
-    body = path.read_bytes()
-    etag = b'"%b"' % hashlib.sha256(body).hexdigest()[:32].encode()
-    headers = (
-        (b"etag", etag),
-        (b"cache-control", b"no-cache"),  # cache, but revalidate on each use, so that upgrades show immediately
-        (b"content-security-policy", _POLICY),
-        (b"x-content-type-options", b"nosniff"),
-        (b"referrer-policy", b"no-referrer"),
-    )
-    return _File(body, _TYPES[path.suffix], headers, etag)
-
-
-FILES: Final = {path.name: _read(path) for path in sorted(_DIRECTORY.iterdir()) if path.suffix in _TYPES}
+_HEADERS: Final = ((b"content-security-policy", _POLICY), (b"referrer-policy", b"no-referrer"))
+FILES: Final = {
+    path.name: StaticFile.read(path, _HEADERS) for path in sorted(_DIRECTORY.iterdir()) if path.suffix in CONTENT_TYPES
+}
 
 
 def console_page(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /console/``. Redirect a path without the trailing slash, which would break the page's relative links."""
     if not request.path.endswith(b"/"):
         return Response(308, headers=((b"location", b"console/"),), content_type=b"")
-    return _file_response(FILES[_PAGE], request)
+    return FILES[_PAGE].response(request)
 
 
 def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     file = FILES.get(parameters[0].decode("latin-1"))
     if file is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "the console has no such file")
-    return _file_response(file, request)
-
-
-def _file_response(file: _File, request: Request) -> Response:
-    tags = entity_tags(request.headers.get(b"if-none-match", b""))
-    if file.etag in tags or b"*" in tags:
-        return Response(304, headers=file.headers, content_type=b"")
-    return Response(200, file.body, file.content_type, file.headers)
+    return file.response(request)
 
 
 def browser_redirect(request: Request) -> Response | None:

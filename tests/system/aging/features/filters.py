@@ -29,7 +29,7 @@ class Filters(Feature):
     def steps(self):
         return {
             self.produce: 5, self.check: 3, self.resume: 1, self.subscribe: 0.5, self.erase: 0.7, self.trim: 1,
-            self.add_partition: 0.3,
+            self.add_partition: 0.3, self.log_out: 1,
         }  # fmt: skip
 
     async def cluster_replaced(self):
@@ -92,6 +92,15 @@ class Filters(Feature):
         found, self.last_event_id = await self.stream(USER, self.last_event_id)
         assert found == [place for place in self.expected(USER) if place not in self.seen]
         self.seen.update(found)
+
+    async def log_out(self):
+        node = self.random.choice(sorted(self.app.nodes.running))
+        assert (await self.app.request("GET", "/subscribe.js", node=node)).status == 200
+        body = {"url": f"{PATH}/records?{urlencode(USER)}", "ttl_ms": 8000, "end_at_expiry": True}
+        url = (await self.api("POST", "/tickets", body))["url"]
+        response = await self.app.request("GET", url, headers={"accept": "text/event-stream"}, node=node)
+        assert parse_events(response.body)[-1] == {"event": "end", "data": '{"reason":"unauthorized"}'}
+        self.app.effects.update(["ticket_expiry"])
 
     async def check(self):
         conditions = self.random.choice(FILTERS)
