@@ -17,6 +17,8 @@ API = next(examples(text_of(QUICK_START)))
 ANYTHING = "…"
 VARYING = re.compile(r"batch_id|last_synced_batch_id|term|\w*index|timestamp_ms|\w+_us|sealed_bytes\w*")
 """Fields whose numeric values vary between runs."""
+_FILE_NAME = re.compile(r"# (\w+\.py)\n")
+"""The first line of a Python block that the reader adds to a file, instead of running it."""
 _WRAPPERS = f"""
 ayder() {{ "{sys.executable}" -m ayder "$@"; }}
 python() {{ "{sys.executable}" "$@"; }}
@@ -31,6 +33,10 @@ def run(example: Example, url: str, directory: pathlib.Path) -> str:
     It must exit with status 0. Every error response that curl gets must be on the page, even if the block redirects it.
     """
     code = example.code.replace("http://127.0.0.1:1109", url)
+    if example.language == "python" and (named := _FILE_NAME.match(code)):
+        with (directory / named[1]).open("a", encoding="utf-8") as file:
+            file.write(code)
+        return ""
     if example.language == "python":
         script = directory / "example.py"  # a file, so that a worker's child processes can import it
         script.write_text(code, encoding="utf-8")

@@ -181,8 +181,8 @@ def test_no_file_has_the_data_of_an_erased_workflow():
         for how in last_steps:
             outer.using(key=KEY).enqueue(VALUE.decode(), how)
         drain(tasks, statistics=True)
-        assert holding(node.directory, VALUE)
+        assert holding(node._directory, VALUE)
 
         tasks.erase(KEY).wait(timeout=240)
         node.kill()
-        assert holding(node.directory, KEY, VALUE) == []
+        assert holding(node._directory, KEY, VALUE) == []
