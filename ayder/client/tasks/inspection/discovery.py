@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from ayder.client.client import Client
-from ayder.client.errors import NotFound
+from ayder.client.errors import Forbidden, NotFound
 from ayder.client.tasks.definitions import MAX_ATTEMPTS, PRIORITIES
+from ayder.client.tasks.statistics.stored import VERSION_PREFIX, namespace_of
 from ayder.client.tasks.store import GROUP, Store
 
 _TOPIC = re.compile(r"([A-Za-z0-9][\w-]{0,63})\.([A-Za-z0-9][\w-]{0,63})", re.ASCII)
@@ -33,9 +34,17 @@ def task_queue_name(client: Client, queue: Mapping[str, Any]) -> QueueName | Non
         return name
     if queue["dead_letter"] != f"{topic}.dead":
         return None
-    # An operator may have lowered the limit on attempts.
+    # An operator may have lowered the limit on attempts, and a fair queue has no priorities.
     priorities = client.api("GET", f"/broker/topics/{topic}").json().get("priorities")
-    return name if priorities == PRIORITIES else None
+    return name if priorities == PRIORITIES or _has_statistics(client, name.application) else None
+
+
+def _has_statistics(client: Client, application: str) -> bool:
+    parameters = {"prefix": VERSION_PREFIX, "limit": 1}
+    try:
+        return bool(client.api("GET", f"/kv/{namespace_of(application)}", parameters=parameters).json()["items"])
+    except Forbidden:
+        return False
 
 
 def applications(client: Client) -> list[str]:

@@ -1,0 +1,279 @@
+"""``ayder tasks``, and what ``ayder queue`` and ``ayder schedule`` say about tasks."""
+
+import json
+import uuid
+
+import pytest
+
+from ayder.client import Client
+from ayder.client.tasks import Tasks, command
+from ayder.client.tasks.inspection import jobs as inspected_jobs
+from ayder.client.tasks.statistics import Recorder
+from ayder.runtime import executable
+from tests.client.tasks.workers import drain
+
+pytestmark = pytest.mark.slow
+
+
+class Shop:
+    def __init__(self, client):
+        self.name = f"shop{uuid.uuid4().hex[:8]}"
+        self.client = client
+        self.tasks = tasks = Tasks(self.name, client)
+        self.topic = f"{self.name}.default"
+        self.echo = tasks.task(lambda value: tasks.set_progress("half") or value, name="echo")
+        self.charge = tasks.task(lambda key: {}[key], name="charge", max_attempts=1)
+        self.divide = tasks.task(lambda: 1 / 0, name="divide", max_attempts=1)
+        self.mail = tasks.task(lambda: None, name="mail", queue="mail")
+        self.order = tasks.workflow(lambda: [self.echo.enqueue(7).get(), self.mail.enqueue().get()], name="order")
+        tasks.task(lambda: None, name="report", cron="0 0 29 2 *")
+        tasks.deploy()
+
+    def record(self, task, *outcomes):
+        """Store the statistics of a live worker."""
+        recorder = Recorder(self.tasks.store, ["default"], 4)
+        for outcome in outcomes:
+            recorder.record(task, "default", outcome, 0, 2, None if outcome == "succeeded" else "KeyError", task == "report")
+        recorder.write_if_due(0)
+
+    def lease(self, queue="default"):
+        self.client.api("POST", f"{self.tasks.queue(queue).path}/receive?limit=1&worker=w1&lease_ms=600000")
+
+
+@pytest.fixture
+def shop(node, monkeypatch):
+    monkeypatch.setattr("ayder.client.tasks.statistics.recorder.STOP_TIMEOUT_S", 60)  # for a busy machine
+    with Client(node) as client:
+        yield Shop(client)
+
+
+def problem_kinds(cli, shop, *flags):
+    (status,) = cli("tasks", "status", shop.name, "-o", "json", *flags).documents
+    return [problem["kind"] for problem in status["problems"]]
+
+
+@pytest.mark.parametrize("job", ["none", "delayed", "due"])
+@pytest.mark.parametrize("has_worker", [False, True])
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_check_fails_only_for_due_jobs_in_a_running_queue_without_workers(cli, shop, job, has_worker, is_paused):
+    if has_worker:
+        shop.lease("mail")
+    if is_paused:
+        shop.tasks.queue("mail").pause()
+    if job != "none":
+        shop.mail.using(delay=3600 if job == "delayed" else None).enqueue()
+    should_fail = job == "due" and not has_worker and not is_paused
+    assert cli("tasks", "status", shop.name, "--check").code == int(should_fail)
+    assert cli("tasks", "status", shop.name).code == 0
+
+
+def test_a_long_backlog_of_delayed_jobs_is_not_due(cli, shop):
+    for _ in range(5):
+        with shop.client.transaction() as changes:
+            for _ in range(1000):
+                changes.send(shop.topic, {"task": "echo"}, delay=3600)
+    assert cli("tasks", "status", shop.name, "--check").code == 0
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "code", "text"),
+    [([], 0, "not recorded"), (["dead"], 1, "died"), (["dead", "retried"], 1, "died"), (["dead", "succeeded"], 0, "succeeded")],
+)
+def test_the_last_run_of_a_periodic_task(cli, shop, outcomes, code, text):
+    shop.record("report", *outcomes)
+    schedule = f"{shop.name}.periodic.report"
+    assert cli("tasks", "status", shop.name, "--check").code == code
+    assert f"last run     {text}" in cli("schedule", "show", schedule).out.decode()
+    assert text in next(line for line in cli("schedule", "ls").lines if line.startswith(schedule))
+
+
+def test_a_periodic_task_that_was_removed_does_not_fail_the_check(cli, shop):
+    shop.record("report", "dead")
+    shop.client.schedule(f"{shop.name}.periodic.report").delete()
+    assert cli("tasks", "status", shop.name, "--check").code == 0
+
+
+@pytest.mark.parametrize(("successes", "kinds"), [(0, ["failing"]), (9, ["failing"]), (10, [])])
+def test_a_rare_failure_is_no_problem(cli, shop, successes, kinds):
+    shop.record("charge", "retried", *["succeeded"] * successes)
+    assert problem_kinds(cli, shop) == kinds
+    assert problem_kinds(cli, shop, "--task", "echo") == []
+
+
+def test_the_module_has_the_same_status(shop, capsys):
+    shop.mail.enqueue()
+    with pytest.raises(SystemExit, match="1"):
+        command.main(["status", shop.name, "--check"])
+    assert "queue mail has due jobs, but no worker" in capsys.readouterr().out
+
+
+def test_applications_are_found_by_their_queues(cli, shop):
+    shop.client.topic("plain.jobs").create()
+    shop.client.queue("plain.jobs", "workers").configure(dead_letter="plain.jobs.dead")
+    names = [status["application"] for status in cli("tasks", "status", "-o", "json").documents]
+    assert shop.name in names
+    assert "plain" not in names
+    assert b"task" not in cli("queue", "show", "plain.jobs", "workers").out
+    assert cli("tasks", "status", "misspelt", "--check").code == 1
+
+
+def test_status_says_when_it_has_examined_only_some_jobs(cli, shop, monkeypatch):
+    monkeypatch.setattr(inspected_jobs, "PAGE", 2)
+    shop.client.topic(shop.topic).send_batch([{"task": "echo"}] * 5)
+    assert "note: only 2 of the waiting jobs of queue default were examined" in cli("tasks", "status", shop.name).lines
+    assert len(cli("tasks", "jobs", shop.name, "-o", "json").documents) == 5
+
+
+@pytest.mark.parametrize("action", [["status"], ["jobs"], ["show", "default:0:0"]])
+def test_control_characters_from_records_are_escaped(cli, shop, action):
+    shop.record("echo")
+    shop.client.topic(shop.topic).send(json.dumps({"task": "\x1b[2J", "args": ["\x9b\ud800"]}))
+    lines = cli("tasks", action[0], shop.name, *action[1:]).lines
+    assert "\\x1b[2J" in "".join(lines)
+    assert "".join(lines).isprintable()
+
+
+def test_jobs_are_selected_by_task_wherever_the_record_names_it(cli, shop):
+    values = [
+        {"task": "echo"},
+        {"args": [], "task": "echo"},
+        {"args": ["x" * 300], "task": "echo"},
+        {"kwargs": {"task": "echo"}, "task": "echoes"},
+        b"\xff",
+    ]
+    for value in values:
+        shop.client.topic(shop.topic).send(value)
+    selected = cli("tasks", "jobs", shop.name, "--task", "echo", "-o", "json").documents
+    assert [job["job"] for job in selected] == ["default:0:0", "default:0:1", "default:0:2"]
+
+    assert cli("tasks", "cancel", shop.name, "--task", "echo").code == 0
+    assert [job["task"] for job in cli("tasks", "jobs", shop.name, "-o", "json").documents] == ["echoes", None]
+
+
+@pytest.mark.parametrize("form", ["id", "position", "queue job"])
+def test_a_job_that_succeeded_differs_from_one_that_was_cancelled(cli, shop, form):
+    def shown(result):
+        place = result.id.rpartition(":")[0]
+        if form == "queue job":
+            return cli("queue", "job", shop.topic, "workers", place.removeprefix("default:")).lines
+        return cli("tasks", "show", shop.name, result.id if form == "id" else place).lines
+
+    succeeded, cancelled = shop.echo.enqueue(None), shop.echo.enqueue(2)
+    assert cli("tasks", "cancel", shop.name, cancelled.id).code == 0
+    drain(shop.tasks, "default")
+    assert shown(succeeded)[-3:] == ["state        succeeded", 'progress     "half"', "result       null"]
+    assert "finished without a result" in shown(cancelled)[-1]
+
+
+def test_a_workflow_shows_its_steps_and_cancels_them(cli, shop):
+    workflow = shop.order.enqueue()
+    drain(shop.tasks, "default")
+    (job,) = cli("tasks", "show", shop.name, workflow.id, "-o", "json").documents
+    assert [(step["task"], step["state"]) for step in job["steps"]] == [("echo", "succeeded"), ("mail", "waiting")]
+    assert cli("tasks", "show", shop.name, workflow.id).lines[-1].split() == ["mail:0:0", "mail", "waiting", "-"]
+
+    assert cli("tasks", "cancel", shop.name, "--task", "order").code == 0
+    assert cli("tasks", "jobs", shop.name, "-o", "json").documents == []
+
+
+def test_the_steps_of_a_periodic_workflow_are_found_without_an_id(cli, shop):
+    shop.tasks.workflow(lambda: shop.mail.enqueue().get(), name="nightly", cron="0 0 29 2 *")
+    shop.tasks.deploy()
+    cli("schedule", "run", f"{shop.name}.periodic.nightly")
+    drain(shop.tasks, "default")
+    assert cli("tasks", "show", shop.name, "default:0:0").lines[-1].startswith("mail:0:0")
+    assert cli("tasks", "cancel", shop.name, "default:0:0").code == 0
+    assert cli("tasks", "jobs", shop.name, "-o", "json").documents == []
+
+
+def test_a_fair_queue_with_fewer_attempts_is_recognised_by_the_statistics(cli, shop):
+    Tasks(shop.name, shop.client, fair_queues={"fair": 8}).deploy("fair")
+    shop.record("echo")
+    cli("queue", "update", f"{shop.name}.fair", "workers", "--attempts", "3")
+    assert b"each task decides" in cli("queue", "show", f"{shop.name}.fair", "workers").out
+
+
+def test_a_running_job_is_cancelled_only_on_request(cli, shop):
+    result = shop.echo.enqueue(1)
+    shop.lease()
+    assert cli("tasks", "cancel", shop.name, result.id).code == 1
+    assert result.state() == "leased"
+    assert cli("tasks", "cancel", shop.name, result.id, "--running").code == 0
+    assert result.state() == "finished"
+
+
+@pytest.mark.parametrize("action", ["show", "cancel", "redrive"])
+def test_an_id_never_selects_another_job_in_its_place(cli, shop, action):
+    result = shop.echo.enqueue(1)
+    assert "has another id" in cli("tasks", action, shop.name, "default:0:0:stale").err
+    assert result.state() == "waiting"
+
+
+@pytest.mark.parametrize(
+    ("selection", "redriven"),
+    [
+        ([], "abc"),
+        (["--task", "charge"], "ac"),
+        (["--task", "charge", "-n", "1"], "a"),
+        (["--reason", "ZeroDivision"], "b"),
+        (["--queue", "mail"], "c"),
+        (["default:0:1", "mail:0:0"], "bc"),
+    ],
+)
+def test_redrive(cli, shop, selection, redriven):
+    results = {"a": shop.charge.enqueue("a"), "b": shop.divide.enqueue(), "c": shop.charge.using(queue="mail").enqueue("c")}
+    drain(shop.tasks)
+    assert cli("tasks", "redrive", shop.name, *selection, "-o", "json").documents == [{"redriven": len(redriven)}]
+    assert "".join(name for name, result in results.items() if result.state() != "dead") == redriven
+
+
+def test_redriving_a_job_that_is_not_dead_fails(cli, shop):
+    assert cli("tasks", "redrive", shop.name, shop.echo.enqueue(1).id).code == 1
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "cancel shop",
+        "cancel shop default:0:0 --task a",
+        "cancel shop --task a --curl",
+        "redrive shop --task=",
+        "redrive shop default:0:0 --task a",
+        "show shop 0:0",
+        "status jobs:tasks",
+        "jobs shop -n 0",
+        "jobs shop --queue a.b",
+        "worker jobs:tasks --concurrency 0",
+    ],
+)
+def test_usage_errors(cli, node, words):
+    assert cli("tasks", *words.split()).code == 2
+
+
+@pytest.mark.parametrize("action", ["deploy", "worker"])
+def test_the_single_executable_says_that_it_cannot_import(cli, node, monkeypatch, tmp_path, action):
+    monkeypatch.setattr(executable, "DIRECTORY", tmp_path)
+    assert "single executable cannot import" in cli("tasks", action, "jobs:tasks").err
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("update --backoff 1h", "--backoff has no effect"),
+        ("update --attempts 3", "can only lower"),
+        ("update --no-dead-letter", "need a dead-letter topic"),
+        ("set --backoff 1h", "need a dead-letter topic"),
+    ],
+)
+def test_changing_a_setting_that_tasks_override_warns(cli, shop, change, warning):
+    said = cli("queue", *change.split(), shop.topic, "workers").err
+    assert "each task decides" in said
+    assert warning in said
+
+
+@pytest.mark.parametrize(("attempts", "limit"), [(10_000, ""), (3, " (at most 3)")])
+def test_a_queue_of_tasks_is_shown_as_one(cli, shop, attempts, limit):
+    cli("queue", "update", shop.topic, "workers", "--attempts", str(attempts))
+    heading, settings, *_ = cli("queue", "show", shop.topic, "workers", "--states").lines
+    assert heading.startswith(f"application {shop.name}, queue default:")
+    assert settings.startswith(f"each task decides its own backoff and attempts{limit};")
