@@ -4,13 +4,16 @@ import http.client
 import json
 import os
 import re
+import resource
 import shutil
 import socket
 import ssl
 import subprocess
 import urllib.request
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
+import h2.connection
+import h2.events
 import pytest
 
 from ayder.config.loading import token_hash
@@ -19,11 +22,13 @@ from tests.support.nginx import NAME, TOKEN, make_certificate, running_nginx
 from tests.support.nginx import adapted as nginx_config
 from tests.support.ports import free_ports
 from tests.support.server import Server
+from tests.support.soak import short_and_long
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import SETTLE_S, Cluster
 from tests.system.deploy_files import DEPLOY, LIMIT_S
 
 pytestmark = pytest.mark.slow
+MAX_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 STREAM = {"Accept": "text/event-stream"}
 
 
@@ -45,14 +50,16 @@ def running(folder, command, environment=None):
 
 
 def nginx(folder, node_port, port):
-    return running_nginx(folder, nginx_config(folder, node_port, port), port)
+    limits = re.search(r"(?s)```nginx\n(.*?)```", (DEPLOY.parent / "docs/operations/reverse-proxy.md").read_text())[1]
+    limits = limits.replace("65536", str(min(65536, MAX_FILES)))
+    return running_nginx(folder, nginx_config(folder, node_port, port), port, limits)
 
 
 def haproxy(folder, node_port, port):
     (folder / "both.pem").write_text((folder / f"{NAME}.pem").read_text() + (folder / f"{NAME}.key").read_text())
     replacements = {":443": f"127.0.0.1:{port}", ":1109": f":{node_port}", f"/etc/haproxy/{NAME}.pem": f"{folder}/both.pem"}
     (folder / "haproxy.cfg").write_text(adapted("haproxy.cfg", replacements))
-    return running(folder, ["haproxy", "-db", "-n", "100", "-f", folder / "haproxy.cfg"])
+    return running(folder, ["haproxy", "-db", "-f", folder / "haproxy.cfg"])
 
 
 def caddy(folder, node_port, port):
@@ -61,6 +68,40 @@ def caddy(folder, node_port, port):
     (folder / "Caddyfile").write_text(adapted("Caddyfile", replacements))
     environment = os.environ | dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(folder))
     return running(folder, ["caddy", "run", "--config", folder / "Caddyfile"], environment)
+
+
+class Http2Client:
+    """Sends many requests on one connection, as a browser does."""
+
+    def __init__(self, sock):
+        self._socket = sock
+        self._state = h2.connection.H2Connection()
+        self._state.initiate_connection()
+
+    def send(self, method, target, body=b"", headers=None):
+        """Send a request, and return the id of its stream."""
+        stream_id = self._state.get_next_available_stream_id()
+        head = {":method": method, ":path": target, ":scheme": "https", ":authority": NAME, "authorization": f"Bearer {TOKEN}"}
+        self._state.send_headers(stream_id, list((head | (headers or {})).items()), end_stream=not body)
+        if body:
+            self._state.send_data(stream_id, body, end_stream=True)
+        self._socket.sendall(self._state.data_to_send())
+        return stream_id
+
+    def cancel(self, stream_id):
+        self._state.reset_stream(stream_id)
+        self._socket.sendall(self._state.data_to_send())
+
+    def statuses(self, count):
+        """Wait for ``count`` responses to begin."""
+        found = []
+        while len(found) < count:
+            data = self._socket.recv(1 << 16)
+            assert data, "the proxy closed the connection"
+            responses = [event for event in self._state.receive_data(data) if isinstance(event, h2.events.ResponseReceived)]
+            found += [int(dict(response.headers)[b":status"]) for response in responses]
+            self._socket.sendall(self._state.data_to_send())
+        return found
 
 
 class Site:
@@ -79,6 +120,14 @@ class Site:
         token = {} if "ticket=" in target else {"Authorization": f"Bearer {TOKEN}"}
         connection.request(method, target, body, token | (headers or {}))
         return closing(connection)
+
+    @contextmanager
+    def http2(self):
+        context = ssl.create_default_context(cafile=str(self.folder / f"{NAME}.pem"))
+        context.set_alpn_protocols(["h2", "http/1.1"])
+        with context.wrap_socket(socket.create_connection(("127.0.0.1", self._port), LIMIT_S), server_hostname=NAME) as sock:
+            assert sock.selected_alpn_protocol() == "h2"
+            yield Http2Client(sock)
 
     def ask(self, *request):
         with self.send(*request) as connection, connection.getresponse() as response:
@@ -147,6 +196,40 @@ def test_the_poll_of_a_worker_that_has_disconnected_takes_no_record(site):
     wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting", 20)
     site.json("POST", "/broker/topics/jobs/produce", b"job")
     assert site.json("POST", "/broker/queue/jobs/g/receive")["messages"][0]["value"] == "job"
+
+
+def test_http2_keeps_headers_and_a_cancelled_poll_takes_no_record(site):
+    site.json("POST", "/broker/topics", b'{"name":"h2","partitions":1}')
+    with site.http2() as client:
+        poll = client.send("POST", "/broker/queue/h2/g/receive?wait_ms=60000", b"{}", {"content-type": "application/json"})
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes"), "the poll did not arrive", LIMIT_S)
+        client.cancel(poll)
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting", 20)
+        client.send("POST", "/broker/topics/h2/produce", b"job", {"ayder-header-trace_id": "7"})
+        assert client.statuses(1) == [200]
+    assert site.json("POST", "/broker/queue/h2/g/receive")["messages"][0]["headers"] == {"trace_id": "7"}
+
+
+@short_and_long("count", 550, 10_000)
+def test_streams_and_long_polls_leave_room_for_a_producer(site, count):
+    """Even the short form exceeds ``http.max_connections`` and nginx's default. Open files can limit the long form."""
+    per_connection = 50
+    connections = min(count, (MAX_FILES - 3000) // 2) // per_connection
+    with ExitStack() as stack:
+        clients = []
+        for _ in range(connections):
+            client = stack.enter_context(site.http2())
+            clients.append(client)
+            for _ in range(per_connection):
+                client.send("GET", "/kv/crowd/k?watch=1&wait_ms=60000")
+                client.send("GET", "/kv/crowd/k?watch=1", headers=STREAM)
+            assert set(client.statuses(per_connection)) == {200}
+        waiting = 2 * connections * per_connection
+        wait_for(lambda: site.gauge("ayder_kv_watchers") == waiting, "not all clients are waiting", LIMIT_S)
+
+        assert site.json("POST", "/broker/topics/crowded/produce", b"x")["durable"]
+        site.json("PUT", "/kv/crowd/k", b"v")
+        assert {status for client in clients for status in client.statuses(per_connection)} == {200}
 
 
 def test_an_export_ends_with_its_marker(site):
