@@ -59,7 +59,8 @@ def haproxy(folder, node_port, port):
     (folder / "both.pem").write_text((folder / f"{NAME}.pem").read_text() + (folder / f"{NAME}.key").read_text())
     replacements = {":443": f"127.0.0.1:{port}", ":1109": f":{node_port}", f"/etc/haproxy/{NAME}.pem": f"{folder}/both.pem"}
     (folder / "haproxy.cfg").write_text(adapted("haproxy.cfg", replacements))
-    return running(folder, ["haproxy", "-db", "-f", folder / "haproxy.cfg"])
+    maxconn = min(25_000, MAX_FILES // 2 - 200)  # with no limit on open files, the default would not fit in memory
+    return running(folder, ["haproxy", "-db", "-n", str(maxconn), "-f", folder / "haproxy.cfg"])
 
 
 def caddy(folder, node_port, port):

@@ -9,11 +9,17 @@ from ayder.http.errors import STATUS, error_response
 from ayder.http.fan_out.feeds import event
 from ayder.http.middleware.event_streams import TEMPORARY_STATUSES, retry_stream
 from ayder.model.errors import AyderError, ErrorCode
+from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
 from tests.system.docs.pages import text_of
+from tests.system.subscribe.runtimes import in_chromium, in_node_js
 from tests.system.subscribe.scripted_node import Reply, scripted_node
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("subscribe.js with scripts")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("subscribe.js with scripts"),
+    pytest.mark.parametrize("runtime", [in_chromium, in_soak(in_node_js)], indirect=True, scope="module"),
+]
 
 OPENING = b"retry: 1000\n\n"
 LOST_CURSOR = [

@@ -10,7 +10,7 @@ from tests.support.server import Server
 from tests.system.cluster.local import Cluster
 from tests.system.console.helpers import Node
 from tests.system.docs.pages import text_of
-from tests.system.subscribe.conftest import in_chromium
+from tests.system.subscribe.runtimes import in_chromium
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("subscribe.js with nodes")]
 only_in_chromium = pytest.mark.parametrize("runtime", [in_chromium], ids=["chromium"], indirect=True)
