@@ -33,7 +33,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import class_row
 
-from ayder.client import AyderError, Client, NotFound
+from ayder.client import AyderError, Client, Invalid, NotFound
 
 CHANGES_AT_ONCE = 5000
 POLL_S = 0.2
@@ -43,6 +43,8 @@ MAX_COPIES_IN_A_ROW = 3
 MAX_KEY_BYTES = 380
 OMITTED = object()
 """Stands for a large (TOASTed) value that an update did not change, and that PostgreSQL therefore did not log."""
+UNPRINTABLE = (psycopg.DataError, psycopg.errors.ProgramLimitExceeded, psycopg.errors.InternalError_)
+"""How PostgreSQL fails to print a value, such as text in a wrong encoding, or one whose text would exceed 1 GB."""
 
 Row = dict[str, Any]
 
@@ -126,13 +128,14 @@ class Table:
     identity: list[str]
     """The columns of the replica identity, by which PostgreSQL's log identifies an updated or deleted row."""
     version: str
-    """Changes with the table's id, columns, primary key or publication, and with the settings for printing values."""
+    """Changes with the table's id, columns, their types, primary key or publication, and with the settings for printing values."""
 
 
 # A catalog row's ``xmin`` changes whenever the row does, so ``version`` also reveals a change that was later undone. The
 # table is not looked up with ``regclass``, which ignores the query's snapshot, and so could miss it during a swap.
+# ``types`` has the columns' types and all that they are made of, except the built-in ones, whose ids are below 16384.
 DESCRIBE_TABLE = """
-WITH class AS (
+WITH RECURSIVE class AS (
     SELECT pg_class.oid, relkind, relpersistence, relreplident
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE relname = %(table)s AND nspname = ANY(current_schemas(false))
@@ -144,6 +147,23 @@ WITH class AS (
     SELECT attnum, attname, indexrelid, indisprimary, indisreplident
     FROM pg_index JOIN class ON indrelid = class.oid JOIN columns ON attnum = ANY(indkey[0:indnkeyatts - 1])
     WHERE indimmediate AND indisvalid
+), types(id) AS (
+    SELECT atttypid FROM columns WHERE atttypid >= 16384
+    UNION
+    SELECT part FROM types JOIN pg_type ON pg_type.oid = id, LATERAL unnest(
+        ARRAY[typelem, typbasetype]
+        || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid)
+        || ARRAY(SELECT rngsubtype FROM pg_range WHERE rngtypid = id)
+        || ARRAY(SELECT refobjid FROM pg_depend  -- the range type of a multirange
+                 WHERE typtype = 'm' AND classid = 'pg_type'::regclass AND objid = id AND refclassid = classid)
+    ) part WHERE part >= 16384
+), type_versions AS (
+    SELECT id,
+           pg_type.xmin AS definition,
+           ARRAY(SELECT xmin FROM pg_enum WHERE enumtypid = id ORDER BY oid) AS labels,
+           ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 ORDER BY attnum) AS attributes,
+           ARRAY(SELECT xmin FROM pg_constraint WHERE contypid = id ORDER BY oid) AS constraints
+    FROM types JOIN pg_type ON pg_type.oid = id
 )
 SELECT oid AS id,
        oid::regclass::text AS sql_name,
@@ -161,7 +181,7 @@ SELECT oid AS id,
        encode(sha256(textsend(concat_ws(' ',
            oid,
            ARRAY(SELECT (attname, xmin) FROM columns ORDER BY attnum),
-           ARRAY(SELECT enumlabel FROM pg_enum JOIN columns ON enumtypid = atttypid ORDER BY attnum, enumsortorder),
+           ARRAY(SELECT type_versions::text FROM type_versions ORDER BY id),
            ARRAY(SELECT indexrelid FROM indexed WHERE indisprimary),
            ARRAY(SELECT (p.xmin, r.oid, r.prrelid) FROM pg_publication p JOIN pg_publication_rel r ON prpubid = p.oid
                  WHERE pubname = %(publication)s ORDER BY r.oid),
@@ -196,6 +216,7 @@ class Source:
         if self.select("SELECT pg_try_advisory_lock(hashtext(%s))", self.slot) != [True]:
             raise MirrorError(f"another program is already mirroring {self.name}")
         self.database.execute("SET row_security = off")  # fail, rather than copy only the rows that a policy allows
+        self.database.execute("SET jit = off")  # the planner overestimates the recursion in ``DESCRIBE_TABLE``
 
     def describe(self) -> Table:
         """Return the table's current description. Raise an error unless it is safe to publish."""
@@ -246,7 +267,10 @@ class Source:
     def peek(self, end: str) -> list[tuple[str, str, bytes]]:
         """Return the position, transaction id and data of the next messages. PostgreSQL returns whole transactions."""
         query = "SELECT * FROM pg_logical_slot_peek_binary_changes(%s, %s, %s, 'proto_version', '1', 'publication_names', %s)"
-        return self.decode(query, self.slot, end, CHANGES_AT_ONCE, self.slot)
+        try:
+            return self.decode(query, self.slot, end, CHANGES_AT_ONCE, self.slot)
+        except (*UNPRINTABLE, psycopg.errors.UndefinedObject) as error:  # every later read would fail at the same change
+            raise OutOfStep(f"PostgreSQL cannot decode a change: {error.diag.message_primary}") from error
 
     def advance(self, position: str) -> None:
         self.decode("SELECT pg_replication_slot_advance(%s, %s)", self.slot, position)
@@ -279,6 +303,8 @@ class Source:
                     yield dict(zip(table.columns, values, strict=True))
         except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn) as error:
             raise OutOfStep("the table changed while it was read") from error
+        except UNPRINTABLE as error:
+            raise UnsuitableTable(f"PostgreSQL cannot print one of its rows: {error.diag.message_primary}") from error
 
 
 @dataclass(frozen=True)
@@ -356,8 +382,11 @@ class Writer:
         self.count = 0
 
     def close(self) -> None:
-        """Wait for every acknowledgement."""
-        self.producer.close()
+        """Wait for every acknowledgement. A producer that has failed raises its error again here."""
+        try:
+            self.producer.close()
+        except Invalid as error:  # such as a row that is too large, or does not match the topic's schema
+            raise UnsuitableTable(f"ayder rejects one of its rows: {error}") from error
 
     def key_of(self, row: Row) -> str:
         values = [row[name] for name in self.table.key]

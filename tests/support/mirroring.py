@@ -60,10 +60,13 @@ class Deployment:
     @contextlib.contextmanager
     def embedded(self, table="customers", **options):
         """Return a ``Mirror`` in this process, which saves the time for imports, and lets a test call it step by step."""
-        with self.connect(**options) as database:
-            pid = database.info.backend_pid
+        database = self.connect(**options)
+        pid = database.info.backend_pid
+        try:
             yield mirror.Mirror(mirror.Source(database, table), mirror.Destination(self.ayder, table))
-        wait_for(lambda: not self.select(f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid}"))
+        finally:
+            database.close()
+            wait_for(lambda: not self.select(f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid}"))
 
     def synchronize(self, table="customers", **options):
         with self.embedded(table, **options) as program:

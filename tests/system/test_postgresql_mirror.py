@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.mirroring import NOTES, deployed, mirror
 from tests.support.releases import released_source
+from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -376,3 +377,79 @@ def test_it_exits_if_it_cannot_get_in_step(shop, monkeypatch):
     with pytest.raises(mirror.MirrorError, match="does not exist"):
         shop.synchronize()
     assert len(shop.copy_of("customers")) == 3
+
+
+# -- changes that cannot be sent --
+@pytest.mark.parametrize("was_mirrored", [False, True])
+@pytest.mark.parametrize("size", [9_000_000, in_soak(70_000_000)])
+def test_a_row_that_is_too_large_is_refused_until_it_is_deleted(shop, size, was_mirrored):
+    if was_mirrored:
+        shop.synchronize()
+    shop.execute("INSERT INTO customers VALUES (4, 'large', repeat('x', %s))", [size])
+    assert_refused_without_harm(shop, "ayder rejects")
+    shop.execute("INSERT INTO customers VALUES (5, 'small')")
+    assert_equal_after_a_run(shop)
+
+
+@pytest.mark.parametrize("size", [in_soak(2_000_000), in_soak((8 << 20) - 100)])
+def test_the_table_stores_any_row_that_the_topic_accepts(shop, size):
+    shop.synchronize()
+    shop.execute("INSERT INTO customers VALUES (4, 'large', repeat('x', %s))", [size])
+    assert_equal_after_a_run(shop)
+
+
+def test_a_row_that_the_schema_of_the_topic_rejects_is_refused(shop):
+    shop.synchronize()
+    schema = {"type": "record", "name": "Customer", "fields": [{"name": "age", "type": "int"}]}
+    shop.ayder.api("PUT", "/schemas/customer", {"type": "avro", "schema": json.dumps(schema)})
+    shop.ayder.api("PUT", "/broker/topics/customers", {"schema": {"name": "customer"}})
+    shop.execute("INSERT INTO customers VALUES (4, 'Ann')")
+    assert_refused_without_harm(shop, "ayder rejects")
+
+
+def test_text_that_postgresql_cannot_convert_does_not_hold_the_slot(deployment):
+    deployment.execute("CREATE DATABASE legacy TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'")
+    options = {"dbname": "legacy", "client_encoding": "UTF8"}
+    with deployment.connect(**options) as legacy:
+        legacy.execute("CREATE TABLE customers (id int PRIMARY KEY, name text)")
+        deployment.synchronize(**options)
+        legacy.execute("INSERT INTO customers VALUES (1, chr(233))")
+        with pytest.raises(mirror.UnsuitableTable, match="invalid byte sequence"):
+            deployment.synchronize(**options)
+    assert replication_objects(deployment) == []
+
+
+# -- types --
+TYPES = """CREATE TYPE mood AS ENUM ('sad', 'glad'); CREATE DOMAIN feeling AS mood;
+           CREATE TYPE moodrange AS RANGE (subtype = mood);
+           CREATE TYPE pair AS (a int, b feeling[]); CREATE DOMAIN pairs AS pair[]; CREATE TABLE holder (pairs pairs)"""
+RENAME_LABEL = "ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'"
+PAIR = "ROW(1, '{sad}')::pair"
+NESTED = f"ROW(ARRAY[{PAIR}])::holder"
+
+
+@pytest.mark.parametrize(
+    ("value", "migration"),
+    [
+        in_soak("'{sad}'::mood[]", RENAME_LABEL),
+        in_soak("'sad'::feeling", RENAME_LABEL),
+        in_soak("'[sad,glad]'::moodrange", RENAME_LABEL),
+        ("'{[sad,glad]}'::moodmultirange", RENAME_LABEL),
+        (NESTED, RENAME_LABEL),
+        ("'sad'::mood", f"{RENAME_LABEL}; UPDATE customers SET id = 2; ALTER TYPE mood RENAME VALUE 'blue' TO 'sad'"),
+        in_soak(PAIR, "ALTER TYPE pair ADD ATTRIBUTE c int"),
+        (NESTED, "ALTER TYPE pair DROP ATTRIBUTE a"),
+        in_soak(NESTED, "ALTER TABLE holder ADD c int"),
+    ],
+)
+def test_a_change_to_a_type_is_noticed_at_any_depth(deployment, capsys, value, migration):
+    if "multirange" in value and deployment.database.info.server_version < 140000:
+        pytest.skip("multiranges need PostgreSQL 14")
+    deployment.execute(TYPES)
+    deployment.execute(f"CREATE TABLE customers AS SELECT 1 AS id, {value} AS value; ALTER TABLE customers ADD PRIMARY KEY (id)")
+    deployment.synchronize()
+    deployment.execute("CREATE TYPE unrelated AS ENUM ('a'); ANALYZE customers, holder")
+    deployment.synchronize()
+    assert capsys.readouterr().out.count("copying") == 1
+    deployment.execute(migration)
+    assert_equal_after_a_run(deployment)
