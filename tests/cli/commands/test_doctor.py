@@ -73,6 +73,11 @@ def test_the_time_until_the_feature_level_rises_is_rounded_down(seconds: int, te
         ({"sync_s": [0.001, 0.001, 0.9]}, "warning disk a disk sync takes 1.0 ms (median), at worst 900.0 ms"),
         ({"disk": {**DISK, "free_bytes": 60 << 20}}, "problem space "),
         ({"disk": {**DISK, "free_bytes": GIB}}, "warning space "),
+        ({"disk": {**DISK, "free_inodes": 0}}, "problem space "),
+        (
+            {"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 0, "reason": "it stores nothing"}]},
+            "warning copies b is behind: it stores nothing",
+        ),
         ({"disk": None}, "warning space the data directory does not exist yet"),
         ({"history": {"figures": {"log_bytes": [0, GIB], "time_ms": [0, 3_600_000]}}}, "warning growth the log grows by 1.07 GB"),
         ({"clock_synchronised": False}, "warning clock "),
@@ -184,5 +189,5 @@ def test_files_that_the_owner_of_the_data_directory_cannot_use_are_named(tmp_pat
     os.chown(tmp_path, 54321, 54321)
     inputs = _inspect_machine(argparse.Namespace(data=str(tmp_path), config=None))
     (finding,) = (one for one in findings(inputs) if one.subject == "files")
-    assert finding.state == "problem" and finding.text.endswith(f"cannot use {tmp_path}/log")
+    assert finding.state == "warning" and finding.text.endswith(f"cannot use {tmp_path}/log")
     assert f"chown -R 54321 {tmp_path}" in finding.mend
