@@ -128,7 +128,7 @@ class Table:
     identity: list[str]
     """The columns of the replica identity, by which PostgreSQL's log identifies an updated or deleted row."""
     version: str
-    """Changes with the table's id, columns, their types, primary key or publication, and with the settings for printing values."""
+    """Changes with the table's id, columns, types, primary key or publication, and with the settings for printing values."""
 
 
 # A catalog row's ``xmin`` changes whenever the row does, so ``version`` also reveals a change that was later undone. The

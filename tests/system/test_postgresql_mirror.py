@@ -402,7 +402,7 @@ def test_a_row_that_the_schema_of_the_topic_rejects_is_refused(shop):
     shop.synchronize()
     schema = {"type": "record", "name": "Customer", "fields": [{"name": "age", "type": "int"}]}
     shop.ayder.api("PUT", "/schemas/customer", {"type": "avro", "schema": json.dumps(schema)})
-    shop.ayder.api("PUT", "/broker/topics/customers", {"schema": {"name": "customer"}})
+    shop.ayder.api("PUT", "/broker/topics/customers/schema", {"name": "customer"})
     shop.execute("INSERT INTO customers VALUES (4, 'Ann')")
     assert_refused_without_harm(shop, "ayder rejects")
 
