@@ -1,9 +1,7 @@
 """What tasks keep in the KV store, and how they behave when it is full."""
 
-import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -134,17 +132,20 @@ def test_a_step_waits_for_space_and_renews_its_lease(tasks, note, requests, call
 def test_a_store_that_is_really_full_repeats_no_task(caplog, calls):
     with running_node(kv__map_bytes=16 << 20, kv__history_bytes=1 << 20) as node, Client(node.url, token=node.token) as client:
         tasks = Tasks("full", client, fair_queues=["fair"])
-        names = itertools.count()
+        ballast = []
 
-        def fill():
-            with suppress(Unavailable):
-                while True:
-                    client.api("PUT", f"/kv/ballast/{next(names)}", b"x" * 900_000)
+        def stays_full():
+            """Changes count twice while they are flushed, so a refusal counts only if the values alone fill the store."""
+            try:
+                client.api("PUT", f"/kv/ballast/{len(ballast)}", b"x" * 900_000)
+            except Unavailable:
+                return len(ballast) >= 16
+            return ballast.append(len(ballast))
 
         @tasks.task
         def work(name):
             calls.append(name)
-            fill()
+            wait_for(stays_full, "the store does not fill up", 60)
             tasks.set_progress(1)
             return name
 
@@ -158,7 +159,7 @@ def test_a_store_that_is_really_full_repeats_no_task(caplog, calls):
                 plain = work.using(queue="fair").enqueue("plain")
                 drain(tasks, "fair")
             finally:
-                for name in range(next(names)):
+                for name in ballast:
                     client.api("DELETE", f"/kv/ballast/{name}")
             worker.result()
         wait_for(lambda: drain(tasks) or result.state() == "succeeded", "the workflow does not end", 120)
