@@ -336,6 +336,21 @@ def test_4_1_a_restart_finds_the_configuration_in_the_log() -> None:
     assert again["a"].membership.learners == ("d",) and again["a"].membership_index == 2
 
 
+def test_4_1_replies_from_a_majority_allow_no_change_before_a_commit_of_this_term() -> None:
+    """An earlier leader may have appended another change, which only a commit of this term is sure to override."""
+    group = Group(*THREE, disks={name: make_disk(1) for name in THREE})
+    group.campaign("a")
+    group.step("a", VoteReply(1, "b", 2, True, pre_vote=True))
+    group.step("a", VoteReply(2, "b", 2, True))
+    group.step("a", AppendReply(2, "b", True, 1))  # b has only the entry of term 1
+    with pytest.raises(AyderError, match="not committed yet"):
+        group["a"].remove("c", 0)
+
+    group.step("a", AppendReply(2, "b", True, 2))
+    group["a"].remove("c", 0)
+    assert "c" not in group["a"].membership.voters
+
+
 def test_4_1_one_change_at_a_time_and_none_before_a_commit_of_this_term() -> None:
     group = Group(*THREE)
     group.campaign("a")

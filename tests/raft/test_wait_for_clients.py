@@ -11,14 +11,15 @@ from ayder.runtime import poller
 
 
 class Commit:
-    """A writer whose client sends nothing more. Time passes only when the writer reads the clock, or the poller blocks."""
+    """A writer whose clients send nothing more. Time passes only when the writer reads the clock, or the poller blocks."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, clients=1):
+        self.blocked_s = 0.0
         self.events = []
         self._now = 1.0
         self._committed = trio.Event()
         self._is_writing = trio.Event()
-        self._writer = batch_writer.BatchWriter(None, SimpleNamespace(missing_requests=lambda: 1), None)
+        self._writer = batch_writer.BatchWriter(None, SimpleNamespace(missing_requests=lambda: clients), None)
         monkeypatch.setattr(self._writer, "write_next", self._write_next)
         monkeypatch.setattr(batch_writer, "time", SimpleNamespace(perf_counter=self._clock))
         monkeypatch.setattr(poller, "select", SimpleNamespace(select=self._block))
@@ -53,6 +54,7 @@ class Commit:
 
     def _block(self, _readable, _writable, _failed, seconds):
         self.events.append("block")
+        self.blocked_s += seconds
         self._now += seconds
         return [], [], []
 
@@ -62,3 +64,9 @@ async def test_the_wait_blocks_the_event_loop_only_if_no_task_was_woken(readers,
     commit = Commit(monkeypatch)
     await commit.run(readers)
     assert commit.events == events
+
+
+async def test_the_wait_takes_at_most_a_millisecond_however_many_clients_are_missing(monkeypatch):
+    commit = Commit(monkeypatch, clients=10_000)
+    await commit.run(readers=0)
+    assert commit.blocked_s == pytest.approx(0.001, abs=0.0001)

@@ -67,3 +67,17 @@ def test_a_batch_is_returned_as_a_whole_in_a_queue_ordered_by_partition(kind):
     machine.ops(QueueOp(kind, 0, 0, 2, 1, 30))
     machine.same_as_the_model()
     assert [record.attempts for record in machine.model.records.values()] == ([1, 1, 0] if kind == QueueOpKind.NACK else [0] * 3)
+
+
+@pytest.mark.parametrize("count", [1, 2, 6])
+@pytest.mark.parametrize("kind", [QueueOpKind.ACK, QueueOpKind.NACK, QueueOpKind.RELEASE, QueueOpKind.EXTEND])
+def test_an_outcome_does_not_change_a_checkpoint_that_is_being_encoded(kind, count):
+    machine = QueueStateMachine()
+    machine.begin(order="none")
+    machine.produce(count=6)
+    machine.read_on(count=6, kind=QueueOpKind.LEASE, ms=1000)
+    expected = machine.state.snapshot().encode()
+
+    snapshot = machine.state.snapshot()
+    machine.ops(QueueOp(kind, 0, 0, count, 1, 5000))
+    assert snapshot.encode() == expected

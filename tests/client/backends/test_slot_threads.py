@@ -142,6 +142,21 @@ def test_in_partition_order_each_slot_has_its_own_thread(ayder, ayder_node, monk
     assert len({thread for _, thread in seen}) == 4
 
 
+def test_a_loop_is_woken_by_an_event_that_was_set_just_before_its_handler_started():
+    has_woken = threading.Event()
+
+    def plan(start):
+        job = SimpleNamespace(wakeup=ThreadEvent())
+        start(Attempt(job))
+        job.wakeup.set()
+        yield Wait(job.wakeup, 3600)
+        has_woken.set()
+
+    with closing(SlotThreads(print)) as threads:
+        threads.add(plan, lambda _attempt: has_woken.wait(60))
+        assert has_woken.wait(20)
+
+
 def wait_for_renewal(job):
     before = job.renewal.renewed_at
     wait_for(lambda: job.renewal.renewed_at > before, "the lease was not renewed", 60)

@@ -3,6 +3,7 @@
 import os
 import socket
 import threading
+import uuid
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -12,6 +13,7 @@ import pytest
 
 from ayder.client import AsyncClient, Client
 from ayder.client.testing import running_cluster
+from ayder.client.transport.blocking_transport import BlockingTransport
 from tests.client.job_queues import Traffic, dead, queue_of
 from tests.client.renewals import LONG_LEASE_S, renew_every
 from tests.support.waiting import wait_for
@@ -186,3 +188,51 @@ def test_running_jobs_keep_their_leases_through_a_failover():
         queue.run(handler, concurrency=20, lease=120, follow=False)
         assert not list(queue.list_jobs())
     assert sorted((job.record.offset, job.lost) for job in jobs) == [(offset, False) for offset in range(200)]
+
+
+def test_a_finished_job_is_not_renewed(ayder, traffic, monkeypatch):
+    renew_every(monkeypatch, 0.005)
+    receipts = {}
+
+    def handler(job):
+        receipts[job.text] = job.receipt.encode()
+        wait_for(lambda: receipts[job.text] in b"".join(traffic.requests["extend"]), "the lease was not renewed", 60)
+
+    queue_of(ayder, "ab").run(handler, lease=LONG_LEASE_S, follow=False)
+    assert [text for text, receipt in receipts.items() if receipt in traffic.requests["extend"][-1]] == ["b"]
+
+
+@pytest.mark.slow
+def test_a_draining_worker_polls_again_if_a_handler_ran_during_its_last_poll(ayder, monkeypatch):
+    """While one slot's empty response is on its way, the other sends a job and ends, and that job becomes due."""
+    topic = ayder.topic(uuid.uuid4().hex)
+    topic.create(2)
+    topic.send("first", partition=0)
+    queue = ayder.queue(topic.name, "g")
+    queue.configure(order="partition")
+    may_delay, is_delayed, has_slot_ended = threading.Event(), threading.Event(), threading.Event()
+    polls, handled = [], []
+
+    def exchange(transport, request, original=BlockingTransport.exchange):
+        response = original(transport, request)
+        if is_delayed.is_set() and "/g/release" in request.url:
+            has_slot_ended.set()
+        elif may_delay.is_set() and "/g/receive" in request.url:
+            polls.append(request)
+            if len(polls) == 2:  # after the first, the slot counts as idle
+                is_delayed.set()
+                has_slot_ended.wait(60)
+                queue.run_now((1, 0))
+        return response
+
+    def handler(job):
+        handled.append(job.text)
+        if job.text == "first":
+            wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 2, "the slots did not share the partitions", 60)
+            may_delay.set()
+            is_delayed.wait(60)
+            topic.send("second", partition=1, delay=3600)
+
+    monkeypatch.setattr(BlockingTransport, "exchange", exchange)
+    queue.run(handler, concurrency=2, lease=LONG_LEASE_S, follow=False)
+    assert handled == ["first", "second"]

@@ -3,7 +3,9 @@
 import shutil
 
 import pytest
+import trio
 
+from ayder.broker.cleaning.log_cleaner import LogCleaner
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
 from ayder.node.disk import data_directory
@@ -27,16 +29,16 @@ def standalone(directory, **settings):
     return running(**SETTINGS | {"storage__log": "aof", "storage__data_dir": directory} | settings)
 
 
-async def write_and_merge(leader, members, path):
-    """Write three segments of two records, merge them into the first, and return the earlier contents of its ``path``."""
+async def write_and_merge(leader, members, path, count=6):
+    """Write ``count`` records in segments of two, merge them into the first, and return the earlier contents of its ``path``."""
     await leader.post("/broker/topics", {"name": "t", "partitions": 1})
     older = None
-    for number, value in enumerate(VALUES[:6]):
+    for number, value in enumerate(VALUES[:count]):
         await leader.post(f"/broker/topics/t/produce?key=k{number}", value)
-        if number % 2:
+        if number % 2 or number == count - 1:
             await checkpoint(leader, members)
             older = older or path.read_bytes()
-    while VALUES[5][100:140] not in path.read_bytes():
+    while VALUES[count - 1][100:140] not in path.read_bytes():
         await checkpoint(leader, members)
         for member in members:
             await member.node.cleaner.compact()
@@ -84,6 +86,17 @@ async def test_the_loss_is_reported_until_the_right_file_is_back(tmp_path, is_pa
         assert not node.node.warnings
 
 
+async def test_a_gap_of_one_record_is_reported(tmp_path):
+    path = tmp_path / FIRST_SEGMENT
+    async with standalone(tmp_path) as node:
+        older = await write_and_merge(node, [node], path, count=3)
+    path.write_bytes(older)
+
+    async with standalone(tmp_path) as node:
+        assert "2 of partition 0" in str(node.node.warnings)
+        assert [await read(node, offset) for offset in range(3)] == [*VALUES[:2], 500]
+
+
 async def test_a_backup_with_a_gap_is_not_whole(tmp_path, monkeypatch):
     await with_older_copy(tmp_path / "data")
     with monkeypatch.context() as patch:
@@ -98,6 +111,9 @@ async def test_an_erasure_does_not_hide_the_gap_and_deleting_the_records_ends_it
     async with standalone(tmp_path) as node:
         await erased(node, (await node.post("/broker/erase", {"keys": ["k0"], "topics": ["t"]}))["id"])
         assert not holding(tmp_path, VALUES[0][:50])
+        assert GAP in str(node.node.warnings)
+        assert [await read(node, offset) for offset in range(3)] == [b"", VALUES[1], 500]
+        await node.call("GET", "/admin/backup", ok=500)
     assert verify(str(tmp_path)).damages
     async with standalone(tmp_path) as node:
         await until(lambda: GAP in str(node.node.warnings))
@@ -180,6 +196,43 @@ async def test_a_copy_from_before_an_erasure_is_erased_again(tmp_path, pattern, 
         await until(lambda: not node.node.broker.erased.unconfirmed)
         await erased(node, erasure_id)
         assert not holding(tmp_path, VALUE)
+
+
+async def with_copy_from_before_an_erasure(directory):
+    """Leave a stopped node whose log has the erased record at offset 1 again."""
+    path = directory / FIRST_SEGMENT
+    async with standalone(directory) as node:
+        await node.post("/broker/topics/t/produce?partition=0", bytes(100_000))
+        await node.post(f"/broker/topics/t/produce?partition=0&key={KEY.decode()}", VALUE)
+        await node.post("/admin/snapshot", {})
+        older = path.read_bytes()
+        erasure_id = (await node.post("/broker/erase", {"keys": [KEY.decode()], "topics": ["t"]}))["id"]
+        await erased(node, erasure_id)
+    path.write_bytes(older)
+    return erasure_id
+
+
+async def never_finish(*_arguments, **_options):
+    await trio.sleep_forever()
+
+
+async def test_an_erased_record_is_hidden_while_the_log_is_searched_for_older_copies(tmp_path, monkeypatch):
+    await with_copy_from_before_an_erasure(tmp_path)
+    monkeypatch.setattr(LogCleaner, "finds_erased", never_finish)
+    async with standalone(tmp_path) as node:
+        assert await read(node, 1) == b""
+        assert holding(tmp_path, VALUE)
+
+
+async def test_an_erasure_that_is_being_repeated_is_not_done_after_a_restart(tmp_path, monkeypatch):
+    erasure_id = await with_copy_from_before_an_erasure(tmp_path)
+    monkeypatch.setattr(LogCleaner, "erase", never_finish)
+    async with standalone(tmp_path) as node:
+        await until(lambda: not node.node.broker.erased.unconfirmed)
+
+    monkeypatch.setattr(LogCleaner, "finds_erased", never_finish)
+    async with standalone(tmp_path) as node:
+        assert not (await node.get(f"/broker/erase/{erasure_id}"))["done"]
 
 
 @pytest.mark.parametrize(
