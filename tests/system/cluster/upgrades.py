@@ -96,7 +96,8 @@ class Load:
 
             def is_drained():
                 self._work(client, 0)
-                (partition,) = cluster.call_until_done("GET", "/broker/groups/workers").json["partitions"]
+                partitions = cluster.call_until_done("GET", "/broker/groups/workers").json["partitions"]
+                (partition,) = [one for one in partitions if one["topic"] == "jobs"]
                 return partition["committed_offset"] == produced - 1 or None
 
             wait_for(is_drained, "jobs are left in the queue", 30)

@@ -1,0 +1,48 @@
+"""A cluster and its tasks are upgraded from release 0.7.0 and rolled back, under continuous writes."""
+
+import pytest
+
+from tests.support.releases import ROOT, old_code, released_source
+from tests.support.waiting import wait_for
+from tests.system.cluster.local import Cluster
+from tests.system.cluster.stable_leader import start_with_stable_leader
+from tests.system.cluster.upgrades import Load, levels, restart
+from tests.system.differential.task_application import application_in
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+
+THIS_CHECKOUT = ""
+
+
+def replace_release(cluster, load, code, *, sender, worker):
+    """Restart each node with ``code``. A job is enqueued before each restart, and runs after the last."""
+    jobs = []
+    for name, options in zip(cluster.names, [{}, {"unique": "n"}, {"debounce": "n"}], strict=True):
+        jobs.append(sender.enqueue("echo", name, **options))
+        restart(cluster, load, name, code)
+    worker.drain()
+    assert [sender.get(job) for job in jobs] == list(cluster.names)
+
+
+def test_a_rolling_upgrade_and_its_rollback(tmp_path):
+    (tmp_path / "old").mkdir()
+    source = released_source("0.7.0", tmp_path / "old")
+    with Cluster(tmp_path) as cluster:
+        cluster.mistakes = dict.fromkeys(cluster.names, old_code(source))
+        start_with_stable_leader(cluster)
+        wait_for(lambda: levels(cluster, cluster.names) == {6}, "release 0.7.0 did not reach its level", 30)
+        urls = ",".join(f"http://127.0.0.1:{port}" for port in cluster.client_ports.values())
+
+        with Load(cluster) as load, application_in(source, urls) as old, application_in(ROOT, urls) as new:
+            old.declare("shop")
+            new.declare("shop")
+            old.deploy()
+            job = new.enqueue("echo", "on old nodes", unique="n")
+            new.drain()
+            assert new.get(job) == "on old nodes"
+
+            replace_release(cluster, load, THIS_CHECKOUT, sender=old, worker=new)
+            new.deploy()
+            assert cluster.call_until_done("POST", "/admin/feature-level/raise").json["feature_level"] == 6
+            replace_release(cluster, load, old_code(source), sender=new, worker=old)
+        load.check()
