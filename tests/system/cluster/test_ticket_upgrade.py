@@ -28,6 +28,6 @@ def test_the_older_node_rejects_only_a_ticket_that_ends_its_stream(tmp_path):
         cluster.make_leader("n2", 30)
         for end_at_expiry, expected in ((False, [200, 200, 200]), (True, [401, 200, 200])):
             body = json.dumps({"url": "/kv/n?watch=1", "end_at_expiry": end_at_expiry}).encode()
-            url = cluster.call_until_done("POST", "/tickets", body).json["url"]
+            url = cluster.client("n2").request("POST", "/tickets", body).json["url"]
             cluster.wait_agreed()
             assert [status_of(cluster.client_ports[name], url) for name in cluster.names] == expected
