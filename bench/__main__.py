@@ -24,7 +24,7 @@ from typing import Any
 from ayder import __version__
 from bench import page
 from bench.cluster import machine_line
-from bench.node import REPOSITORY, fresh_directory
+from bench.node import PREVIOUS_RELEASE, REPOSITORY, checkout, fresh_directory
 from bench.requirements import require
 from bench.sections import SECTIONS, Scale
 
@@ -71,7 +71,7 @@ def setup_table(root: Path) -> str:
     return page.table(("Item", "Setup"), rows)
 
 
-def measure(name: str, root: Path, *, is_trial: bool, limit_s: float) -> dict[str, Any] | None:
+def measure(name: str, root: Path, previous: Path, *, is_trial: bool, limit_s: float) -> dict[str, Any] | None:
     """Return a section's result, or ``None`` after printing why there is none."""
     started = time.monotonic()
     print(f"== {name}", flush=True)
@@ -79,7 +79,7 @@ def measure(name: str, root: Path, *, is_trial: bool, limit_s: float) -> dict[st
         with fresh_directory(root) as directory:
             signal.alarm(max(1, int(limit_s)))
             try:
-                section = SECTIONS[name](Scale(directory, is_trial))
+                section = SECTIONS[name](Scale(directory, previous, is_trial))
             finally:
                 signal.alarm(0)
     except (Exception, SystemExit, OutOfTime):
@@ -105,7 +105,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--only", help=f"keep the other results of the previous run, and measure some of: {', '.join(SECTIONS)}")
     parser.add_argument("--trial", action="store_true", help="measure very little, and write to copies under --data-root")
-    parser.add_argument("--minutes", type=float, default=10, help="stop after this time (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, default=20, help="stop after this time (default: %(default)s)")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     names = options.only.split(",") if options.only else list(SECTIONS)
@@ -119,23 +119,24 @@ def main() -> None:
         (output / page.PAGE).parent.mkdir(parents=True, exist_ok=True)
         for path in (page.PAGE, page.README):
             shutil.copy(REPOSITORY / path, output / path)
-    subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", REPOSITORY / "ayder"], check=True)
     signal.signal(signal.SIGALRM, out_of_time)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # servers and suspended workers must be stopped
     saved, failed = root / "results.json", []
     results = json.loads(saved.read_text()) if options.only and saved.exists() else {}
     results["setup"] = {"text": setup_table(root)}
-    for name in names:
-        left_s = deadline - time.monotonic()
-        if left_s > 0 and (busy := busy_share()) > 0.2:
-            print(f"WARNING: other work uses {busy:.0%} of the CPUs. Do not publish the next section.")
-        result = measure(name, root, is_trial=options.trial, limit_s=min(left_s, SECTION_LIMIT_S)) if left_s > 0 else None
-        if result is None:
-            failed.append(name)
-            continue
-        results[name] = result
-        saved.write_text(json.dumps(results))
-        write(output, results)
+    with checkout(root, PREVIOUS_RELEASE) as previous:
+        subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", REPOSITORY / "ayder", previous / "ayder"], check=True)
+        for name in names:
+            limit_s = min(deadline - time.monotonic(), SECTION_LIMIT_S)
+            if limit_s > 0 and (busy := busy_share()) > 0.2:
+                print(f"WARNING: other work uses {busy:.0%} of the CPUs. Do not publish the next section.")
+            result = measure(name, root, previous, is_trial=options.trial, limit_s=limit_s) if limit_s > 0 else None
+            if result is None:
+                failed.append(name)
+                continue
+            results[name] = result
+            saved.write_text(json.dumps(results))
+            write(output, results)
     print(f"The results are in {output / page.PAGE}.")
     if failed:
         sys.exit(f"Not measured; repeat with --only {','.join(failed)}")

@@ -38,6 +38,8 @@ class Options(NamedTuple):
     mode: str = "threads"
     """``threads``, ``processes`` or ``async``."""
     keeps_results: bool = False
+    source: Path = REPOSITORY
+    """The source tree of ayder's client."""
 
 
 class Worker:
@@ -78,7 +80,10 @@ class Worker:
         """Run a turn of about this length, and return the jobs a second."""
         # A short turn can overestimate the rate, so the backlog grows gradually.
         self._size = max(MIN_JOBS, 10 * self._options.concurrency, min(round(self._rate * seconds), 8 * self._size))
-        numbers = range(self._sent, self._sent + self._size)
+        return self.drain_jobs(self._size)
+
+    def drain_jobs(self, count: int) -> float:
+        numbers = range(self._sent, self._sent + count)
         self._sent = numbers.stop
         self.send(numbers)
 
@@ -93,6 +98,18 @@ class Worker:
         self._rate = (last - first) / (ended - began) if last > first else last / (ended - resumed)
         return self._rate
 
+    def run_workflow(self, shape: str, steps: int) -> float:
+        """Return the seconds from sending a workflow until its sender has the result, which is checked."""
+        result = steps if shape == "chain" else steps * (steps + 1) // 2
+        os.killpg(self._process.pid, signal.SIGCONT)
+        time.sleep(0.1)  # for the requests and timers that ended while it was suspended
+        began = time.monotonic()
+        self._ask_producer(f"{shape} {steps}", str(result))
+        seconds = time.monotonic() - began
+        time.sleep(0.1)  # for the deletion of the steps' results
+        os.killpg(self._process.pid, signal.SIGSTOP)
+        return seconds
+
     def _reach(self, numbers: range, share: float) -> tuple[int, float]:
         """Wait until this share of the jobs has run, and return their count and the time."""
         deadline = time.monotonic() + TURN_TIMEOUT_S
@@ -106,13 +123,22 @@ class Worker:
                 raise RuntimeError(f"{self._process.args} ran {count} of {len(numbers)} jobs: {self._output()}")
 
     def _send_through_producer(self, numbers: range) -> None:
-        print(numbers.start, numbers.stop, file=self._producer.stdin, flush=True)
-        if self._producer.stdout.readline() != "sent\n":
+        self._ask_producer(f"{numbers.start} {numbers.stop}", "sent")
+
+    def _ask_producer(self, request: str, expected: str) -> None:
+        print(request, file=self._producer.stdin, flush=True)
+        if self._producer.stdout.readline().strip() != expected:
             raise RuntimeError(f"{self._producer.args} failed: {self._output()}")
 
     def _spawn(self, command: Sequence[str], **streams: object) -> subprocess.Popen[str]:
         process = subprocess.Popen(
-            command, cwd=REPOSITORY, env=self._environment, stderr=self._log, text=True, start_new_session=True, **streams
+            command,
+            cwd=self._options.source,
+            env=self._environment,
+            stderr=self._log,
+            text=True,
+            start_new_session=True,
+            **streams,
         )
 
         def kill() -> None:
@@ -145,7 +171,8 @@ def queue_run(node: Node, options: Options) -> Iterator[Worker]:
 
 
 @contextmanager
-def tasks(node: Node, options: Options) -> Iterator[Worker]:
+def tasks(node: Node, options: Options, *flags: str, has_workflows: bool = False) -> Iterator[Worker]:
+    module = f"{PROGRAMS}.with_workflows" if has_workflows else f"{PROGRAMS}.with_tasks"
     with ExitStack() as stack:
         worker = Worker(stack, node.url, options)
         topic = f"{worker.queue}.default"
@@ -155,9 +182,9 @@ def tasks(node: Node, options: Options) -> Iterator[Worker]:
             _send_to(node, topic, "?priority=0", numbers)
 
         worker.send = send
-        command = [sys.executable, "-m", "ayder.client.tasks", "worker", f"{PROGRAMS}.with_tasks:tasks"]
+        command = [sys.executable, "-m", "ayder.client.tasks", "worker", f"{module}:tasks", *flags]
         command += ["--concurrency", str(options.concurrency), *(["--threads"] if options.mode == "threads" else [])]
-        worker.start(command)
+        worker.start(command, [sys.executable, "-m", module] if has_workflows else ())
         yield worker
 
 

@@ -27,6 +27,7 @@ from tests.support.server import Launch, Server, by_serve, hypercorn_environment
 
 REPOSITORY = Path(__file__).parents[1]
 AUTH = {"Authorization": "Bearer dev"}
+PREVIOUS_VERSION = "0.7.0"
 PREVIOUS_RELEASE = "e284ad7d"
 START_S = 120.0
 _ports = iter(range(random.SystemRandom().randrange(10_000, 30_000), 32_768))
@@ -196,6 +197,11 @@ class Node:
         """The offset the partition's next record will get."""
         described = json.loads(self.call("GET", f"/broker/topics/{topic}")[0])
         return int(described["partitions"][partition]["high_watermark"])
+
+    def metric(self, name: str) -> float:
+        """Return the value of a metric that has no labels."""
+        lines = self.call("GET", "/metrics")[0].decode().splitlines()
+        return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
 
     @property
     def pid(self) -> int:

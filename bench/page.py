@@ -49,13 +49,25 @@ def readme_table(headlines: Mapping[str, str]) -> str:
             "NATS: {production_synced}",
             "NATS: {production_default}",
         ),
+        ("The same, sustained: while old records are packed and idempotency keys expire", "{sustained}", "", ""),
         ("Three nodes, no TLS, a typical request, one topic", "{plain}", "NATS: {plain_synced}", "NATS: {plain_default}"),
         ("The highest rate: the same on 900 connections", "{highest}", "NATS: {highest_synced}", "NATS: {highest_default}"),
-        ("Jobs, for one worker with a concurrency of 64, one node", "{jobs}", "BullMQ: {bullmq}; Dramatiq: {dramatiq}", ""),
+        (
+            "Jobs with `Queue.run`: one worker with a concurrency of 64, one node",
+            "{jobs}",
+            "BullMQ: {bullmq}; Dramatiq: {dramatiq}",
+            "",
+        ),
+        (
+            "Tasks with their defaults (child processes, stored results), eight at once",
+            "{tasks}",
+            "Dramatiq: {dramatiq_tasks}; Celery: {celery_tasks}",
+            "",
+        ),
         ("One node, a typical request", "{one_node}", "Redis Streams: {redis}", ""),
         ("Three nodes, batches of 1,000 records", "{batches_3}", "", ""),
         ("Three nodes, median and p99 latency at 5,000 requests/s", "{at_5000}", "", ""),
-        ("Median time from produce to a waiting long poll", "{long_poll}", "", ""),
+        ("Median time from produce to a waiting long poll", "{long_poll}", "", "NATS JetStream: {jetstream}"),
         ("Median pause in writes when the leader's process is killed", "{failover}", "", ""),
     ]
     figures = defaultdict(lambda: "not measured", headlines)

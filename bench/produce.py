@@ -48,6 +48,12 @@ def create_topics(node: Node) -> None:
         node.create_topic(f"t{number}", 4)
 
 
+def record_counts(node: Node) -> list[int]:
+    """Return the number of records in each partition of the benchmark's topics."""
+    topics = [json.loads(node.call("GET", f"/broker/topics/t{number}")[0]) for number in range(TOPICS)]
+    return [partition["high_watermark"] for topic in topics for partition in topic["partitions"]]
+
+
 @contextmanager
 def started_node(root: Path, workers: int = 0) -> Iterator[Node]:
     """Run a node with the benchmark's tokens and topics."""

@@ -20,10 +20,12 @@ from bench import (
     chart,
     client,
     delivery_latency,
+    fair_queues,
     fixed_rate,
     frontends,
     jobs,
     kv,
+    packing_cost,
     produce,
     restart,
     sql,
@@ -36,7 +38,7 @@ from bench import (
     wrk,
 )
 from bench.cluster import cluster, failover_times
-from bench.node import REPOSITORY, Node, fresh_directory
+from bench.node import PREVIOUS_VERSION, REPOSITORY, Node, fresh_directory, running
 from bench.page import CHART, figure, ms, table, us
 from bench.records import Loader
 
@@ -44,9 +46,10 @@ TARGET_RATE = 50_000
 
 
 class Scale(NamedTuple):
-    """How much to measure. ``root`` is an empty directory for data."""
+    """How much to measure. ``root`` is an empty directory for data, and ``previous`` has the previous release's source."""
 
     root: Path
+    previous: Path
     is_trial: bool
 
     def rounds(self, usual: int) -> int:
@@ -106,6 +109,50 @@ def production(scale: Scale) -> Section:
     return Section(table(BESIDE_NATS, beside_nats("Production", found)), rates_of("production", found))
 
 
+def sustained(scale: Scale) -> Section:
+    keys = 4 if scale.is_trial else 1024
+    settings = {"storage__pack_after_ms": int(scale.seconds(10_000)), "topics__idempotency_window_entries": keys}
+    with three_nodes.ayder_cluster(scale.root, is_production=True, **settings) as (nodes, load):
+        leader, _ = nodes.leader_and_follower()
+
+        def has_aged() -> bool:
+            all_pack = all(node.metric("ayder_log_packed_bytes") for node in nodes.nodes.values())
+            return all_pack and min(produce.record_counts(leader)) > keys
+
+        first = load(64, scale.seconds(5))
+        while not has_aged():
+            load(64, scale.seconds(5))
+        packed_bytes = leader.metric("ayder_log_packed_bytes")
+        later = load(64, scale.seconds(40))
+        assert scale.is_trial or leader.metric("ayder_log_packed_bytes") > packed_bytes, "nothing was packed meanwhile"
+    rows = [
+        (label, figure(rate), f"{rate / first.requests_per_s:.2f}", ms(p50), ms(p99), us(leader_us))
+        for label, (rate, p50, p99, _, leader_us) in {"The first seconds": first, "Sustained": later}.items()
+    ]
+    head = ("Period", "Requests/s", "÷ the first seconds", "p50", "p99", "Leader's CPU per request")
+    return Section(table(head, rows), {"sustained": f"{figure(later.requests_per_s)}/s"})
+
+
+def packing(scale: Scale) -> Section:
+    with three_nodes.ayder_cluster(scale.root, is_production=True) as (nodes, load):
+        load(64, scale.seconds(4))
+        name = nodes.leader()
+        leader = nodes.nodes[name]
+        records = sum(produce.record_counts(leader))
+        leader.call("POST", "/admin/snapshot")  # this seals the segment
+        for node in nodes.nodes.values():
+            node.kill()
+
+        def pack(source: Path) -> list[float]:
+            with running(source):
+                return [1e6 * packing_cost.seconds_to_pack(leader.data / "log", name, source) / records]
+
+        found = in_turns(scale.rounds(5), {source: partial(pack, source) for source in (REPOSITORY, scale.previous)})
+    (ours,), (previous,) = found.values()
+    head = ("Records", "CPU time to pack a record", f"In {PREVIOUS_VERSION}", f"÷ {PREVIOUS_VERSION}")
+    return Section(table(head, [(figure(records), us(ours), us(previous), f"{ours / previous:.2f}")]))
+
+
 def plain(scale: Scale) -> Section:
     with (
         three_nodes.systems(scale.root, is_production=False) as loads,
@@ -147,7 +194,7 @@ def job_rates(scale: Scale) -> Section:
 
 
 def tasks(scale: Scale) -> Section:
-    rows = []
+    rows, headlines = [], {}
     with Node(scale.root) as node, baselines.redis(scale.root) as redis:
         for mode in ("processes", "threads"):
             systems = {"ayder's tasks": partial(jobs.tasks, node), "Dramatiq": partial(jobs.dramatiq, redis)}
@@ -158,9 +205,92 @@ def tasks(scale: Scale) -> Section:
                 workers[name] = start(jobs.Options(8, mode))
                 workers[f"{name} with results"] = start(jobs.Options(8, mode, keeps_results=True))
             rates = drain_in_turns(scale, workers)
-            baseline = rates["`Queue.run`"]
-            rows += [(f"8 {mode}", name, figure(rate), f"{rate / baseline:.2f}") for name, rate in rates.items()]
-    return Section(table(("Mode", "Worker", "Jobs/s", "÷ `Queue.run`"), rows))
+            for name, rate in rates.items():
+                dramatiq = rates["Dramatiq with results" if name.endswith("with results") else "Dramatiq"]
+                rows.append((f"8 {mode}", name, figure(rate), f"{rate / rates['`Queue.run`']:.2f}", f"{rate / dramatiq:.2f}"))
+            if mode == "processes":
+                names = {"tasks": "ayder's tasks", "dramatiq_tasks": "Dramatiq", "celery_tasks": "Celery"}
+                headlines = {key: f"{figure(rates[f'{name} with results'])}/s" for key, name in names.items()}
+    return Section(table(("Mode", "Worker", "Jobs/s", "÷ `Queue.run`", "÷ Dramatiq"), rows), headlines)
+
+
+def task_overhead(scale: Scale) -> Section:
+    rows = []
+    with ExitStack() as stack:
+        node = stack.enter_context(Node(stack.enter_context(fresh_directory(scale.root))))
+        with running(scale.previous):
+            old_node = stack.enter_context(Node(stack.enter_context(fresh_directory(scale.root))))
+        for mode in ("processes", "threads"):
+            with (
+                jobs.tasks(node, jobs.Options(8, mode), "--no-statistics") as without_statistics,
+                jobs.tasks(node, jobs.Options(8, mode)) as default,
+                running(scale.previous),
+                jobs.tasks(old_node, jobs.Options(8, mode, source=scale.previous)) as previous,
+            ):
+                # The default is in the middle, so that its turn is always next to those that it is compared with.
+                rates: dict[jobs.Worker, list[float]] = {without_statistics: [], default: [], previous: []}
+                for number in range(scale.rounds(9)):
+                    for worker in list(rates)[:: -1 if number % 2 else 1]:
+                        rates[worker].append(worker.drain(scale.seconds(0.3)))
+            ratios = [ratio_with_range(rates[default], rates[other]) for other in (without_statistics, previous)]
+            rows.append((f"8 {mode}", figure(median(rates[default])), *ratios))
+    return Section(table(("Mode", "Jobs/s", "÷ `--no-statistics`", f"÷ {PREVIOUS_VERSION}"), rows))
+
+
+def ratio_with_range(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    """Return the median of the ratios within the rounds, and the range of their middle half."""
+    ratios = sorted(one / other for one, other in zip(ours, theirs, strict=True))
+    quarter = len(ratios) // 4
+    return f"{median(ratios):.2f} ({ratios[quarter]:.2f} to {ratios[-1 - quarter]:.2f})"
+
+
+def workflows(scale: Scale) -> Section:
+    options, rows = jobs.Options(8, "processes", keeps_results=True), []
+
+    def add_row(label: str, ours_s: float, other: str, theirs_s: float) -> None:
+        rows.append((label, f"{figure(ours_s, 2)} s", other, f"{figure(theirs_s, 2)} s", f"{theirs_s / ours_s:.2f}"))
+
+    def timed(worker: jobs.Worker, shape: str, steps: int) -> list[float]:
+        return [worker.run_workflow(shape, steps)]
+
+    with (
+        Node(scale.root) as node,
+        baselines.redis(scale.root) as redis,
+        jobs.tasks(node, options, has_workflows=True) as ours,
+        jobs.celery(redis, options) as celery,
+    ):
+        for worker in (ours, celery):
+            worker.run_workflow("chord", 16)  # the sender connects
+        for shape, steps in (("chain", 20), ("chord", scale.records(1000))):
+            found = in_turns(scale.rounds(3), {worker: partial(timed, worker, shape, steps) for worker in (ours, celery)})
+            (ours_s,), (theirs_s,) = found.values()
+            add_row(f"A {shape} of {steps:,}", ours_s, "Celery", theirs_s)
+        steps = scale.records(10_000)
+        tasks_s = steps / ours.drain_jobs(steps)
+        add_row(f"A fan-out of {steps:,}", ours.run_workflow("fan_out", steps), "As many tasks with results", tasks_s)
+    return Section(table(("Workflow", "Time", "Compared with", "Its time", "Speed ÷ that"), rows))
+
+
+def fairness(scale: Scale) -> Section:
+    tenants, rows = scale.records(100), []
+    with Node(scale.root) as node:
+        for number, (label, job_s) in enumerate({"5 to 15 ms": 0.01, "None": 0}.items()):
+            counts = fair_queues.deliveries_before(node, f"jobs{number}", 40_000, tenants, job_s)
+            rows.append((label, f"{len(counts)} of {tenants}", f"{median(counts):g}", max(counts)))
+    head = ("Duration of a job", "Tenants outside the busy partitions", "Deliveries before their job: median", "Maximum")
+    return Section(table(head, rows))
+
+
+def fairness_cost(scale: Scale) -> Section:
+    with Node(scale.root) as node:
+        loads = {}
+        for partitions in (1, fair_queues.PARTITIONS):
+            fair_queues.fill(node, f"jobs{partitions}", partitions, scale.records(60_000))
+            loads[partitions] = partial(fair_queues.cpu_per_job, node, f"jobs{partitions}", scale.records(5000))
+        found = in_turns(scale.rounds(3), loads)
+        assert scale.is_trial or node.metric("ayder_cold_reads_total") > fair_queues.PARTITIONS, "the jobs were in memory"
+    rows = [(partitions, us(cpu_us), f"{cpu_us / found[1][0]:.2f}") for partitions, (cpu_us,) in found.items()]
+    return Section(table(("Partitions", "Node's CPU per job", "÷ one partition"), rows))
 
 
 def waiting(scale: Scale) -> Section:
@@ -289,26 +419,28 @@ def delivery(scale: Scale) -> Section:
     values = (b"%064d" % number for number in itertools.count())
     with ExitStack() as stack:
         nats = stack.enter_context(delivery_latency.nats_trials(scale.root))
-        leader, _ = stack.enter_context(cluster(scale.root)).leader_and_follower()
-        trials = {("ayder", name): trial for name, trial in stack.enter_context(delivery_latency.ayder_trials(leader)).items()}
+        trials = {}
+        for system, source in (("ayder", REPOSITORY), (PREVIOUS_VERSION, scale.previous)):
+            with running(source):
+                leader, _ = stack.enter_context(cluster(scale.root)).leader_and_follower()
+            consumers = stack.enter_context(delivery_latency.ayder_trials(leader))
+            trials |= {(system, name): trial for name, trial in consumers.items()}
         trials |= {("JetStream", name): trial for name, trial in nats.items()}
         samples: dict[tuple[str, str], list[float]] = {key: [] for key in trials}
-        for _ in range(scale.rounds(3)):
+        for _ in range(scale.rounds(10)):
             for key, trial in trials.items():
                 trial(next(values))  # the first record after a pause is not counted
-                samples[key] += [1000 * trial(next(values)) for _ in range(scale.records(200))]
-    rows = [
-        (
-            system,
-            name,
-            "Yes" if system == "ayder" else "No",
-            ms(median(found)),
-            ms(quantiles(found, n=100, method="inclusive")[98]),
-        )
-        for (system, name), found in samples.items()
-    ]
-    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99"), rows)
-    return Section(text, {"long_poll": ms(median(samples["ayder", "Long poll"]))})
+                samples[key] += [1000 * trial(next(values)) for _ in range(scale.records(40))]
+
+    rows, p50 = [], {key: median(found) for key, found in samples.items()}
+    for (system, name), found in samples.items():
+        times = ms(p50[system, name]), ms(quantiles(found, n=100, method="inclusive")[98])
+        if system == "ayder":
+            rows.append((system, name, "Yes", *times, f"{p50[system, name] / p50[PREVIOUS_VERSION, name]:.2f}"))
+        elif system == "JetStream":
+            rows.append((system, name, "No", *times, ""))
+    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99", f"p50 ÷ {PREVIOUS_VERSION}"), rows)
+    return Section(text, {"long_poll": ms(p50["ayder", "Long poll"]), "jetstream": ms(p50["JetStream", "Push consumer"])})
 
 
 def recovery(scale: Scale) -> Section:
@@ -442,21 +574,27 @@ def queries(scale: Scale) -> Section:
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        tasks,
+        task_overhead,
+        workflows,
+        fairness,
+        fairness_cost,
+        delivery,
+        packing,
+        sustained,
         production,
         plain,
         job_rates,
         requests,
         throughput,
         latency,
-        delivery,
         recovery,
-        tasks,
-        waiting,
         workloads,
         python_client,
         with_frontends,
         queries,
         target_rate,
+        waiting,
     )
 }
-"""The sections by the names of their regions. Those with the README's figures come first, in case time runs out."""
+"""The sections by the names of their regions. In case time runs out, the newest and those in the README come first."""

@@ -15,6 +15,7 @@ ADDRESS = os.environ["BENCH_ADDRESS"]
 QUEUE = os.environ["BENCH_QUEUE"]
 KEEPS_RESULTS = os.environ["BENCH_RESULTS"] == "1"
 PROGRESS = Path(os.environ["BENCH_PROGRESS"])
+WORKFLOW_TIMEOUT_S = 90
 
 
 @cache
@@ -29,9 +30,13 @@ def mark_done(number: int) -> int:
     return number
 
 
-def run_producer(send: Callable[[int], object]) -> None:
-    """For each input line ``FIRST END``, send that range of jobs and print a line."""
+def run_producer(send: Callable[[int], object] | None = None, run_workflow: Callable[[str, int], int] | None = None) -> None:
+    """Answer each input line: ``FIRST END`` sends that range of jobs, and ``SHAPE STEPS`` prints a workflow's result."""
     for line in sys.stdin:
-        for number in range(*map(int, line.split())):
-            send(number)
-        print("sent", flush=True)
+        first, last = line.split()
+        if first.isdigit():
+            for number in range(int(first), int(last)):
+                send(number)
+            print("sent", flush=True)
+        else:
+            print(run_workflow(first, int(last)), flush=True)

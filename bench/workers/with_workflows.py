@@ -1,0 +1,43 @@
+"""The application of ``with_tasks.py``, with workflows. As a program, it runs them."""
+
+from bench.workers.common import WORKFLOW_TIMEOUT_S, run_producer
+from bench.workers.with_tasks import tasks
+
+
+@tasks.task(name="increment")
+def increment(number: int) -> int:
+    return number + 1
+
+
+@tasks.task(name="total")
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@tasks.workflow(name="chain")
+def chain(steps: int) -> int:
+    number = 0
+    for _ in range(steps):
+        number = increment.enqueue(number).get()
+    return number
+
+
+@tasks.workflow(name="chord")
+def chord(steps: int) -> int:
+    parts = [increment.enqueue(number) for number in range(steps)]
+    return total.enqueue([part.get() for part in parts]).get()
+
+
+@tasks.workflow(name="fan_out")
+def fan_out(steps: int) -> int:
+    parts = [increment.enqueue(number) for number in range(steps)]
+    return sum(part.get() for part in parts)
+
+
+def run_workflow(shape: str, steps: int) -> int:
+    workflow = {"chain": chain, "chord": chord, "fan_out": fan_out}[shape]
+    return workflow.enqueue(steps).get(timeout=WORKFLOW_TIMEOUT_S)
+
+
+if __name__ == "__main__":
+    run_producer(run_workflow=run_workflow)
