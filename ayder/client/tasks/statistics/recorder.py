@@ -6,6 +6,7 @@ import logging
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Self
@@ -26,6 +27,8 @@ FORBIDDEN_PAUSE_S = 600
 """The time after which a token that lacked the scope is tried again."""
 STOP_TIMEOUT_S = 3
 MAX_EXCEPTION_LENGTH = 100
+_BATCH = 100
+"""How many attempts are counted together, which takes less CPU time than counting each between two jobs."""
 
 logger = logging.getLogger("ayder.client")
 
@@ -45,6 +48,7 @@ class Recorder:
         self._worker_key = stored.WORKER_PREFIX + session.new_worker_name()
         self._worker = LiveWorker(sorted(queues), slots, sorted(store.definitions), int(clock() * 1000))
 
+        self._attempts: deque[tuple[float, str, str, str, float | None, float | None, str | None, bool]] = deque()
         self._lock = threading.Lock()
         self._hours: Hours = {}
         self._last_runs: dict[str, LastRun] = {}
@@ -75,15 +79,21 @@ class Recorder:
         is_periodic: bool = False,
     ) -> None:
         """Count an attempt that has ``succeeded``, is ``retried`` or is ``dead``. Pass ``None`` for a time that is unknown."""
-        now_ms = int(self._clock() * 1000)
         if task is None or task not in self._store.definitions:
             task, is_periodic = stored.UNKNOWN_TASKS, False
-        if exception_type:
-            exception_type = exception_type[:MAX_EXCEPTION_LENGTH]
+        self._attempts.append((self._clock(), task, queue, outcome, wait_s, duration_s, exception_type, is_periodic))
+        if len(self._attempts) >= _BATCH:
+            with self._lock:
+                self._count_attempts()
 
-        with self._lock:
-            tasks = self._hours.setdefault(now_ms - now_ms % HOUR_MS, {})
+    def _count_attempts(self) -> None:
+        for _ in range(len(self._attempts)):
+            ended_at, task, queue, outcome, wait_s, duration_s, exception, is_periodic = self._attempts.popleft()
+            ended_ms = int(ended_at * 1000)
+            exception = exception[:MAX_EXCEPTION_LENGTH] if exception else None
+            tasks = self._hours.setdefault(ended_ms - ended_ms % HOUR_MS, {})
             figures = tasks.get(task) or tasks.setdefault(task, Figures())
+
             figures.queues.add(queue)
             figures.outcomes[outcome] += 1
             if wait_s is not None:
@@ -91,12 +101,12 @@ class Recorder:
             if duration_s is not None:
                 figures.duration[bucket_of(duration_s)] += 1
             if outcome == "succeeded":
-                figures.last_success_ms = now_ms
+                figures.last_success_ms = ended_ms
             else:
-                figures.last_failure_ms = now_ms
-                figures.last_exception = exception_type
+                figures.last_failure_ms = ended_ms
+                figures.last_exception = exception
             if is_periodic and outcome != "retried":
-                self._last_runs[task] = LastRun(outcome, now_ms, exception_type)
+                self._last_runs[task] = LastRun(outcome, ended_ms, exception)
 
     def _run(self) -> None:
         while not self._stopping.is_set():
@@ -135,6 +145,7 @@ class Recorder:
 
     def _hand_over(self) -> None:
         with self._lock:
+            self._count_attempts()
             hours, self._hours = self._hours, {}
             last_runs, self._last_runs = self._last_runs, {}
         self._writer.add(hours, last_runs)

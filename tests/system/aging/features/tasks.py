@@ -2,10 +2,12 @@
 
 from dataclasses import dataclass
 from functools import partial
+from unittest import mock
 
 import trio
 
 from ayder.client.tasks import Result, Tasks, current_job
+from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.client.tasks.store import GROUP, RETENTION_S
 from tests.client.tasks.workers import drain
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, Feature
@@ -33,6 +35,7 @@ class TaskCalls(Feature):
         self.task = self.tasks.task(self.work, name="work", **options)
         self.calls = []
         self.attempts = []
+        self.recorded_at_ms = []
         await trio.to_thread.run_sync(self.tasks.deploy)
 
     def steps(self):
@@ -70,12 +73,26 @@ class TaskCalls(Feature):
                 call.ended_ms = self.now
                 expected += [(call.number, attempt) for attempt in range(1, min(call.failures + 1, MAX_ATTEMPTS) + 1)]
         assert sorted(self.attempts) == expected
+        await trio.to_thread.run_sync(self.check_statistics, self.now)
 
         for call in self.calls:
             state = await call.result.astate()
             assert state == self.state_of(call), call
             if state == "succeeded":
                 assert await call.result.aget() == call.number
+
+    def check_statistics(self, now_ms):
+        """A new worker adds an attempt. Those of the last day must be counted, and none that is over 25 hours old."""
+        with mock.patch("ayder.client.tasks.statistics.recorder.STOP_TIMEOUT_S", LEASE_S):  # real time must not decide
+            recorder = Recorder(self.tasks.store, ["default"], 1, clock=lambda: now_ms / 1000)
+        recorder.record("work", "default", "succeeded", 0, 0)
+        recorder.write_if_due(0)
+        self.recorded_at_ms.append(now_ms)
+
+        counted = read_statistics(self.tasks.store, clock=lambda: now_ms / 1000).tasks["work"].outcomes.total()
+        ages_ms = [now_ms - at_ms for at_ms in self.recorded_at_ms]
+        assert counted >= sum(age_ms < DAY_MS - HALF_HOUR_MS for age_ms in ages_ms)
+        assert counted <= sum(age_ms < DAY_MS + 2 * HALF_HOUR_MS for age_ms in ages_ms)
 
     def state_of(self, call):
         if call.ended_ms is None:
