@@ -5,7 +5,7 @@ import { runningTime } from "./jobs.js";
 import { jobUrl, queueUrl } from "./location.js";
 import { unfinishedCount } from "./queue_backlog.js";
 import { percentile } from "./task_statistics.js";
-import { hasNoWorker, isFailing, lastRunDied } from "./task_status.js";
+import { hasNoWorker, isFailing, lastRunDied, workersHaveStopped } from "./task_status.js";
 
 const SHOWN_OF_A_KIND = 5;
 const MIN_RUNNING_MS = 1000;
@@ -35,8 +35,9 @@ function findingsOfKind(level, label, texts) {
 export function findingList({ statistics, queues, tasks }) {
   const failing = tasks.filter((task) => isFailing(task) && !lastRunDied(task));
   failing.sort((one, other) => other.deadJobs - one.deadJobs);
+  const stopped = queues.filter((queue) => workersHaveStopped(queue, statistics.workers));
   const problems = [
-    ...findingsOfKind("bad", "No worker", queues.filter(hasNoWorker).map(noWorkerText)),
+    ...findingsOfKind("bad", "No worker", [...queues.filter(hasNoWorker), ...stopped].map(noWorkerText)),
     ...findingsOfKind("bad", "Periodic task", tasks.flatMap(periodicTexts)),
     ...findingsOfKind("bad", "Failing", failing.map(failingText)),
     ...findingsOfKind("bad", "Unknown task", tasks.flatMap(unknownTexts)),
@@ -49,7 +50,8 @@ export function findingList({ statistics, queues, tasks }) {
 
 function noWorkerText(queue) {
   const jobs = plural(unfinishedCount(queue), "job");
-  return [queueLink(queue), ` has ${jobs} and no worker. The longest wait is ${lagText(queue.lag_seconds)}.`];
+  const workers = queue.recent_workers.length ? ", and its workers seem to have stopped" : " and no worker";
+  return [queueLink(queue), ` has ${jobs}${workers}. The longest wait is ${lagText(queue.lag_seconds)}.`];
 }
 
 function periodicTexts(task) {

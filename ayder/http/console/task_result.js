@@ -5,7 +5,7 @@ import { h, keyText, plural } from "./dom.js";
 import { firstLine, positionText, stateBadge, taskName } from "./jobs.js";
 import { jobUrl } from "./location.js";
 import { errorNotice, Table } from "./parts.js";
-import { listKeys, parseJobId, parseObject, readKey, stepsPrefix } from "./task_store.js";
+import { fallbackId, listKeys, parseJobId, parseObject, readKey, stepsPrefix } from "./task_store.js";
 import { valueView } from "./values.js";
 
 const MAX_ID_LENGTH = 128;
@@ -30,7 +30,11 @@ export async function taskOutcome({ application, name }, job, record, signal) {
 
   const resultId = `${name}:${job.partition}:${job.offset}:${id}`;
   const workflow = parseJobId(application, message.step_of?.job);
-  const properties = [id && ["Result id", h("code", {}, keyText(resultId))], workflow && ["Step of", jobLink(workflow)]];
+  const properties = [
+    textOrNull(message.tenant) && ["Tenant", keyText(message.tenant)],
+    id && ["Result id", h("code", {}, keyText(resultId))],
+    workflow && ["Step of", jobLink(workflow)],
+  ];
   const outcome = { task: keyText(message.task), state: job.state, properties, parts: [] };
   const store = { application, namespace: `${application}.results`, signal };
   try {
@@ -41,7 +45,7 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     }
     const progress = id && (await readKey(store.namespace, `progress:${id}`, signal));
     if (progress) outcome.parts.push(h("h2", {}, "Progress"), valueView(progress));
-    outcome.parts.push(await stepParts(store, stepsPrefix(id || `${resultId}${record.timestamp_ms}`)));
+    outcome.parts.push(await stepParts(store, stepsPrefix(id || fallbackId(resultId, record))));
   } catch (error) {
     if (error.status !== 403) throw error;
     outcome.parts.push(h("h2", {}, "Result and progress"), errorNotice(error));

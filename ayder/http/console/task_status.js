@@ -1,16 +1,17 @@
 // Combines an application's queues, jobs, schedules and statistics, by the same rules as `ayder tasks status`.
 
 import { get, nullIfMissing } from "./api.js";
-import { taskField } from "./jobs.js";
+import { positionText, taskField } from "./jobs.js";
 import { unfinishedCount } from "./queue_backlog.js";
 import { isLater, noFigures, readStatistics } from "./task_statistics.js";
 import { periodicTask, taskQueue, withPriorities } from "./task_store.js";
 
 const PAGE = 1000;
-const MAX_UNFINISHED_PAGES = 2;
+const MAX_DELAYED_PAGES = 2;
 const MAX_DEAD_PAGES = 10;
 const REREAD_DEAD_MS = 60_000;
 const FAILING_SHARE = 0.1;
+const IDLE_LAG_S = 5;
 const EXCEPTION = /^[A-Za-z_][\w.]*(?=:|$)/;
 const NO_JOBS = { jobs: [] };
 
@@ -53,11 +54,20 @@ export async function readStatus(application, previous, signal) {
 async function readQueue(listed, earlier, signal) {
   const info = await get(queuePath(listed), { query: { limit: 1, states: 1 }, signal });
   const [unfinished, leased, deadJobs] = await Promise.all([
-    unfinishedCount(info) ? readJobs(info, "", MAX_UNFINISHED_PAGES, signal) : NO_JOBS,
+    unfinishedCount(info) ? readUnfinishedJobs(info, signal) : NO_JOBS,
     info.in_flight ? readJobs(info, "leased", 1, signal) : NO_JOBS,
     readDeadJobs(info, earlier, signal),
   ]);
   return { ...info, name: taskQueue(listed).name, unfinished, leased, deadJobs };
+}
+
+/** A worker postpones a task that it does not know, so delayed jobs are read even if a backlog fills the first page. */
+async function readUnfinishedJobs(info, signal) {
+  const first = await readJobs(info, "", 1, signal);
+  if (!first.isPartial || first.error) return first;
+  const delayed = await readJobs(info, "delayed", MAX_DELAYED_PAGES, signal);
+  const byPosition = new Map([...first.jobs, ...delayed.jobs].map((job) => [positionText(job), job]));
+  return { jobs: [...byPosition.values()], isPartial: true, error: delayed.error };
 }
 
 /** Dead jobs can be many and seldom change, so a recent list is used again if the queue's counts are the same. */
@@ -117,9 +127,11 @@ function addJobs(queue, row, allWorkers) {
   }
 }
 
+/** Group by the start of the reason, which is the exception's type if there was one. */
 function groupDead(queue) {
   const exceptionOf = ({ reason }) => EXCEPTION.exec(reason ?? "")?.[0] ?? null;
-  const groups = Map.groupBy(queue.deadJobs.jobs, (job) => JSON.stringify([queue.topic, job.task, exceptionOf(job)]));
+  const causeOf = ({ reason }) => (reason ?? "").split(":")[0];
+  const groups = Map.groupBy(queue.deadJobs.jobs, (job) => JSON.stringify([queue.topic, job.task, causeOf(job)]));
   return [...groups].map(([key, jobs]) => {
     const latest = jobs.reduce((best, job) => (job.timestamp_ms >= best.timestamp_ms ? job : best));
     return { key, queue, jobs, latest, task: latest.task, exception: exceptionOf(latest) };
@@ -127,8 +139,16 @@ function groupDead(queue) {
 }
 
 export function hasNoWorker(queue) {
-  const hasDueJobs = queue.states?.waiting > 0 || queue.due > 0 || queue.lag_seconds > 0;
+  const hasWaitingJobs = queue.states?.waiting > queue.states?.unchecked; // unchecked jobs may be delayed
+  const hasDueJobs = hasWaitingJobs || queue.due > 0 || queue.lag_seconds > 0;
   return hasDueJobs && !queue.paused && !queue.recent_workers.length;
+}
+
+/** The node lists a worker for 5 minutes after its last poll, so `hasNoWorker` is late to notice one that has stopped. */
+export function workersHaveStopped(queue, liveWorkers) {
+  const isIdle = !queue.states?.leased && !queue.paused && !queue.limited && queue.lag_seconds >= IDLE_LAG_S;
+  const hasLiveWorker = liveWorkers.some(({ queues }) => queues.includes(queue.name));
+  return isIdle && !hasLiveWorker && queue.recent_workers.length > 0;
 }
 
 export const lastRunDied = (task) => task.lastRun?.outcome === "dead";

@@ -48,6 +48,12 @@ export function parseJobId(application, text) {
 /** Return the KV key of a workflow's head, which is also the prefix of its steps' results. */
 export const stepsPrefix = (workflowId) => `${sha256(workflowId).slice(0, 24)}.`;
 
+/** Return what identifies a workflow whose record has no id. A redrive keeps the headers of a periodic one. */
+export function fallbackId(resultId, { headers, timestamp_ms: time }) {
+  const occurrence = [headers?.["ayder-schedule"], headers?.["ayder-scheduled-at"]];
+  return occurrence.includes(undefined) ? `${resultId}${time}` : occurrence.join(" ");
+}
+
 /** Parse a JSON object, or return null. Anyone with the scope can write to these topics and namespaces. */
 export function parseObject(text, parse = parseExact) {
   try {

@@ -8,9 +8,11 @@ import pytest
 
 from ayder.client import Client
 from ayder.client.tasks import Tasks
+from ayder.client.tasks.inspection.status import read_status
 from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.client.tasks.statistics.stored import HOUR_MS, OUTCOMES, Figures, percentile_ms
-from ayder.client.tasks.store import steps_prefix
+from ayder.client.tasks.store import JobId, steps_prefix, workflow_prefix
+from tests.support.waiting import wait_for
 from tests.system.console.chromium import CHROMIUM
 from tests.system.console.helpers import findings, go, rows, sign_in
 
@@ -105,6 +107,24 @@ def test_the_console_finds_the_keys_of_a_workflow_with_an_id_of_any_length(brows
     assert prefixes == [steps_prefix(text) for text in ids]
 
 
+@pytest.mark.parametrize("kind", ["periodic", "plain"])
+def test_the_steps_of_a_workflow_without_an_id_are_found(browser, node, deploy, kind):
+    tasks = deploy(kind)
+    message = {"task": "flow", "tenant": "acme"}
+    if kind == "periodic":
+        node.call("PUT", "/schedules/flow", {"topic": "periodic.default", "json": message, "priority": 0, "cron": "0 0 29 2 *"})
+        node.call("POST", "/schedules/flow/run")
+    else:
+        add_jobs(node, "plain.default", message)
+    record = node.call("GET", f"/broker/queue/{kind}.default/workers/jobs/0/0?details=1")["record"]
+    prefix = workflow_prefix(JobId("default", 0, 0, ""), record.get("headers", {}), record["timestamp_ms"])
+    tasks.client.kv(f"{kind}.results").put(prefix, {"round": {"a": None, "b": "deleted:0:0"}})
+    sign_in(browser, node)
+    go(browser, f"#/queues/{kind}.default/workers/0/0")
+    assert [row["State"] for row in rows(browser, "main")] == ["unknown", "unknown"]
+    assert "Tenant\nacme" in browser.text()
+
+
 def test_a_task_is_failing_if_it_failed_last_or_in_a_tenth_of_its_runs(browser, node, deploy):
     recovered = {"retried": 1, "last_failure_ms": 1, "last_success_ms": 2}
     times = {"duration": {"8": 9, "40": 1}, "wait": {"12": 9, "44": 1}}
@@ -133,6 +153,23 @@ def test_only_an_unpaused_queue_with_due_jobs_lacks_a_worker(browser, node, depl
     browser.see("has been running for")
     assert findings(browser) == [["No worker", "idle.due"], ["Queue", "idle.paused"], ["Longest running", "hangs"]]
     assert "No worker has recorded statistics" in browser.text()
+
+
+def test_a_stopped_worker_and_an_unknown_task_behind_a_backlog_are_found(browser, node, deploy):
+    tasks = deploy("hidden", "known")
+    tasks.deploy("stopped")
+    node.call("POST", "/broker/queue/hidden.stopped/workers/receive?worker=gone")
+    add_jobs(node, "hidden.stopped", {"task": "known"})
+
+    add_jobs(node, "hidden.default", {"task": "known"}, 10_000)
+    node.produce("hidden.default", {"json": {"task": "new"}, "priority": 1})
+    [job] = node.call("POST", "/broker/queue/hidden.default/workers/receive?limit=1")["messages"]
+    node.call("POST", "/broker/queue/hidden.default/workers/release", {"receipts": [job["receipt"]], "delay_ms": 600_000})
+    with Recorder(tasks.store, ["default"], 1):
+        sign_in(browser, node)
+        wait_for(lambda: len(read_status(tasks.store)["problems"]) == 2, lambda: "Python has not found both", 60, interval=1)
+        go(browser, "#/tasks/hidden")
+        assert findings(browser) == [["No worker", "hidden.stopped"], ["Unknown task", "new"]]
 
 
 def test_redrive_moves_exactly_one_group_of_dead_jobs(browser, node, deploy):
