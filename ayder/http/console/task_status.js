@@ -7,7 +7,7 @@ import { isLater, noFigures, readStatistics } from "./task_statistics.js";
 import { periodicTask, taskQueue, withPriorities } from "./task_store.js";
 
 const PAGE = 1000;
-const MAX_DELAYED_PAGES = 2;
+const MAX_POSTPONED_READS = 20;
 const MAX_DEAD_PAGES = 10;
 const REREAD_DEAD_MS = 60_000;
 const FAILING_SHARE = 0.1;
@@ -52,7 +52,7 @@ export async function readStatus(application, previous, signal) {
 }
 
 async function readQueue(listed, earlier, signal) {
-  const info = await get(queuePath(listed), { query: { limit: 1, states: 1 }, signal });
+  const info = await get(queuePath(listed), { query: { limit: PAGE, states: 1 }, signal });
   const [unfinished, leased, deadJobs] = await Promise.all([
     unfinishedCount(info) ? readUnfinishedJobs(info, signal) : NO_JOBS,
     info.in_flight ? readJobs(info, "leased", 1, signal) : NO_JOBS,
@@ -61,14 +61,18 @@ async function readQueue(listed, earlier, signal) {
   return { ...info, name: taskQueue(listed).name, unfinished, leased, deadJobs };
 }
 
-/** A worker postpones a task that it does not know, so delayed jobs are read even if a backlog fills the first page. */
+/** A worker postpones a task that it does not know, so some such jobs are read even if a backlog fills the first page. */
 async function readUnfinishedJobs(info, signal) {
   const first = await readJobs(info, "", 1, signal);
   if (!first.isPartial || first.error) return first;
-  const delayed = await readJobs(info, "delayed", MAX_DELAYED_PAGES, signal);
-  const byPosition = new Map([...first.jobs, ...delayed.jobs].map((job) => [positionText(job), job]));
-  return { jobs: [...byPosition.values()], isPartial: true, error: delayed.error };
+  const listed = new Set(first.jobs.map(positionText));
+  const postponed = info.records.filter((record) => record.attempt === 0 && !listed.has(positionText(record)));
+  const read = ({ partition, offset }) => get([...queuePath(info), "jobs", partition, offset], { signal });
+  const more = await Promise.all(postponed.slice(0, MAX_POSTPONED_READS).map(read));
+  return { ...first, jobs: [...first.jobs, ...more.map(withTask)] };
 }
+
+const withTask = (job) => ({ ...job, task: taskField(job) });
 
 /** Dead jobs can be many and seldom change, so a recent list is used again if the queue's counts are the same. */
 function readDeadJobs(info, earlier, signal) {
@@ -85,7 +89,7 @@ async function readJobs(queue, state, maxPages, signal) {
   try {
     for (let pages = 0; pages < maxPages; pages += 1) {
       const page = await get([...queuePath(queue), "jobs"], { query: { state, limit: PAGE, cursor }, signal });
-      jobs.push(...page.jobs.map((job) => ({ ...job, task: taskField(job) })));
+      jobs.push(...page.jobs.map(withTask));
       cursor = page.next_cursor;
       if (cursor === null) break;
     }

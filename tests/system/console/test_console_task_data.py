@@ -8,7 +8,7 @@ import pytest
 
 from ayder.client import Client
 from ayder.client.tasks import Tasks
-from ayder.client.tasks.inspection.status import read_status
+from ayder.client.tasks.inspection.status import IDLE_LAG_S
 from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.client.tasks.statistics.stored import HOUR_MS, OUTCOMES, Figures, percentile_ms
 from ayder.client.tasks.store import JobId, steps_prefix, workflow_prefix
@@ -108,6 +108,7 @@ def test_the_console_finds_the_keys_of_a_workflow_with_an_id_of_any_length(brows
 
 
 @pytest.mark.parametrize("kind", ["periodic", "plain"])
+@pytest.mark.soak
 def test_the_steps_of_a_workflow_without_an_id_are_found(browser, node, deploy, kind):
     tasks = deploy(kind)
     message = {"task": "flow", "tenant": "acme"}
@@ -141,6 +142,7 @@ def test_a_task_is_failing_if_it_failed_last_or_in_a_tenth_of_its_runs(browser, 
     assert [row["Duration median"], row["Duration p95"], row["Wait median"], row["Wait p95"]] == ["4 ms", "1 s", "8 ms", "2 s"]
 
 
+@pytest.mark.soak
 def test_only_an_unpaused_queue_with_due_jobs_lacks_a_worker(browser, node, deploy):
     deploy("idle").deploy("due", "paused", "later", "busy")
     for queue in ("due", "paused", "busy"):
@@ -155,10 +157,12 @@ def test_only_an_unpaused_queue_with_due_jobs_lacks_a_worker(browser, node, depl
     assert "No worker has recorded statistics" in browser.text()
 
 
+@pytest.mark.soak
 def test_a_stopped_worker_and_an_unknown_task_behind_a_backlog_are_found(browser, node, deploy):
     tasks = deploy("hidden", "known")
     tasks.deploy("stopped")
-    node.call("POST", "/broker/queue/hidden.stopped/workers/receive?worker=gone")
+    stopped = "/broker/queue/hidden.stopped/workers"
+    node.call("POST", f"{stopped}/receive?worker=gone")
     add_jobs(node, "hidden.stopped", {"task": "known"})
 
     add_jobs(node, "hidden.default", {"task": "known"}, 10_000)
@@ -167,7 +171,8 @@ def test_a_stopped_worker_and_an_unknown_task_behind_a_backlog_are_found(browser
     node.call("POST", "/broker/queue/hidden.default/workers/release", {"receipts": [job["receipt"]], "delay_ms": 600_000})
     with Recorder(tasks.store, ["default"], 1):
         sign_in(browser, node)
-        wait_for(lambda: len(read_status(tasks.store)["problems"]) == 2, lambda: "Python has not found both", 60, interval=1)
+        wait_for(lambda: node.call("GET", stopped)["lag_seconds"] >= IDLE_LAG_S, lambda: "no lag", 60, interval=0.5)
+        wait_for(lambda: read_statistics(tasks.store).workers, lambda: "no live worker", 60)
         go(browser, "#/tasks/hidden")
         assert findings(browser) == [["No worker", "hidden.stopped"], ["Unknown task", "new"]]
 
@@ -231,6 +236,7 @@ def test_a_queue_of_tasks_has_its_own_name_and_says_that_each_task_decides(brows
     browser.see("each task decides, up to 3 attempts")
 
 
+@pytest.mark.soak
 def test_an_ordinary_queue_with_similar_names_is_not_taken_for_one_of_tasks(browser, node):
     node.call("POST", "/broker/topics", {"name": "orders.eu"})
     node.call("PUT", "/broker/queue/orders.eu/workers", {"dead_letter": "orders.eu.dead"})
@@ -240,6 +246,7 @@ def test_an_ordinary_queue_with_similar_names_is_not_taken_for_one_of_tasks(brow
     assert browser.evaluate("document.querySelector('h1').innerText") == "workers"
 
 
+@pytest.mark.soak
 def test_the_page_of_a_job_shows_each_kind_of_stored_result(browser, node, deploy):
     cases = [
         ("markup", {"state": "succeeded", "value": MARKUP}, "succeeded", MARKUP),
