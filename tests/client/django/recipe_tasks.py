@@ -25,7 +25,7 @@ class FileTransport(sentry_sdk.Transport):
 database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True}
 settings.configure(DATABASES={"default": database})
 django.setup()
-sentry_sdk.init = partial(sentry_sdk.init, transport=FileTransport, auto_enabling_integrations=False)
+sentry_sdk.init = partial(sentry_sdk.init, transport=FileTransport(), auto_enabling_integrations=False)
 tasks = Tasks(os.environ["APPLICATION"])
 exec(os.environ["RECIPES"], {"tasks": tasks})
 

@@ -50,8 +50,9 @@ REASONS = {
     "test-hang": "TimeoutError",
     "test-crash": "SIGKILL",
 }
-UNREFUNDABLE = "unrefundable"
-"""An item whose refunds fail in each of those ways, so that its recall lasts until they are given up."""
+RECALLS = {item: ["visa", "test-declined"] for item in ("restart", "lock", "quorum", "redeploy", "failover", "kill")}
+"""An item to recall during each fault, with the cards that its refunds go to."""
+RECALLS["failing"] = ["visa", *REASONS]
 
 
 @pytest.fixture
@@ -86,7 +87,7 @@ def test_every_order_is_processed_with_bounded_threads_and_connections(tmp_path,
                 started = time.monotonic()
                 step(shop)
                 wait_until_shipped(shop)
-                wait_until_recalled(shop, shop.recalls.keys() - {UNREFUNDABLE})
+                wait_until_recalled(shop)
                 print(f"{step.__name__} took {time.monotonic() - started:.1f} s; peak usage: {peaks}")
         assert shop.select("SELECT order_id FROM shop_invoice") == payable_orders(shop)
         assert {name: peaks[name] for name, maximum in MAXIMUM_USAGE.items() if not 0 < peaks[name] <= maximum} == {}
@@ -103,7 +104,8 @@ def ship_the_first_order(shop):
 
 
 def restart_the_database(shop):
-    place_orders(shop, 40)  # so that the handlers have open connections
+    place_orders(shop, 25)  # so that the handlers have open connections
+    sell_the_items_to_recall(shop)
     prepare_jobs(shop, "restart", shipping=10, billing=10)
     shop.database.stop()
     for queue in (shop.billing_queue, shop.shipping_queue):
@@ -144,15 +146,12 @@ def order_without_a_quorum(shop):
 
 def send_jobs_that_always_fail(shop):
     """There are enough of them that a retry is always due."""
-    sell(shop, UNREFUNDABLE, ["visa", *REASONS])
-    start_recall(shop, UNREFUNDABLE)
     for card in ["test-declined", "test-hang", "test-crash", *["test-error"] * 50]:
         shop.order(card)
     place_orders(shop, 100)
     wait_for_failure(shop.billing_queue, REASONS["test-declined"], "dead")
     for card in ("test-error", "test-hang", "test-crash"):
-        wait_for_failure(shop.billing_queue, REASONS[card], task="bill")
-        wait_for_failure(shop.billing_queue, REASONS[card], task="refund")
+        wait_for_failure(shop.billing_queue, REASONS[card])
 
 
 def redeploy_the_workers(shop):
@@ -186,7 +185,10 @@ def give_up_the_failing_jobs(shop):
         return orders_of(shop.billing_queue.list_jobs())
 
     poll(lambda: unfinished_orders().isdisjoint(payable_orders(shop)), "a shipped order was not acknowledged")
-    assert UNREFUNDABLE not in shop.select("SELECT item FROM shop_recall")
+    start_recall(shop, "failing")
+    for card in ("test-error", "test-hang", "test-crash"):
+        wait_for_failure(shop.billing_queue, REASONS[card], task="refund")
+    assert "failing" not in shop.select("SELECT item FROM shop_recall")
     shop.billing_queue.update(max_attempts=1)
     poll(lambda: not list(shop.billing_queue.list_jobs()), "billing jobs are unfinished")
     poll(lambda: not list(shop.shipping_queue.list_jobs()), "shipping jobs are unfinished")
@@ -196,7 +198,7 @@ def give_up_the_failing_jobs(shop):
     shop.billing_queue.update(max_attempts=10_000)  # on a busy machine, a later order may time out too
 
     def has_ended():
-        """A step that the node gives up wakes no workflow, which would look again only after minutes."""
+        """A step that the node gives up wakes no workflow, which would look again only when its delay ends."""
         jobs = list(shop.recalls_queue.list_jobs())
         for job in jobs:
             with suppress(Conflict):
@@ -204,7 +206,6 @@ def give_up_the_failing_jobs(shop):
         return not jobs
 
     poll(has_ended, "a recall is unfinished")
-    wait_until_recalled(shop, [UNREFUNDABLE])
     assert list(shop.recalls_queue.list_jobs("dead")) == []
 
 
@@ -276,20 +277,23 @@ def kill_the_billing_worker(shop):
     poll(lambda: children.isdisjoint(live_processes()), "a child has outlived the worker")
     worker.wait()
     shop.services["billing"].start()
-    wait_until_recalled(shop, ["kill"])
+    wait_until_recalled(shop)
 
 
 # -- recalls --
-def sell(shop, item, cards=("visa", "test-declined")):
-    """Sell an item to customers who then change to these cards."""
-    shop.recalls[item] = {shop.order(item=item): card for card in cards}
+def sell_the_items_to_recall(shop):
+    """The customers pay with a good card, and then change it."""
+    cards = {shop.order(item=item): card for item in RECALLS for card in RECALLS[item]}
     wait_until_shipped(shop)
     with shop.connect() as connection:
-        for order_id, card in shop.recalls[item].items():
+        for order_id, card in cards.items():
             connection.execute("UPDATE shop_order SET card = %s WHERE id = %s", [card, order_id])
 
 
 def start_recall(shop, item):
+    with shop.connect() as connection:
+        shop.recalls[item] = dict(connection.execute("SELECT id, card FROM shop_order WHERE item = %s", [item]).fetchall())
+
     def has_sent_refunds():
         return not orders_of(shop.billing_queue.list_jobs(), "refund").isdisjoint(shop.recalls[item])
 
@@ -300,7 +304,6 @@ def start_recall(shop, item):
 @contextmanager
 def refunds_running(shop, item):
     """Start a recall, and keep one of its steps in a query until the block ends."""
-    sell(shop, item)
     with shop.connect() as connection:
         connection.execute("LOCK TABLE shop_refund IN SHARE MODE")
         start_recall(shop, item)
@@ -309,12 +312,11 @@ def refunds_running(shop, item):
         yield
 
 
-def wait_until_recalled(shop, items):
+def wait_until_recalled(shop):
     """A report counts the refunds in the database, so it would be wrong if it had been written before one of them."""
-    poll(lambda: set(items) <= shop.select("SELECT item FROM shop_recall"), "a recall has no report")
+    poll(lambda: shop.recalls.keys() == shop.select("SELECT item FROM shop_recall"), "a recall has no report")
     with shop.connect() as connection:
-        for item in items:
-            cards = shop.recalls[item]
+        for item, cards in shop.recalls.items():
             refunded, failures = connection.execute(
                 "SELECT refunded, failures FROM shop_recall WHERE item = %s", [item]
             ).fetchone()
@@ -356,7 +358,6 @@ def place_orders(shop, count, card="visa"):
 
 def prepare_jobs(shop, recalled_item, *, shipping, billing):
     """Pause both queues, with the given numbers of jobs and the refunds of a recall waiting in them."""
-    sell(shop, recalled_item)
     shop.shipping_queue.pause()
     place_orders(shop, shipping)
     poll(lambda: not list(shop.billing_queue.list_jobs()), "billing jobs are unfinished")

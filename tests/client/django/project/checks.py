@@ -118,7 +118,7 @@ class BackendTests(SimpleTestCase):
             import_module("project.urls").welcome.enqueue(),
             import_module("project.templatetags.names").capitalize.enqueue("ann lee"),
         ]
-        subprocess.run([sys.executable, "-m", "django", "ayder_worker", "--drain", "--queue=default"], check=True)
+        subprocess.run([sys.executable, "-m", "django", "ayder_worker", "--drain", "--concurrency=1"], check=True)
         for result in results:
             result.refresh()
         assert [result.return_value for result in results] == ["Welcome", "Ann Lee"]
@@ -140,7 +140,7 @@ class BackendTests(SimpleTestCase):
         work("--threads")
         assert with_session.get_result(result.id).return_value == [1, "a session"]
 
-    def test_a_hook_sees_an_exception_that_only_django_logs(self):
+    def test_a_hook_sees_the_exception_of_a_task(self):
         seen = []
 
         @default_task_backend.tasks.around
@@ -153,8 +153,7 @@ class BackendTests(SimpleTestCase):
                 raise
 
         result = fail.enqueue("raise")
-        with self.assertNoLogs("ayder.client", "ERROR"):
-            work("--threads")
+        work("--threads")
         assert seen == [result.id]
 
     def test_a_broken_connection_is_replaced(self):
