@@ -181,3 +181,16 @@ def test_a_crash_has_on_failure_and_frees_its_name(tasks, monkeypatch, ayder_nod
     assert "SIGKILL" in (tmp_path / "reason").read_text()
     assert "application.crash (job 0:0 " in capfd.readouterr().err
     assert list(tasks.client.kv(f"{tasks.name}.names").items()) == []
+
+
+def test_a_drain_runs_on_failure_in_a_queue_that_was_empty(tasks, handler, failures, monkeypatch):
+    def one_by_one(pools, signals):
+        for pool in pools:
+            pool.session.backend.run(pool.run(signals=False))
+
+    monkeypatch.setattr("ayder.client.tasks.worker._run_together", one_by_one)
+    task = tasks.task(queue="later", max_attempts=1, on_failure=handler)(lambda: current_job().retry())
+    tasks.deploy()
+    task.enqueue()
+    drain(tasks)
+    assert len(failures) == 1
