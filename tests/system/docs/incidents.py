@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 
+from tests.support.ports import free_ports
 from tests.system.docs.machines import Machines
 from tests.system.docs.pages import examples, text_of
 
@@ -66,6 +67,7 @@ def cluster_of_the_guide(machines: Machines, *, forward: bool = True) -> None:
     """Build the guide's cluster on mount points, and write two records."""
     three_empty_machines(machines)
     machines.mount_data_directories()
+    machines.instead["8443"] = str(free_ports(1)[0])  # for a member whose address changes
     for step in _SETUP_STEPS:
         if step == "check-config" and not forward:  # this step copies the settings to the machines
             prepare(machines, "sed -i '/^forward/d' secrets/node-*/ayder.toml")
@@ -113,7 +115,7 @@ def _accepts_writes(machines: Machines) -> None:
     assert prepare(machines, "ayder produce logs -p 0 -q 'one more'; ayder consume logs -p 0 --from -1") == "one more\n"
 
 
-def _has_only_new_https_certificates(machines: Machines) -> None:
+def _has_the_new_certificates(machines: Machines) -> None:
     prepare(
         machines,
         """
@@ -155,6 +157,10 @@ STAGING: dict[str, dict[str, Callable[[Machines], object]]] = {
             "ayder produce orders -p 0 --ack all honey", f"for n in 2 3; do ssh node-$n '{_EMPTY_THE_DISK}'; done"
         ),
         "pause_expiry = true": _stage(
+            _make_leader(1),
+            *(block.code for block in examples(text_of("operations/standalone-to-cluster.md")) if "/remove" in block.code),
+            "for n in 2 3; do ssh node-$n systemctl stop ayder; done; ssh node-1 systemctl restart ayder",
+            "ayder produce orders -p 0 alone",
             "ayder backup old.tar; scp old.tar node-1:",
             f"ssh node-1 '{_EMPTY_THE_DISK}; ayder restore old.tar --data /var/lib/ayder --config /etc/ayder/ayder.toml'",
         ),
@@ -176,12 +182,44 @@ STAGING: dict[str, dict[str, Callable[[Machines], object]]] = {
             "until curl -s https://10.0.0.1:1109/ready | grep -q 'no leader is known.*no majority'; do sleep 1; done",
         ),
     },
-    "credential-rotation": {"https-key.pem": partial(_follow_the_guide, step="openssl req")},
+    "credential-rotation": {"scp secrets/node-$n/https.pem": partial(_follow_the_guide, step="openssl req")},
 }
 """For a runbook, a part of an example's code, and what happens before that example."""
+
+
+def _restart_and_write(*addresses: str) -> str:
+    """Return commands that restart a follower and write through every node. Old connections would hide a wrong certificate."""
+    return f"""
+        all="{" ".join(addresses or ("10.0.0.1:1109", "10.0.0.2:1109", "10.0.0.3:1109"))}"
+        wait_for_all() {{ for node in $all; do until curl -sf -o ready https://$node/ready; do sleep 1; done; done; }}
+        api() {{ curl -sS --fail-with-body --retry 3 -H "Authorization: Bearer $(cat ~/.ayder-token)" "$@"; }}
+        wait_for_all
+        for node in $all; do curl -sf -o ready "https://$node/ready?role=leader" || break; done
+        host=${{node%:*}}
+        ssh node-${{host##*.}} systemctl restart ayder
+        wait_for_all
+        for node in $all; do api -d x https://$node/broker/topics/probe/produce; done
+        api -X DELETE https://$node/broker/topics/probe
+    """
+
+
+AFTER_PROCEDURES: dict[str, dict[str, str]] = {
+    "credential-rotation": dict.fromkeys(
+        ("mv kept.toml", "scp secrets/node-$n/https.pem", "rm secrets/", "scp both.pem", "scp $own", "rm -r old-authority"),
+        _restart_and_write(),
+    ),
+    "lost-disk": dict.fromkeys(("ssh node-3 systemctl start ayder\n", "ayder backup", "ayder api PUT"), _restart_and_write()),
+    "membership": {
+        "systemctl disable": _restart_and_write("10.0.0.4:1109", "10.0.0.2:1109", "10.0.0.3:1109"),
+        "port = 8443": _restart_and_write("10.0.0.2:1109", "10.0.0.3:1109", "10.0.0.4:8443"),
+        """remove -d '{"node_id":"node-5"}'""": _restart_and_write("10.0.0.4:8443", "10.0.0.2:1109", "10.0.0.3:1109"),
+    },
+    "restore": {"scp last.tar": _restart_and_write(), "this_node": _make_leader(2) + _restart_and_write()},
+}
+"""For a runbook, a part of each example that changes credentials, addresses or members, and commands that must then succeed."""
 OUTCOMES = {
     "lost-disk": _has_the_records,
-    "credential-rotation": _has_only_new_https_certificates,
+    "credential-rotation": _has_the_new_certificates,
     "full-disk": _accepts_writes,
 }
 """What must be true after a runbook's last example."""

@@ -278,9 +278,8 @@ class Machines:
     # -- pages ----------------------------------------------------------------------------------------------------------------
     def real(self, text: str) -> str:
         """Return the text with local addresses and ports substituted."""
-        for shown, real in self.instead.items():
-            text = text.replace(shown, real)
-        return text
+        shown = "|".join(map(re.escape, self.instead))  # in one pass, because a local port may contain a port of the page
+        return re.sub(shown, lambda found: self.instead[found[0]], text)
 
     def run(self, code: str, *, as_terminal: bool = False) -> subprocess.CompletedProcess[str]:
         """Run a code block, and remove local directory prefixes from its output.

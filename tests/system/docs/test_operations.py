@@ -182,26 +182,42 @@ def check_example(machines: Machines, block: Example, exports: str) -> None:
         assert may_poll, f"the example at line {block.line} exited with {done.returncode}, and printed\n{done.stdout}"
 
 
-@pytest.mark.parametrize("page", PLACES)
-def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def follow_page(machines: Machines, page: str) -> None:
     blocks = list(examples((DOCS / "operations" / f"{page}.md").read_text(encoding="utf-8")))
     assert blocks
     preconditions = PRECONDITIONS.get(page, {})
-    for part in preconditions:
+    checks = incidents.AFTER_PROCEDURES.get(page, {})
+    for part in (*preconditions, *checks):
         assert any(part in block.code for block in blocks), part
+    exports = ""
+    for block in blocks:
+        for part, establish in preconditions.items():
+            if part in block.code:
+                establish(machines)
+        check_example(machines, block, exports)
+        exports += "".join(re.findall(r"(?m)^export .*\n", block.code))
+        for part, commands in checks.items():
+            if part in block.code:
+                prepare(machines, exports + commands)
+    if page in incidents.OUTCOMES:
+        incidents.OUTCOMES[page](machines)
+    machines.check_mount_points()
+
+
+@pytest.mark.parametrize("page", PLACES)
+def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     disk = request.getfixturevalue("small_disk") if page == "full-disk" else None
     with Machines(tmp_path / "here") as machines:
         if disk is not None:
             (machines.machines / "node-1/var/lib").rmdir()
             (machines.machines / "node-1/var/lib").symlink_to(disk)
         PLACES[page](machines)
-        exports = ""
-        for block in blocks:
-            for part, establish in preconditions.items():
-                if part in block.code:
-                    establish(machines)
-            check_example(machines, block, exports)
-            exports += "".join(re.findall(r"(?m)^export .*\n", block.code))
-        if page in incidents.OUTCOMES:
-            incidents.OUTCOMES[page](machines)
-        machines.check_mount_points()
+        follow_page(machines, page)
+
+
+@pytest.mark.soak
+def test_members_can_be_changed_after_every_credential_was_rotated(tmp_path: Path) -> None:
+    with Machines(tmp_path / "here") as machines:
+        incidents.cluster_of_the_guide(machines)
+        follow_page(machines, "credential-rotation")
+        follow_page(machines, "membership")
