@@ -16,16 +16,21 @@ from ayder.model.work_meter import UNMETERED, WorkMeter
 
 _EXAMINED_BYTES: Final = 16 << 10
 _COMMENT: Final = re.compile(rb"(?:\xef\xbb\xbf)?[\s\]},]*+(?://|/\*|#|-- )")
-_BLOCK_COMMENT: Final = re.compile(rb"/\*(?<!\*/\*)")  # except in */*, which is common in access logs
+"""A comment, after any closing brackets and commas. It matches ``}, // last``, but not ``--verbose``."""
+_BLOCK_COMMENT: Final = re.compile(rb"/\*(?<!\*/\*)")
+"""The start of a block comment. It is found in ``{"id": 1} /* old */``, but not in an access log's ``{"accept": "*/*"}``."""
 _JSON_AFTER_COMMENTS: Final = re.compile(
     rb"""(?: \s++ | \xef\xbb\xbf | (?://|\#|--\ )[^\n]*+ | /\*.*?\*/ )*+
          (?: \{\s*+["/\#] | \[\s*+["/\#{\[] | \[[-0-9.,\ ]*+\]?\r?$ )""",
     re.DOTALL | re.MULTILINE | re.VERBOSE,
 )
+"""The start of an object or array, after any comments. It matches ``/* v2 */ {"id"`` and ``[1, 2]``, but not ``[INFO] ready``."""
 _LEADING_COMMENT: Final = re.compile(rb'\s*+(?![\[{"]).*?\*/')
-"""A block comment, or the last line of one, at the start of a line."""
+"""A block comment, or its last line, at the start of a line. It matches ``the end */ {``, but not ``{"path": "*/"}``."""
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\[\s*+\{\s*+"')
+"""It matches ``[{"id": 1}]``, but not ``[1, 2]``."""
 _FIELD: Final = re.compile(rb'\s*+"[^"]*+"\s*+:')
+"""A field of an object at the start of a line. It matches ``"id": 1,``, but not ``"GET /" 200``."""
 
 
 class StrayLine(NamedTuple):

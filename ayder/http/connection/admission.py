@@ -51,30 +51,36 @@ class ClientCounter:
 
     def admit(self, address: str) -> bool:
         """Count a new client and return ``True``, or return ``False`` without counting it if a limit has been reached."""
-        source = source_of(address)
-        is_below_limits = self._is_below_own_limit(address) and self._working() < self.config.max_connections
-        if not is_below_limits:
-            members = self._members()
-            if source in members:
-                # Each member at this address may open ``max_connections`` for long polls, and as many for other requests.
-                is_allowed = self._is_below_own_limit(address, extra=2 * self.config.max_connections * members.count(source))
-            else:
-                from_members = sum(self.by_address.get(member, 0) - self._waiting_by_address[member] for member in set(members))
-                is_allowed = self._is_below_own_limit(address) and self._working() - from_members < self.config.max_connections
-            if not is_allowed:
-                return False
-        self._count(source)
+        is_below_client_limits = self._is_below_own_limit(address) and self._is_below_total_limit()
+        if not is_below_client_limits and not self._is_member_below_its_limit(address):
+            return False
+        self._count(source_of(address))
         return True
+
+    def _is_below_total_limit(self) -> bool:
+        """Return whether clients other than members have fewer than ``max_connections`` that are not waiting."""
+        working = self.total - self._exempt(self.waiting)
+        if working < self.config.max_connections:  # usually so, which saves looking up the members
+            return True
+        from_members = sum(self.by_address.get(member, 0) - self._waiting_by_address[member] for member in set(self._members()))
+        return working - from_members < self.config.max_connections
+
+    def _is_member_below_its_limit(self, address: str) -> bool:
+        members_at_address = self._members().count(source_of(address))
+        for_long_polls = for_other_requests = self.config.max_connections * members_at_address
+        return members_at_address > 0 and self._is_below_own_limit(address, extra=for_long_polls + for_other_requests)
 
     def _members(self) -> list[str]:
         return [source_of(member) for member in self.member_addresses()]
 
     def _exempt(self, waiting: int) -> int:
-        """Return how many of ``waiting`` connections count as such. The allowances do not limit those between two polls."""
-        return min(waiting, 2 * (self.config.max_stream_subscribers + self.config.max_connections))
+        """Return how many of ``waiting`` connections are exempt from the limits.
 
-    def _working(self) -> int:
-        return self.total - self._exempt(self.waiting)
+        The allowances do not limit connections that are between two polls, so this does. Streams and long polls each get
+        their allowance, and ``max_connections`` as a margin.
+        """
+        for_streams = for_long_polls = self.config.max_stream_subscribers + self.config.max_connections
+        return min(waiting, for_streams + for_long_polls)
 
     def _is_below_own_limit(self, address: str, extra: int = 0) -> bool:
         source = source_of(address)

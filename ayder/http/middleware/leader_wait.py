@@ -64,11 +64,11 @@ class LeaderWait:
         for scope in self._scopes:
             scope.deadline = min(scope.deadline, latest)
 
-    async def wait(self, request: Request, error: AyderError, since: int, max_wait_s: float = math.inf) -> bool:
+    async def wait(self, request: Request, error: AyderError, since: int | None, max_wait_s: float = math.inf) -> bool:
         """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
-        ``since`` is the value of ``changes`` at the previous attempt, or -1 for the first wait. If the same leader is still known
-        and the attempt reached it, a retry would fail in the same way, so the result is ``False`` at once.
+        ``since`` is the value of ``changes`` at the previous attempt, or ``None`` for the first wait. If the same leader is still
+        known and the attempt reached it, a retry would fail in the same way, so the result is ``False`` at once.
 
         The wait ends at the request's time limit, or after ``max_wait_s``. If the limit has already passed and another node is
         the leader, the request is still retried once, so that the client learns the leader's address.
@@ -84,7 +84,9 @@ class LeaderWait:
         waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
         left_s = time_limit_s(self._config, request, for_election=True) - waited_s
         if left_s <= 0:
-            return since < 0 and self._is_known and not (is_repeat or self._driver.ready)
+            is_first_wait = since is None
+            can_redirect = self._is_known and not self._driver.ready
+            return is_first_wait and can_redirect and not is_repeat
         size = len(request.body)
         if len(self) >= MAX_REQUESTS or self._held_bytes + size > self._config.max_bodies_in_flight_bytes:
             return False
