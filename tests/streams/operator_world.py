@@ -27,16 +27,19 @@ class World:
         self.rows: list[Any] = []
         self.table: dict[bytes, bytes] = {}
         self.state: dict[int, bytes] = {}
-        self.facts = b""
+        self.step_metadata = b""
+        """The counters and the watermark, as stored with the latest step."""
         self.at = 0
+        """The number of records whose steps have been applied."""
         self.machine = fresh()
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
+        """Replace the operator with one that has loaded the stored state, as a new leader does."""
         self.machine = self._fresh()
         for number, remembered in sorted(self.state.items()):
             self.machine.load(number, remembered)
-        if self.facts:
-            self.machine.resume(unpack(self.facts))
+        if self.step_metadata:
+            self.machine.resume(unpack(self.step_metadata))
 
     def step(self, events: Sequence[Event], *, lost: bool) -> None:
         """Consume these records. With ``lost``, the node fails before the step is applied."""
@@ -47,9 +50,9 @@ class World:
             at += 1
         effects = self.machine.take()
         if lost:
-            self.begin_anew()
+            self.restart()
             return
-        self.at, self.facts = at, pack(self.machine.step_metadata())
+        self.at, self.step_metadata = at, pack(self.machine.step_metadata())
         self.do(effects)
 
     def do(self, effects: Effects) -> None:

@@ -157,9 +157,9 @@ def test_a_record_with_many_partners_is_paired_over_several_steps(
             effects = world.machine.take()
             assert len(effects.rows) <= 4, "a step ends behind what goes over it"
             if next(dies, False):
-                world.begin_anew()
+                world.restart()
             else:
-                at, world.facts = taken, pack(world.machine.step_metadata())
+                at, world.step_metadata = taken, pack(world.machine.step_metadata())
                 world.do(effects)
             world.machine.advance_clock(0, [])
     found = [row for row in world.rows if not row["key"].startswith("end")]
