@@ -204,7 +204,7 @@ def test_a_finished_job_is_not_renewed(ayder, traffic, monkeypatch):
 
 @pytest.mark.slow
 def test_a_draining_worker_polls_again_if_a_handler_ran_during_its_last_poll(ayder, monkeypatch):
-    """While one slot's empty response is on its way, the other sends a job and ends, and that job becomes due."""
+    """While one slot's empty response is on its way, the other ends, and a job that its handler had buffered arrives."""
     topic = ayder.topic(uuid.uuid4().hex)
     topic.create(2)
     topic.send("first", partition=0)
@@ -221,8 +221,8 @@ def test_a_draining_worker_polls_again_if_a_handler_ran_during_its_last_poll(ayd
             polls.append(request)
             if len(polls) == 2:  # after the first, the slot counts as idle
                 is_delayed.set()
-                has_slot_ended.wait(60)
-                queue.run_now((1, 0))
+                assert has_slot_ended.wait(60)
+                topic.send("second", partition=1)
         return response
 
     def handler(job):
@@ -231,7 +231,6 @@ def test_a_draining_worker_polls_again_if_a_handler_ran_during_its_last_poll(ayd
             wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 2, "the slots did not share the partitions", 60)
             may_delay.set()
             is_delayed.wait(60)
-            topic.send("second", partition=1, delay=3600)
 
     monkeypatch.setattr(BlockingTransport, "exchange", exchange)
     queue.run(handler, concurrency=2, lease=LONG_LEASE_S, follow=False)
