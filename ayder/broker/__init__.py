@@ -4,6 +4,7 @@ Read ``broker.py`` first. A write is batched with other commands into a block, w
 is committed, the state machine applies it and assigns offsets, and the waiting requests receive their results.
 
 * ``writing/`` puts commands into the log, and ``reading/`` fetches records from memory or disk.
+* ``partitioning/`` chooses a record's partition.
 * ``state/`` is the replicated state, and ``local_state/`` is what a node keeps beside it, such as caches.
 * ``groups/`` serves consumer groups, ``queues/`` leases records to workers, and ``rocket/`` has the topics that bypass the log.
 * ``cleaning/`` is the background work on the log: sealing, retention, packing, erasure and repair.

@@ -13,12 +13,13 @@ from typing import Final, NamedTuple, Protocol
 
 import attrs
 
+from ayder.broker.partitioning.key_hash import murmur2
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT
 from ayder.broker.reading.record_reader import Page, Slice
 from ayder.broker.rocket.topics import ROCKET
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
-from ayder.broker.state.topics import Topic, TopicCatalogue, murmur2
+from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.time_slices import TimeSlice
 from ayder.broker.writing.entry_size import EntryTooLarge
 from ayder.broker.writing.erased_copies import Copy

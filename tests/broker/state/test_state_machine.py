@@ -13,9 +13,9 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from ayder.broker.partitioning.key_hash import murmur2, partition_for_key
 from ayder.broker.state.machine import Appended, StateMachine
 from ayder.broker.state.partition import IdempotencyWindow, Partition
-from ayder.broker.state.topics import murmur2, partition_for_key
 from ayder.model.commands import (
     RUN,
     BatchHead,
@@ -403,7 +403,7 @@ def test_the_native_hash_chooses_the_same_partitions(monkeypatch: pytest.MonkeyP
     rng = random.Random(0)
     keys = [rng.randbytes(length) for length in (*range(300), 65_535) for _ in range(5)]
     native = [partition_for_key(key, 1 << 31) for key in keys]
-    monkeypatch.setattr("ayder.broker.state.topics._native_murmur2", None)
+    monkeypatch.setattr("ayder.broker.partitioning.key_hash._native_murmur2", None)
     assert native == [partition_for_key(key, 1 << 31) for key in keys]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from ayder.broker.state.topics import partition_for_key
+from ayder.broker.partitioning.key_hash import partition_for_key
 from ayder.http.messages import Work
 from tests.http.handlers.produce.stored_records import everything, values, with_topic
 from tests.support.in_process import running
