@@ -1,6 +1,8 @@
-"""Makes ``ayder produce --once`` resumable, by keeping the count and digest of the stored records in the KV store.
+"""What ``ayder produce --once NAME`` changes. A *run* is one execution of the command: ``OnceRun`` with the flag, else ``Run``.
 
-A *run* is one execution of the command. A rerun checks that its input starts with the stored records, and skips them.
+A rerun is safe in two ways. Each request's idempotency key is derived from the name and from a ``RequestId``, its position in the
+input, so the node recognises a request that an earlier run sent. In addition, a *journal* in the KV store has the count and
+digest of the stored records. A rerun checks that its input starts with those records, and skips them.
 
 Before a request is sent, ``Journal.begin`` saves it as *pending*. Its outcome, *stored* or *rejected*, is saved with the next
 request or at the end of the run. A rerun repeats a pending request with the same records and idempotency key, so those records
@@ -14,18 +16,30 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from base64 import b64decode
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.record_input import Batch, RecordForm
 from ayder.cli.remote.checkpoints import Checkpoint
 from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call
+from ayder.cli.runner import Options
+from ayder.client import AyderError, Forbidden, Refused
 from ayder.formats.json_documents import is_unfinished
 
 NAMESPACE: Final = "ayder-once"
+SPLIT_AFTER: Final = ("payload_too_large", "idempotency_key_reused")
+"""The error codes after which a batch is split in half and sent again.
+
+The first part has the same idempotency key as the whole, so a reused key can mean that an earlier run split the batch, under a
+lower size limit. Splitting it in the same way lets the node recognise the parts as duplicates.
+"""
+_LINGER_MS: Final = 5
 _TTL_MS: Final = 7 * 86_400_000
 """The default of ``topics.idempotency_window_ms``, so that the saved progress expires with its idempotency keys."""
 _ROW_ENDING: Final = re.compile(rb'(?:null|")?\}\Z')
@@ -43,6 +57,159 @@ class RequestId(NamedTuple):
     def key(self, name: str) -> str:
         """Return the request's idempotency key."""
         return f"{name}-{self.batch}" + (f"+{self.skipped}" if self.skipped else "")
+
+
+class Run:
+    """A run that sends all its input, and remembers nothing."""
+
+    resume_hint = ""
+    """What to add to the count of stored records after an interruption."""
+
+    def __init__(self, node: Node, options: Options, form: RecordForm) -> None:
+        self._node = node
+        self._options = options
+        self._form = form
+
+    @contextmanager
+    def sending_input(self) -> Iterator[None]:
+        """Enclose the reading and sending of all batches."""
+        yield
+
+    def linger_s(self) -> float | None:
+        """Return how long a partial batch waits for more input, or ``None`` if it waits until the input ends."""
+        linger_ms: int = _LINGER_MS if self._options.linger is None else self._options.linger
+        return linger_ms / 1000
+
+    def requests(self, batches: Iterator[Batch], count_skipped: Callable[[int], None]) -> Iterator[tuple[Batch, RequestId]]:
+        """Yield the batches to send, and pass the number of any other records to ``count_skipped``."""
+        for number, batch in enumerate(batches, 1):
+            yield batch, RequestId(number)
+
+    @contextmanager
+    def sending_part(self, part: Batch, request: RequestId) -> Iterator[None]:
+        """Enclose the request for a batch, or for a part of one."""
+        yield
+
+    def identified(self, call: Call, request: RequestId) -> Call:
+        """Return the call with its idempotency key, unless a random one will do."""
+        return call
+
+    def check_single(self, response: dict[str, Any]) -> None:
+        """Raise ``CommandExit`` if the response to a single record does not mean that this record is stored."""
+
+    def explained(self, rejection: Refused, request: RequestId) -> Exception:
+        return rejection
+
+    def describe_duplicates(self, duplicates: int, count: int) -> str:
+        """Return what to add to the summary. Duplicates that are only this run's own retries are not mentioned."""
+        return ""
+
+
+class OnceRun(Run):
+    """A run that stores only what earlier runs with its name have not."""
+
+    resume_hint = "; run the command again to resume"
+    _journal: Journal | None = None
+    _may_be_stored = False
+    """Whether an earlier run sent the current batch, and never learned the outcome."""
+
+    @contextmanager
+    def sending_input(self) -> Iterator[None]:
+        journal = self._journal = None if self._options.curl else self._open_journal()
+        if journal is None:
+            yield
+            return
+        try:
+            yield
+        except (Refused, CommandExit, ValueError):  # The node is still reachable, so save the last request's outcome.
+            with suppress(AyderError, CommandExit):
+                journal.save_if_changed()
+            raise
+        journal.save()
+
+    def _open_journal(self) -> Journal | None:
+        try:
+            return Journal(self._node, self._options.topic, self._options.once, self._form, is_csv=self._options.csv)
+        except Forbidden as error:
+            if error.code == "unauthorized":
+                raise
+        if not self._options.quiet:
+            say(f"the token lacks the scope kv:{NAMESPACE}, so a rerun with --once is safe only with exactly the same input")
+        if self._options.linger is not None:
+            say(f"--linger is ignored, because without the scope kv:{NAMESPACE} a rerun with --once must form the same batches")
+        return None
+
+    def linger_s(self) -> float | None:
+        """Have no time limit by default, and accept ``--linger`` only if there is a journal.
+
+        A limit makes the batches depend on timing, but idempotency keys protect only a rerun that forms the same batches.
+        """
+        if self._options.linger is None or self._journal is None:
+            return None
+        return super().linger_s()
+
+    def requests(self, batches: Iterator[Batch], count_skipped: Callable[[int], None]) -> Iterator[tuple[Batch, RequestId]]:
+        if not self._options.curl and not self._options.lines:
+            batches = complete_records(batches)
+        if self._journal is None:
+            yield from super().requests(batches, count_skipped)
+            return
+        for batch, request, may_be_stored in self._journal.resume(batches):
+            self._journal.report_skipped(count_skipped)
+            self._may_be_stored = may_be_stored
+            yield batch, request
+        self._journal.report_skipped(count_skipped)
+
+    @contextmanager
+    def sending_part(self, part: Batch, request: RequestId) -> Iterator[None]:
+        if self._journal is None:
+            yield
+            return
+        self._journal.begin(part, request)
+        try:
+            yield
+        except Refused as rejection:
+            # A rejection normally proves that the records are not stored. A missing permission, a size limit or a reused key
+            # does not rule out that an earlier run stored them, so in those cases the request has to remain pending.
+            stays_pending = self._may_be_stored and (isinstance(rejection, Forbidden) or rejection.code in SPLIT_AFTER)
+            if not stays_pending:
+                self._journal.rejected(request)
+            raise
+        self._journal.stored(part)
+
+    def identified(self, call: Call, request: RequestId) -> Call:
+        return call._replace(headers={**call.headers, "Idempotency-Key": request.key(self._options.once)})
+
+    def check_single(self, response: dict[str, Any]) -> None:
+        if response.get("duplicate") and self._has_another_key(response):
+            raise changed_input("in the record's key")
+
+    def _has_another_key(self, response: dict[str, Any]) -> bool:
+        """Return whether the record that the node reported as a duplicate has a different record key than the one just sent.
+
+        The node does not notice this, because it compares only the value when a single-record request is repeated.
+        """
+        topic, partition, offset = self._options.topic, response["partition"], response["offset"]
+        try:
+            page = self._node.get("broker", "topics", topic, partition, "records", offset=offset, limit=1, encoding="b64")
+        except Refused:  # The token may not read the topic, or retention has deleted the record.
+            return False
+        keys = [b64decode(message.get("key_b64", "")) for message in page["messages"] if message["offset"] == offset]
+        return any(key and key != os.fsencode(self._form.key) for key in keys)  # an erased record has no key
+
+    def explained(self, rejection: Refused, request: RequestId) -> Exception:
+        if rejection.code != "idempotency_key_reused":
+            return rejection
+        return changed_input(f"in request {request.batch}", is_csv=self._options.csv)
+
+    def describe_duplicates(self, duplicates: int, count: int) -> str:
+        if not duplicates:
+            return ""
+        return "; it was already stored" if count == 1 else f"; {amount(duplicates)} of them were already stored"
+
+
+def start_run(node: Node, options: Options, form: RecordForm) -> Run:
+    return OnceRun(node, options, form) if options.once else Run(node, options, form)
 
 
 class _State(NamedTuple):
@@ -105,6 +272,12 @@ class Journal:
                 batches = chain([again], [] if rest is None else [rest], batches)
         for number, batch in enumerate(batches, state.batch + 1):
             yield batch, RequestId(number), False
+
+    def report_skipped(self, count_skipped: Callable[[int], None]) -> None:
+        """Pass on the number of records that were skipped since the last call, if there are any."""
+        count, self.skipped = self.skipped, 0
+        if count > 0:
+            count_skipped(count)
 
     def _read_known(self, batches: Iterator[Batch]) -> tuple[list[bytes], Iterator[Batch]]:
         """Read past the records that were sent before, and return ``(tail, remaining batches)``.
