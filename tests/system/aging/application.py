@@ -115,9 +115,10 @@ class Application:
     # -- steps -------------------------------------------------------------------------------------------------------
     async def take(self, step):
         self.note(f"[{trio.current_time():.1f}]", name_of(step))
-        with trio.fail_after(STEP_S):
+        with trio.fail_after(STEP_S), self.nodes.warnings.during(name_of(step)):
             result = await step()
         self.errors.check()
+        self.nodes.warnings.check(self.nodes)
         return result
 
     async def start(self):
@@ -145,7 +146,8 @@ class Application:
     async def pass_time(self, hours=None):
         hours = hours or self.random.choice([1, 1, 9, self.random.randint(24, MAX_JUMP_HOURS), MAX_JUMP_HOURS])
         self.note("  hours:", hours)
-        self.clocks.pass_ms(hours * HOUR_MS)
+        with self.nodes.warnings.during("pass_time"):  # other steps call this too
+            self.clocks.pass_ms(hours * HOUR_MS)
         await self.client.kv("app").put("now", self.clocks.wall_ms)  # the replicated state learns the time from an entry
         for feature in self.features:
             await feature.time_passed()

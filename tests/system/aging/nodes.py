@@ -6,6 +6,7 @@ import shutil
 
 from tests.support.in_process_cluster import Cluster, node_names, peer_ports
 from tests.support.stored_bytes import revealed
+from tests.system.aging.node_warnings import NODE_DOWN
 
 ENTRY = "n1"
 """The node that the client connects to. It is only ever down briefly."""
@@ -17,10 +18,21 @@ class Nodes(Cluster):
     waits_until_ready = True
     settles_fully = True
 
-    def __init__(self, nursery, directory, count):
+    def __init__(self, nursery, directory, count, warnings):
         super().__init__(directory / "data", peer_ports(node_names(count)), nursery=nursery)
         self.directory = directory
         self._incarnations = itertools.count(1)
+        self.warnings = warnings
+        warnings.begin(NODE_DOWN)
+
+    async def start(self, name):
+        await super().start(name)
+        if len(self.running) == len(self.names):
+            self.warnings.end(NODE_DOWN)
+
+    async def stop(self, name, **options):
+        self.warnings.begin(NODE_DOWN)
+        await super().stop(name, **options)
 
     @property
     def is_cluster(self):

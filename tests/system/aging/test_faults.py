@@ -59,6 +59,9 @@ def fault(name, target, replacement, symptom, *features):
 
 
 FAULTS = [
+    fault(
+        "a clock is said to be set", "ayder.node.clocks.NodeClocks._recent_step_ms", lambda _: 5000, "no fault explains", Records
+    ),
     fault("an erased record loses its size", "ayder.model.sizes.RunSizes.until", size_after_erasure, "size|fit", Records),
     fault(
         "a receive keeps a page that was emptied",

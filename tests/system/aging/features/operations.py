@@ -15,9 +15,6 @@ from tests.support.waiting import until
 from tests.system.aging.application import Feature
 from tests.system.aging.nodes import ENTRY
 
-EXPECTED_WARNINGS = ("queue", "continuous query", "the clock was set", "schedules cannot fire")
-"""The application does let queues and queries fall behind, and does set the clock, for which a schedule then waits."""
-
 
 class Restarts(Feature):
     def steps(self):
@@ -79,8 +76,8 @@ class Maintenance(Feature):
         assert (await self.api("POST", "/admin/feature-level/raise"))["previous_level"] == 6, "the cluster was new"
         assert "/health" in (await self.call("GET", "/openapi.json", node=node)).json()["paths"]
         assert 300 < (await self.app.request("GET", "/console", node=node)).status < 400
-        warnings = (await self.call("GET", "/ready", node=node)).json()["warnings"]
-        assert all(any(subject in warning for subject in EXPECTED_WARNINGS) for warning in warnings), warnings
+        for warning in (await self.call("GET", "/ready", node=node)).json()["warnings"]:
+            self.app.nodes.warnings.add(warning)
         assert len((await self.api("GET", "/ha/nodes"))["nodes"]) == len(self.app.nodes.names)
 
 
