@@ -29,6 +29,7 @@ from tests.system.docs.kubectl import Kubectl
 from tests.system.docs.machines import TOKEN, Machines
 from tests.system.docs.pages import DOCS, Example, examples, text_of
 from tests.system.docs.queue_problems import create_queue_problems
+from tests.system.docs.task_problems import with_task_problems
 
 pytestmark = pytest.mark.slow
 
@@ -143,6 +144,7 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "monitoring": with_prometheus,
     "queue-problems": with_queue_problems,
     "security": without_tokens,
+    "task-problems": with_task_problems,
     "three-machines": incidents.three_empty_machines,
     "troubleshooting": incidents.on_a_node_without_forwarding,
 }
