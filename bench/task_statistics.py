@@ -1,47 +1,53 @@
-"""Counts a worker's instructions for each job, with and without statistics: ``python -m bench.task_statistics``.
+"""Measures the share of a worker's CPU time that statistics take: ``python -m bench.task_statistics``.
 
-It needs Valgrind. The task does nothing, runs in threads and stores no result, so the share of statistics is as high as it gets.
+The task does nothing and runs in threads, so the share is as high as it gets. It is smaller than the difference between two
+runs, so the recording functions are timed within one run.
 """
 
-import os
-import re
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
+import time
 
 from ayder.client import Client
 from ayder.client.tasks import Tasks
-from ayder.client.tasks.worker import WorkerOptions, run_worker
+from ayder.client.tasks.statistics import Recorder
+from ayder.client.tasks.worker import TaskPool, WorkerOptions, run_worker
 from ayder.client.testing import running_node
 
-JOBS = 2000
-RUNS = (False, True, False, True)
-"""Whether each run records statistics."""
+JOBS = 5000
 
 
-def work(url, token):
-    tasks = Tasks("bench", Client(url, token=token))
-    tasks.task(lambda: None, name="nothing", keep_result=0)
+def timed(function, times):
+    """Wrap a function so that it appends its CPU time to a list, less the time of reading the clock."""
+
+    def call(*arguments):
+        before = time.thread_time()
+        start = time.thread_time()
+        function(*arguments)
+        times.append(time.thread_time() - start - (start - before))
+
+    return call
+
+
+def worker_time(client, keep_result):
+    tasks = Tasks("bench", client)
+    tasks.task(lambda: None, name="nothing", keep_result=keep_result)
     tasks.deploy()
-    for statistics in RUNS:
-        tasks.client.topic("bench.default").send_batch([{"task": "nothing"}] * JOBS)
-        os.getpgrp()  # Callgrind starts a new count at each call
-        run_worker(lambda: tasks.store, [], WorkerOptions(processes=False, drain=True, statistics=statistics))
-        os.getpgrp()
+    client.topic("bench.default").send_batch([{"task": "nothing", "id": str(number)} for number in range(JOBS)])
+    start = time.process_time()
+    run_worker(lambda: tasks.store, [], WorkerOptions(processes=False, drain=True))
+    return time.process_time() - start
 
 
 def main():
-    with running_node() as node, tempfile.TemporaryDirectory() as directory:
-        callgrind = ["valgrind", "-q", "--tool=callgrind", "--dump-before=getpgrp", f"--callgrind-out-file={directory}/count"]
-        subprocess.run([*callgrind, sys.executable, "-m", "bench.task_statistics", node.url, node.token], check=True)
-        for number, statistics in enumerate(RUNS, 1):
-            instructions = int(re.search(r"(?m)^totals: (\d+)", Path(directory, f"count.{2 * number}").read_text())[1])
-            print(f"statistics {'on' if statistics else 'off'}: {instructions // JOBS:,} instructions for each job")
+    times = []
+    TaskPool._count = timed(TaskPool._count, times)
+    Recorder._run = timed(Recorder._run, times)
+    with running_node() as node, Client(node.url, token=node.token) as client:
+        for keep_result in (3600, 0):
+            times.clear()
+            total = worker_time(client, keep_result)
+            share = sum(times) / total
+            print(f"keep_result={keep_result}: {total / JOBS * 1e6:.0f} µs for each job, of which statistics take {share:.1%}")
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        work(*sys.argv[1:])
-    else:
-        main()
+    main()
