@@ -266,9 +266,9 @@ def test_the_single_executable_says_that_it_cannot_import(cli, node, monkeypatch
     ],
 )
 def test_changing_a_setting_that_tasks_override_warns(cli, shop, change, warning):
-    said = cli("queue", *change.split(), shop.topic, "workers").err
-    assert "each task decides" in said
-    assert warning in said
+    messages = cli("queue", *change.split(), shop.topic, "workers").err
+    assert "each task decides" in messages
+    assert warning in messages
 
 
 @pytest.mark.parametrize(("attempts", "limit"), [(10_000, ""), (3, " (at most 3)")])
