@@ -8,7 +8,7 @@ import { properties } from "./parts.js";
 import { recordDetails } from "./records.js";
 import { decodeMessages } from "./schema_values.js";
 import { taskOutcome } from "./task_result.js";
-import { queueTitle, taskQueue, withPriorities } from "./task_store.js";
+import { queueTitle, taskQueue, recognise } from "./task_store.js";
 
 const LABELS = { "run-now": "Run now", cancel: "Cancel job", redrive: "Redrive" };
 
@@ -36,7 +36,7 @@ export async function jobView({ page, path: [topic, group, partition, offset], s
   };
   let buttons = null;
   const reload = async () => {
-    info ??= await withPriorities(await get(queuePath, { query: { limit: 1 }, signal }), signal);
+    info ??= await recognise(await get(queuePath, { query: { limit: 1 }, signal }), signal);
     show(breadcrumbs, queueBreadcrumbs(info), " ", h("a", { href: queueUrl(info) }, queueTitle(info)), " /");
     const job = await get(path, { signal });
     buttons ??= Object.keys(LABELS).map((verb) => [verb, button(verb, job)]);

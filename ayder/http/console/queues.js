@@ -22,7 +22,7 @@ import {
 } from "./parts.js";
 import { backlogSection, unfinishedCount } from "./queue_backlog.js";
 import { filterForm, filterProperties, limitProperties, limitsForm } from "./queue_limits.js";
-import { attemptsText, queueTitle, taskQueue, withPriorities } from "./task_store.js";
+import { attemptsText, queueTitle, taskQueue, recognise } from "./task_store.js";
 
 const PAGE = 200;
 const SHOWN_PROBLEMS = 20;
@@ -75,14 +75,14 @@ async function listView({ page, query, signal }) {
   page.append(title, problems, table.element, more, note);
   await poll(3000, signal, async () => {
     const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after"), states: 1 }, signal });
-    const recognise = (queues) => Promise.all(queues.map((item) => withPriorities(item, signal)));
-    listed = await recognise(response.queues);
+    const recogniseAll = (queues) => Promise.all(queues.map((item) => recognise(item, signal)));
+    listed = await recogniseAll(response.queues);
     update();
     show(more, pageLinks(response.next_after));
     const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: PAGE }, signal });
     const fullName = (item) => (taskQueue(item) ? item.topic : `${item.group} on ${item.topic}`);
     const link = (item) => [h("a", { href: queueUrl(item) }, fullName(item)), " is "];
-    const notices = (await recognise(queues)).flatMap((item) => problemNotices(item, link(item)));
+    const notices = (await recogniseAll(queues)).flatMap((item) => problemNotices(item, link(item)));
     show(problems, notices.slice(0, SHOWN_PROBLEMS));
     show(note, listed.some(isRetaining) && retainingNote("Queues marked as retaining have"));
   });
@@ -105,7 +105,7 @@ export const deadBadge = ({ dead_letters: letters }) => (letters === null ? "cou
 async function queueView({ page, path: [topic, group], query, signal }) {
   const state = [...Object.keys(STATES), "dead"].find((name) => name === query.get("state")) ?? "";
   const path = ["broker", "queue", topic, group];
-  const describe = async () => withPriorities(await get(path, { query: { limit: 1, states: 1, history: 1 }, signal }), signal);
+  const describe = async () => recognise(await get(path, { query: { limit: 1, states: 1, history: 1 }, signal }), signal);
   const [head, pausing, tab, outcome] = [h("div"), h("div.buttons"), h("section"), h("div.outcome")];
   const workers = workerList();
   const chart = attemptChart();

@@ -4,7 +4,7 @@ import { get, nullIfMissing } from "./api.js";
 import { positionText, taskField } from "./jobs.js";
 import { unfinishedCount } from "./queue_backlog.js";
 import { isLater, noFigures, readStatistics } from "./task_statistics.js";
-import { periodicTask, taskQueue, withPriorities } from "./task_store.js";
+import { periodicTask, taskQueue, recognise } from "./task_store.js";
 
 const PAGE = 1000;
 const MAX_POSTPONED_READS = 20;
@@ -20,7 +20,7 @@ export const queuePath = ({ topic, group }) => ["broker", "queue", topic, group]
 /** Return the applications that the token can see, each with its `name`, `queues` and the `schedules` of periodic tasks. */
 export async function listApplications(signal) {
   const [listed, schedules] = await Promise.all([listAll(["broker", "queues"], signal), listAll(["schedules"], signal)]);
-  const queues = await Promise.all(listed.map((queue) => withPriorities(queue, signal)));
+  const queues = await Promise.all(listed.map((queue) => recognise(queue, signal)));
   const byApplication = Map.groupBy(queues.filter(taskQueue), (queue) => taskQueue(queue).application);
   return [...byApplication.keys()].sort().map((name) => ({
     name,

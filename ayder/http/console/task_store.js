@@ -10,19 +10,31 @@ const PRIORITIES = 16;
 const TOPIC = /^([A-Za-z0-9][\w-]{0,63})\.([A-Za-z0-9][\w-]{0,63})$/;
 const JOB_ID = /^([\w-]+):(\d+):(\d+)(?::|$)/;
 
-/** Return the `application` and `name` of a queue that looks as `deploy` creates it, or else null. See `withPriorities`. */
-export function taskQueue({ topic, group, max_attempts: maxAttempts, priorities }) {
+/** Return the `application` and `name` of a queue that looks as `deploy` creates it, or else null. See `recognise`. */
+export function taskQueue({ topic, group, max_attempts: maxAttempts, hasTasks }) {
   const match = group === GROUP && TOPIC.exec(topic);
-  const isDeployed = maxAttempts === MAX_ATTEMPTS || priorities === PRIORITIES;
+  const isDeployed = maxAttempts === MAX_ATTEMPTS || hasTasks;
   return match && isDeployed ? { application: match[1], name: match[2] } : null;
 }
 
-/** Add the topic's `priorities` to a queue's description, if it may be a queue of tasks whose `max_attempts` was changed. */
-export async function withPriorities(info, signal) {
+/** Add `hasTasks` to a queue's description, if it may be a queue of tasks whose `max_attempts` was changed. */
+export async function recognise(info, signal) {
   const hasTheNames = info.group === GROUP && TOPIC.test(info.topic) && info.dead_letter === `${info.topic}.dead`;
   if (!hasTheNames || taskQueue(info)) return info;
   const topic = await get(["broker", "topics", info.topic], { signal }).catch(nullIfMissing);
-  return { ...info, priorities: topic?.priorities };
+  const [application] = info.topic.split(".");
+  // A fair queue has no priorities.
+  const hasTasks = topic?.priorities === PRIORITIES || (await hasStatistics(application, signal));
+  return { ...info, hasTasks };
+}
+
+async function hasStatistics(application, signal) {
+  try {
+    return (await get(["kv", `${application}.statistics`], { query: { prefix: "v1/", limit: 1 }, signal })).count > 0;
+  } catch (error) {
+    if (error.status !== 403) throw error;
+    return false;
+  }
 }
 
 /** Say what a queue of tasks does with its `max_attempts`. */

@@ -1,5 +1,6 @@
 """The console reads queues of tasks, their dead jobs and their statistics by the same rules as the Python client."""
 
+import itertools
 import json
 import random
 import time
@@ -8,6 +9,7 @@ import pytest
 
 from ayder.client import Client
 from ayder.client.tasks import Tasks
+from ayder.client.tasks.inspection.discovery import task_queue_name
 from ayder.client.tasks.inspection.status import IDLE_LAG_S
 from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.client.tasks.statistics.stored import HOUR_MS, OUTCOMES, Figures, percentile_ms
@@ -98,6 +100,23 @@ def test_the_console_and_python_compute_the_same_figures(browser, node, deploy):
         row["Task"]: [int(row[title]) for title in ("Succeeded", "Retried", "Died")] for row in rows(browser, ".task-figures")
     }
     assert shown == {name: [task.outcomes[outcome] for outcome in OUTCOMES] for name, task in expected.tasks.items()}
+
+
+def test_the_console_and_python_recognise_the_same_queues(browser, node, deploy):
+    tasks = deploy("recorded")
+    put_hour(tasks, {})
+    queues = []
+    for application, kind in itertools.product(["recorded", "unrecorded", "two.parts"], ["priorities", "partitions"]):
+        topic = f"{application}.{kind}"
+        node.call("POST", "/broker/topics", {"name": topic, kind: 16})
+        for group, attempts, letters in itertools.product(["workers", "other"], [3, 10_000], [f"{topic}.dead", "other"]):
+            queues.append({"topic": topic, "group": group, "max_attempts": attempts, "dead_letter": letters})
+
+    sign_in(browser, node)
+    each = f"{json.dumps(queues)}.map((queue) => store.recognise(queue).then(store.taskQueue))"
+    found = browser.evaluate(f"import('./task_store.js').then((store) => Promise.all({each}))")
+    names = [name and (name["application"], name["name"]) for name in found]
+    assert names == [task_queue_name(tasks.client, queue) for queue in queues]
 
 
 def test_the_console_finds_the_keys_of_a_workflow_with_an_id_of_any_length(browser, node):
