@@ -1,4 +1,7 @@
-"""Calls a task inside the context managers of ``Tasks.around``, of which the first is the outermost."""
+"""Calls a task inside the context managers of ``Tasks.around``, of which the first is the outermost.
+
+If a manager suppresses the exception of a task, its value is ``None``.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,6 @@ def call_within(hooks: Sequence[Hook], job: Job[Any], call: Callable[[], object]
         if inspect.iscoroutine(returned) and run_coroutine is not None:
             return run_coroutine(await_within(async_hooks, job, lambda: returned))
         return returned
-    return None  # a manager has suppressed the exception
 
 
 async def await_within(hooks: Sequence[Hook], job: Job[Any], call: Callable[[], Awaitable[object]]) -> object:
@@ -45,7 +47,6 @@ async def await_within(hooks: Sequence[Hook], job: Job[Any], call: Callable[[], 
             else:
                 stack.enter_context(manager)
         return await call()
-    return None  # a manager has suppressed the exception
 
 
 def check_hook(hook: object) -> None:
