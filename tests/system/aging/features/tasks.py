@@ -6,18 +6,12 @@ Some calls go to a fair queue, and some are the first step of a workflow. They a
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from unittest import mock
 
 import pytest
 import trio
 
-<<<<<<< Updated upstream
-from ayder.client.tasks import Result, Tasks, current_job
-from ayder.client.tasks.statistics import Recorder, read_statistics
-=======
 from ayder.client.tasks import Result, TaskFailed, Tasks, current_job, execution, worker
 from ayder.client.tasks.statistics import Recorder, read_statistics, recorder
->>>>>>> Stashed changes
 from ayder.client.tasks.store import GROUP, RETENTION_S
 from tests.client.tasks.workers import drain
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, HOUR_MS, STEP_S, Feature
@@ -68,16 +62,10 @@ class TaskCalls(Feature):
         self.last_step = tasks.task(self.finish, name="finish")
         self.workflow = tasks.workflow(self.flow, name="flow", expires=WORKFLOW_S, **options)
         self.calls = []
-<<<<<<< Updated upstream
-        self.attempts = []
-        self.recorded_at_ms = []
-        await trio.to_thread.run_sync(self.tasks.deploy)
-=======
         self.attempts, self.reported, self.finished = [], [], []
         self.partitions = {tenant: set() for tenant in TENANTS}
         await trio.to_thread.run_sync(tasks.deploy, FAIR)
         await self.start_a_workflow((next(self.app.numbers), MAX_ATTEMPTS, 0))  # so that even a short run has every feature
->>>>>>> Stashed changes
 
     def steps(self):
         return {self.enqueue: 3, self.enqueue_for_a_tenant: 1.5, self.start_a_workflow: 1.5, self.check: 2}
@@ -160,18 +148,12 @@ class TaskCalls(Feature):
                 call.due_ms = self.now + call.step_delay_ms
             if call.ended_ms is None and call.due_ms <= self.now:
                 call.ended_ms = self.now
-<<<<<<< Updated upstream
-                expected += [(call.number, attempt) for attempt in range(1, min(call.failures + 1, MAX_ATTEMPTS) + 1)]
-        assert sorted(self.attempts) == expected
-        await trio.to_thread.run_sync(self.check_statistics, self.now)
-=======
                 ended.append(call)
         assert sorted(self.attempts) == [(call.number, 1 + earlier) for call in ended for earlier in range(len(call.outcomes))]
         assert sorted(self.reported) == [("work", call.number) for call in ended if call.fails]
         assert sorted(self.finished) == [call.number for call in ended if call.is_workflow]
         assert all(len(used) <= 1 for used in self.partitions.values()), "a tenant has changed its partition"
         await self.check_statistics()
->>>>>>> Stashed changes
 
         for call in self.calls:
             state = await call.result.astate()
@@ -188,19 +170,6 @@ class TaskCalls(Feature):
         figures = statistics.tasks.get("work")
         assert (figures.outcomes if figures else Counter()) == expected
         assert not statistics.workers
-
-    def check_statistics(self, now_ms):
-        """A new worker adds an attempt. Those of the last day must be counted, and none that is over 25 hours old."""
-        with mock.patch("ayder.client.tasks.statistics.recorder.STOP_TIMEOUT_S", LEASE_S):  # real time must not decide
-            recorder = Recorder(self.tasks.store, ["default"], 1, clock=lambda: now_ms / 1000)
-        recorder.record("work", "default", "succeeded", 0, 0)
-        recorder.write_if_due(0)
-        self.recorded_at_ms.append(now_ms)
-
-        counted = read_statistics(self.tasks.store, clock=lambda: now_ms / 1000).tasks["work"].outcomes.total()
-        ages_ms = [now_ms - at_ms for at_ms in self.recorded_at_ms]
-        assert counted >= sum(age_ms < DAY_MS - HALF_HOUR_MS for age_ms in ages_ms)
-        assert counted <= sum(age_ms < DAY_MS + 2 * HALF_HOUR_MS for age_ms in ages_ms)
 
     def state_of(self, call):
         if call.ended_ms is None:
