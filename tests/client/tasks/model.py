@@ -238,7 +238,8 @@ class World:
                 with suppress(TaskFailed):
                     kind, name, number = call.result.get(0)
                     assert (kind, name) == (call.kind, call.name)
-                    assert number in self.ran and (number == call.number or kind == "unique")
+                    assert number in self.ran
+                    assert number == call.number or kind == "unique"
                 if call.kind == "plain" and call.number not in self.removed:
                     assert call.result.state() == "succeeded"
 
