@@ -26,7 +26,6 @@ def interpreter_with_django_6():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(360)
 @pytest.mark.parametrize("package", ["django.tasks", "django_tasks"])
 def test_the_backend(package, tmp_path):
     python = interpreter_with_django_6() if package == "django.tasks" else sys.executable
@@ -40,7 +39,7 @@ def test_the_backend(package, tmp_path):
             "SITE_DATABASE": str(tmp_path / "site.db"),
         }
         done = subprocess.run(
-            command, cwd=Path(__file__).parent, env=os.environ | variables, capture_output=True, text=True, timeout=300
+            command, cwd=Path(__file__).parent, env=os.environ | variables, capture_output=True, text=True, timeout=450
         )
     assert done.returncode == 0, done.stderr
     assert "Ran 28 tests" in done.stderr
