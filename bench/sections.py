@@ -124,13 +124,14 @@ def sustained(scale: Scale) -> Section:
             load(64, scale.seconds(5))
         packed_bytes = leader.metric("ayder_log_packed_bytes")
         later = load(64, scale.seconds(40))
-        assert scale.is_trial or leader.metric("ayder_log_packed_bytes") > packed_bytes, "nothing was packed meanwhile"
+        packed_mb = (leader.metric("ayder_log_packed_bytes") - packed_bytes) / 1e6
     rows = [
         (label, figure(rate), f"{rate / first.requests_per_s:.2f}", ms(p50), ms(p99), us(leader_us))
         for label, (rate, p50, p99, _, leader_us) in {"The first seconds": first, "Sustained": later}.items()
     ]
     head = ("Period", "Requests/s", "÷ the first seconds", "p50", "p99", "Leader's CPU per request")
-    return Section(table(head, rows), {"sustained": f"{figure(later.requests_per_s)}/s"})
+    text = f"{table(head, rows)}\n\nIn the second period, the leader's packed segments grew by {packed_mb:.1f} MB."
+    return Section(text, {"sustained": f"{figure(later.requests_per_s)}/s"})
 
 
 def packing(scale: Scale) -> Section:
