@@ -23,6 +23,8 @@ def call_within(hooks: Sequence[Hook], job: Job[Any], call: Callable[[], object]
     It returns a coroutine if it is a decorator's wrapper of an async function. ``run_coroutine`` then runs that inside the async
     managers too. Without ``run_coroutine``, the coroutine is returned.
     """
+    if not hooks:  # an empty ExitStack would cost more than a short task
+        return _finish(call(), [], job, run_coroutine)
     async_hooks: list[Hook] = []
     with ExitStack() as stack:
         for hook in hooks:
@@ -31,10 +33,13 @@ def call_within(hooks: Sequence[Hook], job: Job[Any], call: Callable[[], object]
                 stack.enter_context(manager)
             else:
                 async_hooks.append(hook)
-        returned = call()
-        if inspect.iscoroutine(returned) and run_coroutine is not None:
-            return run_coroutine(await_within(async_hooks, job, lambda: returned))
-        return returned
+        return _finish(call(), async_hooks, job, run_coroutine)
+
+
+def _finish(returned: object, hooks: Sequence[Hook], job: Job[Any], run_coroutine: RunCoroutine | None) -> object:
+    if inspect.iscoroutine(returned) and run_coroutine is not None:
+        return run_coroutine(await_within(hooks, job, lambda: returned))
+    return returned
 
 
 async def await_within(hooks: Sequence[Hook], job: Job[Any], call: Callable[[], Awaitable[object]]) -> object:

@@ -18,7 +18,7 @@ from ayder.client.requests.plans import Plan, Reply
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_with_warning
 from ayder.client.tasks.claims import Claim
 from ayder.client.tasks.definitions import PRIORITIES, Definition, check_integer, check_name, check_text
-from ayder.client.tasks.messages import TaskMessage, new_id
+from ayder.client.tasks.messages import TaskMessage, new_id, parse
 from ayder.client.tasks.store import RETENTION_S, JobId, Store
 
 MAX_DEBOUNCE_CONFLICTS = 3
@@ -79,9 +79,10 @@ def placement(store: Store, options: SendOptions, tenant: str | None) -> Placeme
 
 
 def failure_job(
-    handler: Definition, failed: TaskMessage, reason: str, key: bytes, unique_part: str = ""
+    handler: Definition, value: bytes, reason: str, key: bytes, unique_part: str = ""
 ) -> tuple[TaskMessage, SendOptions]:
-    """Return the job that calls an ``on_failure`` task."""
+    """Return the job that calls an ``on_failure`` task for the job with this ``value``."""
+    failed = parse(value)  # anew, because the task may have changed its arguments
     arguments = failed.task, failed.args, failed.kwargs, reason
     message = TaskMessage(handler.name, arguments, {}, new_id(unique_part, is_workflow=handler.is_workflow), tenant=failed.tenant)
     return message, SendOptions(handler.queue, handler.priority, key=key or None)

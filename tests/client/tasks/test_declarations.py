@@ -101,8 +101,11 @@ def test_a_decorator_can_supply_an_argument(tasks, args, kwargs):
     ("decorate", "args", "kwargs"), [(with_session, (1, 2, 3), {}), (with_session, (), {"other": 1}), (copy.copy, (1,), {})]
 )
 def test_other_arguments_still_have_to_fit(tasks, decorate, args, kwargs):
-    with pytest.raises(TypeError, match="do not fit"):
-        tasks.task(decorate(lambda session, order: None)).enqueue(*args, **kwargs)
+    task = tasks.task(decorate(lambda session, order: None))
+    task.enqueue(1, order=2) if decorate is copy.copy else task.enqueue(order=2)
+    for _ in range(2):
+        with pytest.raises(TypeError, match="do not fit"):
+            task.enqueue(*args, **kwargs)
 
 
 def test_a_typed_task_whose_decorator_supplies_an_argument_takes_keywords(tasks):

@@ -109,12 +109,14 @@ def handler(tasks, failures):
     ids=["attempts", "final", "dead_letter", "retry", "timeout", "not JSON", "too large"],
 )
 def test_on_failure_runs_once_however_a_job_dies(tasks, handler, failures, act, options, reason):
-    task = tasks.task(name="work", on_failure=handler, **{"max_attempts": 2, "backoff": [0]} | options)(lambda a, b: act())
-    task.using(key="ann").enqueue(1, b=2)
+    task = tasks.task(name="work", on_failure=handler, **{"max_attempts": 2, "backoff": [0]} | options)(
+        lambda a, b: a.clear() or act()
+    )
+    task.using(key="ann").enqueue([1], b=2)
     drain(tasks)
     (stored_reason,) = dead_reasons(tasks)
     assert reason in stored_reason
-    assert failures == [(b"ann", "work", [1], {"b": 2}, stored_reason)]
+    assert failures == [(b"ann", "work", [[1]], {"b": 2}, stored_reason)]
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
