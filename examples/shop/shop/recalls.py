@@ -6,7 +6,7 @@ from shop.models import Order, Recall, Refund
 from shop.queues import OPTIONS, tasks
 
 
-@tasks.workflow(queue="recalls", **OPTIONS)
+@tasks.workflow(queue="recalls", max_attempts=10)
 def recall(item: str) -> None:
     """This function runs several times, so it leaves all queries to its steps."""
     order_ids = find_paid_orders.enqueue(item).get()
