@@ -190,12 +190,12 @@ def standard_output() -> TextIO:
 def _protected(stream: TextIO, counts: Dropped) -> TextIO:
     """Return a replacement for a standard stream that neither blocks nor raises, or the stream if it needs none."""
     has_reader = _has_reader(stream)
-    is_inherited = stream is not None and stream in (sys.__stdout__, sys.__stderr__)
+    is_inherited = stream in filter(None, (sys.__stdout__, sys.__stderr__))  # a closed one is None
     if _writer_of(stream) is not None or not (has_reader or is_inherited):
         return stream
     writer = LineWriter(stream.fileno(), counts, has_reader=has_reader)
     atexit.register(writer.drain, EXIT_WAIT_S)
-    return io.TextIOWrapper(writer, stream.encoding, "backslashreplace", line_buffering=True)
+    return io.TextIOWrapper(writer, stream.encoding, "backslashreplace", line_buffering=True)  # type: ignore[type-var]
 
 
 def _writer_of(stream: TextIO) -> LineWriter | None:
