@@ -63,6 +63,15 @@ def test_a_job_that_acknowledges_itself_loses_its_claim(tasks, note):
     assert claims(tasks) == []
 
 
+def test_a_repeated_acknowledgement_still_frees_the_name_and_wakes_the_workflow(tasks, note, requests):
+    note.using(unique="a").enqueue(1)
+    result = tasks.workflow(lambda: note.enqueue(2).get()).enqueue()
+    requests.before(b'"ack"', lambda: None, times=2, is_applied=True)
+    drain(tasks)
+    assert claims(tasks) == []
+    assert result.get(0) == 2
+
+
 def test_a_sender_that_is_slower_than_the_worker_leaves_no_claim(tasks, note, requests, calls):
     requests.before(b"PUT /kv", lambda: drain(tasks))
     note.using(unique="a").enqueue(1)
