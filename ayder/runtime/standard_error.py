@@ -190,7 +190,7 @@ def standard_output() -> TextIO:
 def _protected(stream: TextIO, counts: Dropped) -> TextIO:
     """Return a replacement for a standard stream that neither blocks nor raises, or the stream if it needs none."""
     has_reader = _has_reader(stream)
-    is_inherited = stream in filter(None, (sys.__stdout__, sys.__stderr__))  # a closed one is None
+    is_inherited = stream in {sys.__stdout__, sys.__stderr__} - {None}  # a closed one is None
     if _writer_of(stream) is not None or not (has_reader or is_inherited):
         return stream
     writer = LineWriter(stream.fileno(), counts, has_reader=has_reader)
