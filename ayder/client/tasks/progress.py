@@ -6,7 +6,7 @@ import json
 import logging
 
 from ayder.client.errors import OutcomeUnknown, Unavailable
-from ayder.client.tasks.calls import current_job
+from ayder.client.tasks.calls import running_job
 from ayder.client.tasks.definitions import Definition
 from ayder.client.tasks.eager import EagerJob
 from ayder.client.tasks.messages import plain_json
@@ -18,8 +18,10 @@ logger = logging.getLogger("ayder.client")
 
 
 def store_progress(store: Store, value: object) -> None:
-    job = current_job()
+    job = running_job.get(None)
     encoded = plain_json(value)
+    if job is None:  # the task was called directly
+        return
     if isinstance(job, EagerJob):
         job.progress = json.loads(encoded)
         return
