@@ -177,7 +177,9 @@ class Subscription extends EventTarget {
     if (this.#cursor) headers.set("Last-Event-ID", this.#cursor);
     this.#connectionsLeft -= 1;
     this.#restartTimeout();
-    const response = await fetch(this.#url, { headers, signal, cache: "no-store" });
+    const response = await fetch(this.#url, { headers, signal, cache: "no-store" }).catch((error) => {
+      throw signal.aborted ? error : withOriginHint(error, this.#url);
+    });
 
     const isStream = response.status === 200 && response.headers.get("Content-Type")?.startsWith("text/event-stream");
     if (!isStream || !response.body) {
@@ -240,6 +242,8 @@ class Subscription extends EventTarget {
 
   /** @param {Failure | null} failure */
   #setStatus(failure) {
+    const isRepeated = failure !== null && JSON.stringify(failure) === JSON.stringify(this.#failure);
+    if (isRepeated) return;
     this.#failure = failure;
     this.#isConnected = failure === null;
     this.#dispatch("status");
@@ -283,6 +287,18 @@ function invalidatesUrl(failure) {
   const { error, status = 0 } = failure;
   const isRejected = status >= 400 && status < 500 && status !== 429;
   return isRejected || error === "unauthorized" || error === "timeout" || invalidatesCursor(failure);
+}
+
+/**
+ * Add the likely causes to the error of a cross-origin request. A browser does not tell a script that it blocked the response.
+ *
+ * @param {Error} error
+ * @param {string} url
+ */
+function withOriginHint(error, url) {
+  const origin = globalThis.location?.origin;
+  if (!origin || origin === new URL(url).origin) return error;
+  return new TypeError(`${error.message} (the node is unreachable, or its http.cors_origins lacks ${origin})`);
 }
 
 /**

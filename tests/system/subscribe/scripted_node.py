@@ -21,6 +21,7 @@ class Reply:
     content_type: str = "text/event-stream"
     has_length: bool = False
     stays_open: bool = False
+    allowed_origin: str = "*"
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -43,7 +44,7 @@ class Handler(BaseHTTPRequestHandler):
             if reply.status:
                 self.send_response(reply.status)
                 self.send_header("Content-Type", reply.content_type)
-                self.send_header("Access-Control-Allow-Origin", "*")
+                self.send_header("Access-Control-Allow-Origin", reply.allowed_origin)
                 self.send_header("Access-Control-Allow-Headers", "last-event-id")
                 if reply.has_length:
                     self.send_header("Content-Length", str(len(reply.body)))

@@ -81,7 +81,7 @@ def test_three_failures_lead_to_a_new_url_and_only_some_lose_the_cursor(page, no
     log = page.log_up_to("last")
 
     assert node.tickets[-1] > 1
-    assert [status for status in page.evaluate("statuses") if status != "connected"] == [error] * 3
+    assert page.evaluate("statuses") in ([error, "connected"], ["connected", error] * 3 + ["connected"])
     assert page.evaluate("subscription.connected")
     if error in LOST_CURSOR:
         assert node.cursors == ["7", None, None, None]
@@ -89,6 +89,16 @@ def test_three_failures_lead_to_a_new_url_and_only_some_lose_the_cursor(page, no
     else:
         assert node.cursors == ["7"] * 4
         assert log == ["last"]
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_a_browser_names_its_origin_as_a_cause_only_if_it_got_no_response(page, node, is_allowed):
+    node.replies += [Reply(allowed_origin="*" if is_allowed else node.url), Reply(stays_open=True)]
+    start(page, node)
+    wait_for(lambda: not node.replies, "the requests did not arrive", 60)
+    origin = page.evaluate("globalThis.location?.origin")
+    has_hint = f"http.cors_origins lacks {origin}" in page.evaluate("subscription.failure.message")
+    assert has_hint == (origin is not None and not is_allowed)
 
 
 @pytest.mark.parametrize(("parameter", "cursor"), [("Last-Event-ID", None), ("since", None), ("max_bytes", "7")])

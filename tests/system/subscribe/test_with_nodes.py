@@ -151,10 +151,27 @@ def test_the_script_in_the_guide(page, node):
     script = script.replace("https://events.example.com", node.url).replace(
         "/my/activity-url", "data:," + url.replace("%", "%25")
     )
-    script += "globalThis.subscription = subscription;"
+    script += """
+        const timers = new Set();
+        const setTimeout = (callback) => timers.add(callback) && callback;
+        const clearTimeout = (timer) => timers.delete(timer);
+        Object.assign(globalThis, { subscription, passTime: () => timers.forEach((callback) => callback()) });
+    """
     page.evaluate("""document.body.innerHTML = '<p id="offline">offline</p><pre id="activity"></pre>'""")
     page.evaluate(f"import(URL.createObjectURL(new Blob([{json.dumps(script)}], {{ type: 'text/javascript' }})))")
     page.until("document.body.innerText.trim() === 'one'")
+
+    for is_long_outage in (False, True):
+        page.evaluate("goOffline()")
+        page.until("!subscription.connected")
+        if is_long_outage:
+            page.evaluate("passTime()")
+        assert ("offline" in page.evaluate("document.body.innerText")) == is_long_outage
+
+        page.evaluate("isOffline = false")
+        page.until("subscription.connected")
+        page.evaluate("passTime()")
+        assert "offline" not in page.evaluate("document.body.innerText")
 
 
 @only_in_chromium
