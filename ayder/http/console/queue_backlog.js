@@ -6,6 +6,8 @@ import { jobUrl } from "./location.js";
 import { Table } from "./parts.js";
 
 const SHOWN = 8;
+const MAX_LISTED_JOBS = 1000;
+const UNCOUNTED = "The jobs cannot be counted until the queue has finished its first one.";
 
 export const unfinishedCount = (info) => info.ready + info.in_flight + info.delayed;
 
@@ -15,23 +17,45 @@ export function backlogSection(queue) {
   const load = async (info) => {
     const topic = unfinishedCount(info) > 0 && (await get(["broker", "topics", queue.topic], { signal: queue.signal }));
     const partitions = topic && topic.partitions.length > 1 ? await fetchBacklog(queue, topic) : [];
-    element.hidden = !partitions.length;
-    if (partitions.length) show(element, backlogParts(queue, topic, partitions));
+    element.hidden = partitions?.length === 0;
+    if (!element.hidden) show(element, backlogParts(queue, topic, partitions));
   };
   return { element, load };
 }
 
-/** Return the partitions that have unfinished jobs, which `lag` counts, with the largest backlog first. */
-async function fetchBacklog({ group, signal }, topic) {
-  const described = await get(["broker", "groups", group], { signal }).catch(nullIfMissing);
+/** Return the partitions that have unfinished jobs, which `lag` counts, with the largest backlog first; null if unknown. */
+async function fetchBacklog(queue, topic) {
+  const described = await get(["broker", "groups", queue.group], { signal: queue.signal }).catch(nullIfMissing);
   const listed = described?.partitions.filter((item) => item.topic === topic.topic) ?? [];
-  // A group does not list a topic in which it has neither committed nor recently read.
-  const unread = topic.partitions.map((item) => ({ ...item, lag: item.high_watermark - item.log_start_offset }));
-  return (listed.length ? listed : unread).filter(({ lag }) => lag > 0).sort((one, other) => other.lag - one.lag);
+  const partitions = listed.length ? listed : await countUncommitted(queue, topic);
+  return partitions && partitions.filter(({ lag }) => lag > 0).sort((one, other) => other.lag - one.lag);
+}
+
+/** A group may omit a topic until a partition's first job has finished, even if many later ones have. */
+async function countUncommitted({ path, signal }, topic) {
+  const retained = topic.partitions.map((item) => ({ ...item, lag: item.high_watermark - item.log_start_offset }));
+  // The queue is read after the topic, so that jobs which arrive in between are not taken for finished ones.
+  const unfinished = unfinishedCount(await get(path, { query: { limit: 1 }, signal }));
+  const hasFinishedNone = unfinished >= sum(retained, ({ lag }) => lag);
+  if (hasFinishedNone) return retained;
+  if (unfinished > MAX_LISTED_JOBS) return null;
+
+  const page = await get([...path, "jobs"], { query: { limit: MAX_LISTED_JOBS }, signal }).catch(nullIfForbidden);
+  if (!page || page.next_cursor) return null;
+  const jobs = Map.groupBy(page.jobs, (job) => job.partition);
+  return topic.partitions.map((item) => ({ ...item, lag: jobs.get(item.partition)?.length ?? 0 }));
+}
+
+function nullIfForbidden(error) {
+  if (error.status !== 403) throw error;
+  return null;
 }
 
 function backlogParts(queue, topic, partitions) {
   const [title, noun, nouns] = topic.priorities ? ["Priority", "priority", "priorities"] : ["Partition", "partition"];
+  const heading = h("h2", {}, `Backlog by ${noun}`);
+  if (!partitions) return [heading, h("p.quiet", {}, UNCOUNTED)];
+
   const total = sum(partitions, ({ lag }) => lag);
   const share = ({ lag }) => [h("progress", { max: total, value: lag }), ` ${Math.round((100 * lag) / total)}%`];
   const oldestJob = ({ partition, committed_offset: committed, log_start_offset: start }) => {
@@ -51,5 +75,5 @@ function backlogParts(queue, topic, partitions) {
   const others = partitions.slice(SHOWN);
   const otherJobs = sum(others, ({ lag }) => lag);
   const note = `And ${plural(otherJobs, "more job")} in ${plural(others.length, noun, nouns)}.`;
-  return [h("h2", {}, `Backlog by ${noun}`), table.element, others.length > 0 && h("p.quiet", {}, note)];
+  return [heading, table.element, others.length > 0 && h("p.quiet", {}, note)];
 }

@@ -4,7 +4,7 @@ import { ago, count, dottedName, duration, h, keyText, lagText, plural } from ".
 import { runningTime } from "./jobs.js";
 import { jobUrl, queueUrl } from "./location.js";
 import { unfinishedCount } from "./queue_backlog.js";
-import { percentile } from "./task_statistics.js";
+import { isLater, percentile } from "./task_statistics.js";
 import { hasNoWorker, isFailing, lastRunDied, workersHaveStopped } from "./task_status.js";
 
 const SHOWN_OF_A_KIND = 5;
@@ -69,7 +69,9 @@ function failingText(task) {
   if (!failures) return [taskLink(task), ` has ${deadJobs}.`];
   const share = ` failed in ${count(failures)} of ${plural(failures + task.succeeded, "run")}`;
   const latest = task.last_exception && [", most recently", withException(task.last_exception)];
-  return [taskLink(task), share, latest, task.deadJobs ? `, and has ${deadJobs}.` : "."];
+  const hasRecovered = isLater(task.last_success_ms, task.last_failure_ms);
+  const recovery = hasRecovered && " succeeded in its last run, but";
+  return [taskLink(task), recovery, share, latest, task.deadJobs ? `, and has ${deadJobs}.` : "."];
 }
 
 const unknownTexts = ({ name, unknownIn }) =>
@@ -93,7 +95,8 @@ const greatest = (items, of) => items.filter(of).sort((one, other) => of(other) 
 
 /** No duration is too long for every application, so these are always shown. A job that never ends is in no histogram. */
 function slowFindings(tasks, queues) {
-  const slowest = greatest(tasks, (task) => percentile(task.duration, 95));
+  const plainTasks = tasks.filter((task) => !task.is_workflow); // a workflow's duration includes its waiting
+  const slowest = greatest(plainTasks, (task) => percentile(task.duration, 95));
   const running = queues.flatMap((queue) => queue.leased.jobs.map((job) => ({ ...job, queue })));
   const longest = greatest(running, (job) => job.running_ms);
   const findings = [];

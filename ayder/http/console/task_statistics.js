@@ -22,6 +22,7 @@ const hasFields = (fields) => (value) =>
 
 const isFigures = hasFields({
   queues: isTextList,
+  is_workflow: (value) => typeof value === "boolean",
   succeeded: isCount,
   retried: isCount,
   dead: isCount,
@@ -37,6 +38,7 @@ const isLastRun = hasFields({ outcome: isText, at_ms: isCount, exception: orNull
 
 export const noFigures = () => ({
   queues: [],
+  is_workflow: false,
   succeeded: 0,
   retried: 0,
   dead: 0,
@@ -90,6 +92,7 @@ function addHour({ tasks, hours }, start, figuresByTask) {
 
 function addFigures(total, more) {
   total.queues = [...new Set([...total.queues, ...more.queues])].sort();
+  total.is_workflow ||= more.is_workflow;
   for (const outcome of OUTCOMES) total[outcome] += more[outcome];
   addHistogram(total.duration, more.duration);
   addHistogram(total.wait, more.wait);

@@ -173,7 +173,8 @@ function taskTable() {
 function taskCell(task) {
   const { schedule, unknownIn } = task;
   const unknown = unknownIn.length > 0 && [" ", h("span.badge.bad", {}, "unknown")];
-  return [taskLink(task), unknown, schedule && [h("br"), h("small", {}, ruleText(schedule)), pausedBadge(schedule)]];
+  const workflow = task.is_workflow && [" ", h("span.badge", { title: "Its duration includes its waiting" }, "workflow")];
+  return [taskLink(task), workflow, unknown, schedule && [h("br"), h("small", {}, ruleText(schedule)), pausedBadge(schedule)]];
 }
 
 const exceptionType = (name) => h("code", { title: name }, keyText(name));

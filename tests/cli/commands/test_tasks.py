@@ -1,6 +1,8 @@
 """``ayder tasks``, and what ``ayder queue`` and ``ayder schedule`` say about tasks."""
 
+import itertools
 import json
+import time
 import uuid
 
 import pytest
@@ -29,11 +31,13 @@ class Shop:
         tasks.task(lambda: None, name="report", cron="0 0 29 2 *")
         tasks.deploy()
 
-    def record(self, task, *outcomes):
+    def record(self, task, *outcomes, duration_s=2):
         """Store the statistics of a live worker."""
-        recorder = Recorder(self.tasks.store, ["default"], 4)
+        times = itertools.count(time.time(), 0.002)  # so that no two attempts end in the same millisecond
+        recorder = Recorder(self.tasks.store, ["default"], 4, clock=lambda: next(times))
         for outcome in outcomes:
-            recorder.record(task, "default", outcome, 0, 2, None if outcome == "succeeded" else "KeyError", task == "report")
+            exception = None if outcome == "succeeded" else "KeyError"
+            recorder.record(task, "default", outcome, 0, duration_s, exception, task == "report")
         recorder.write_if_due(0)
 
     def lease(self, queue="default"):
@@ -98,6 +102,26 @@ def test_a_rare_failure_is_no_problem(cli, shop, successes, kinds):
     shop.record("charge", "retried", *["succeeded"] * successes)
     assert problem_kinds(cli, shop) == kinds
     assert problem_kinds(cli, shop, "--task", "echo") == []
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "message"),
+    [
+        (["dead"], "task charge failed in 1 of 1 attempt, most recently with KeyError"),
+        (["dead", "succeeded"], "task charge succeeded in its last attempt, but failed in 1 of 2 attempts (KeyError)"),
+    ],
+)
+def test_status_says_whether_a_failing_task_has_recovered(cli, shop, outcomes, message):
+    shop.record("charge", *outcomes)
+    assert cli("tasks", "status", shop.name).lines[1].strip() == message
+
+
+def test_a_workflow_is_marked_and_is_never_the_slowest_task(cli, shop):
+    shop.record("order", "succeeded", duration_s=60)
+    shop.record("echo", "succeeded")
+    lines = cli("tasks", "status", shop.name).lines
+    assert "slowest task: echo, 2s at the 95th percentile" in lines
+    assert [line.split()[0] for line in lines if "(workflow)" in line] == ["order"]
 
 
 def test_the_module_has_the_same_status(shop, capsys):
@@ -174,6 +198,34 @@ def test_a_workflow_shows_its_steps_and_cancels_them(cli, shop):
 
     assert cli("tasks", "cancel", shop.name, "--task", "order").code == 0
     assert cli("tasks", "jobs", shop.name, "-o", "json").documents == []
+
+
+def test_steps_are_shown_in_the_order_in_which_they_were_sent(cli, shop):
+    @shop.tasks.workflow(name="long")
+    def long():
+        shop.echo.using(queue="mail").enqueue(0).get()
+        for step in [shop.echo.enqueue(number) for number in range(1, 12)]:
+            step.get()
+        shop.mail.enqueue()
+        shop.echo.enqueue(12)
+
+    workflow = long.enqueue()
+    for queue in ("default", "mail", "default"):
+        drain(shop.tasks, queue)
+    (job,) = cli("tasks", "show", shop.name, workflow.id, "-o", "json").documents
+    assert [step.get("result", step["state"]) for step in job["steps"]] == [*range(12), "waiting", 12]
+
+
+def test_redriving_a_step_points_to_its_workflow(cli, shop):
+    shop.tasks.workflow(lambda: shop.divide.enqueue().get(), name="doomed").enqueue()
+    drain(shop.tasks, "default")
+    assert "redrive its workflow" in cli("tasks", "redrive", shop.name, "default:0:1").err
+
+    hint = cli("tasks", "redrive", shop.name, "--task", "divide").err
+    assert "redrive its workflow" in hint
+    _, *suggested = hint.split("`")[1].split()
+    assert [job["task"] for job in cli(*suggested, "-o", "json").documents] == ["doomed"]
+    assert cli("tasks", "redrive", shop.name, "--task", "doomed").err.strip() == "ayder: 1 job redriven"
 
 
 def test_the_steps_of_a_periodic_workflow_are_found_without_an_id(cli, shop):

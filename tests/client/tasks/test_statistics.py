@@ -197,7 +197,8 @@ def test_a_missing_scope_is_reported_once_and_can_be_granted_later(store, monkey
 
 VERSION_1 = {
     "v1/hour/1798632000000": (
-        '{"tasks":{"report":{"queues":["default"],"succeeded":1,"retried":0,"dead":1,"duration":{"27":1,"0":1},'
+        '{"tasks":{"report":{"queues":["default"],"is_workflow":false,'
+        '"succeeded":1,"retried":0,"dead":1,"duration":{"27":1,"0":1},'
         '"wait":{"27":1,"0":1},"last_success_ms":1798632000000,"last_failure_ms":1798632000000,"last_exception":"KeyError"}}}'
     ),
     "v1/periodic/report": '{"outcome":"dead","at_ms":1798632000000,"exception":"KeyError"}',

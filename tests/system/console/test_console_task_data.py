@@ -64,9 +64,12 @@ def put_hour(tasks, figures, hours_ago=0):
     tasks.client.kv(f"{tasks.store.name}.statistics").put(f"v1/hour/{start_ms}", value)
 
 
-def test_the_console_and_python_compute_the_same_figures(browser, node, deploy):
+def test_the_console_and_python_compute_the_same_figures(browser, node, deploy, monkeypatch):
+    monkeypatch.setattr("ayder.client.tasks.statistics.recorder.STOP_TIMEOUT_S", 60)  # for a busy machine
     names = ["plain", "__proto__", "constructor", "größe/1", MARKUP]
     tasks = deploy("compared", *names)
+    tasks.workflow(name="flow")(lambda: None)
+    names.append("flow")
     choose = random.Random(1)
     for hours_ago in (30, 26, 22, 3, 3, 1, 0):
         recorder = Recorder(tasks.store, ["default"], 2, clock=lambda ago=hours_ago: time.time() - ago * 3600)
@@ -152,11 +155,15 @@ def test_a_task_is_failing_if_it_failed_last_or_in_a_tenth_of_its_runs(browser, 
         "last": recovered | {"succeeded": 99, "last_failure_ms": 3},
         "often": recovered | {"succeeded": 9},
         "seldom": recovered | times | {"succeeded": 10},
+        "flow": {"is_workflow": True, "succeeded": 1, "duration": {"60": 1}},
     }
     put_hour(deploy("rules"), figures)
     sign_in(browser, node)
     go(browser, "#/tasks/rules")
     assert findings(browser) == [["Failing", "last"], ["Failing", "often"], ["Slowest", "seldom"]]
+    assert "last failed in 1 of 100 runs" in browser.text()
+    assert "often succeeded in its last run, but failed in 1 of 10 runs" in browser.text()
+    assert [row["Task"] for row in rows(browser, ".task-figures")] == ["last", "often", "flow workflow", "seldom"]
     row = rows(browser, ".task-figures")[-1]
     assert [row["Duration median"], row["Duration p95"], row["Wait median"], row["Wait p95"]] == ["4 ms", "1 s", "8 ms", "2 s"]
 
@@ -312,3 +319,21 @@ def test_a_queue_shows_which_partitions_have_the_backlog(browser, node, setting,
     browser.click(".tabs a", "Leased")
     browser.see("25%")
     assert largest() == [("11", "20", "50%", "11 : 0"), ("13", "10", "25%", "13 : 5")]
+
+
+@pytest.mark.parametrize(("unfinished", "shown"), [(2, [("1", "2", "1 : 0")]), (1001, [])])
+def test_the_backlog_omits_the_finished_jobs_behind_a_stuck_first_one(browser, node, unfinished, shown):
+    topic = f"stuck{unfinished}"
+    queue = f"/broker/queue/{topic}/importer"
+    node.call("POST", "/broker/topics", {"name": topic, "partitions": 2})
+    node.call("PUT", queue, {})
+    node.produce(topic, *[{"value": "job", "partition": 1}] * (unfinished + 20))
+    node.call("POST", f"{queue}/cancel", {"jobs": [{"partition": 1, "offset": offset} for offset in range(1, 21)]})
+
+    sign_in(browser, node, "viewer")
+    go(browser, f"#/queues/{topic}/importer")
+    browser.see("Backlog by partition")
+    if shown:
+        assert [(row["Partition"], row["Unfinished jobs"], row["Oldest job"]) for row in rows(browser, ".backlog")] == shown
+    else:
+        assert "cannot be counted" in browser.text()

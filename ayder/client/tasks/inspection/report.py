@@ -48,7 +48,8 @@ def _summary(status: Document) -> Iterator[str]:
         yield f"  {problem['message']}"
 
     # Only the application knows what is too slow, so these are not counted as problems.
-    if task := _slowest(status["tasks"], "duration_p95_ms"):
+    plain_tasks = [task for task in status["tasks"] if not task["is_workflow"]]  # a workflow's duration includes its waiting
+    if task := _slowest(plain_tasks, "duration_p95_ms"):
         yield f"slowest task: {task['task']}, {_time(task['duration_p95_ms'])} at the 95th percentile"
     if task := _slowest(status["tasks"], "running_ms"):
         yield f"longest running job: {task['task']}, {_time(task['running_ms'])} so far"
@@ -62,7 +63,7 @@ def _slowest(tasks: Sequence[Document], field: str) -> Document | None:
 def _task_row(task: Document, now_ms: float) -> Row:
     failure = _ago(task["last_failure_ms"], now_ms)
     return {
-        "TASK (LAST DAY)": task["task"],
+        "TASK (LAST DAY)": f"{task['task']} (workflow)" if task["is_workflow"] else task["task"],
         "SUCCEEDED": task["succeeded"],
         "RETRIED": task["retried"],
         "DIED": task["dead"],

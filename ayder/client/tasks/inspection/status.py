@@ -171,14 +171,22 @@ def _failing_tasks(status: Document) -> Iterator[Document]:
         fails_often = failures > 0 and failures >= attempts * FAILING_SHARE
         if name not in reported and (last_has_failed or fails_often):
             reported.add(name)
-            cause = f", most recently with {task['last_exception']}" if task["last_exception"] else ""
-            message = f"task {name} failed in {failures:,} of {_counted(attempts, 'attempt')}{cause}"
+            message = _failing_message(task, failures, attempts)
             yield {"kind": "failing", "task": name, "message": message}
 
     for name in dict.fromkeys(group["task"] for group in status["dead_jobs"]):
         if name not in reported:
             message = "some dead jobs name no task" if name is None else f"task {name} has dead jobs"
             yield {"kind": "dead_jobs", "task": name, "message": message}
+
+
+def _failing_message(task: Document, failures: int, attempts: int) -> str:
+    name, exception = task["task"], task["last_exception"]
+    share = f"failed in {failures:,} of {_counted(attempts, 'attempt')}"
+    has_recovered = (task["last_success_ms"] or 0) > (task["last_failure_ms"] or 0)
+    if has_recovered:
+        return f"task {name} succeeded in its last attempt, but {share}" + (f" ({exception})" if exception else "")
+    return f"task {name} {share}" + (f", most recently with {exception}" if exception else "")
 
 
 def _unknown_tasks(jobs: Sequence[Document], workers: Sequence[Document]) -> Iterator[Document]:

@@ -92,7 +92,10 @@ class Recorder:
             ended_ms = int(ended_at * 1000)
             exception = exception[:MAX_EXCEPTION_LENGTH] if exception else None
             tasks = self._hours.setdefault(ended_ms - ended_ms % HOUR_MS, {})
-            figures = tasks.get(task) or tasks.setdefault(task, Figures())
+            if task not in tasks:
+                definition = self._store.definitions.get(task)
+                tasks[task] = Figures(is_workflow=definition is not None and definition.is_workflow)
+            figures = tasks[task]
 
             figures.queues.add(queue)
             figures.outcomes[outcome] += 1

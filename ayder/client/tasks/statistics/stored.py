@@ -76,9 +76,11 @@ class Figures:
     last_success_ms: int = 0
     last_failure_ms: int = 0
     last_exception: str | None = None
+    is_workflow: bool = False
 
     def add(self, other: Figures) -> None:
         self.queues |= other.queues
+        self.is_workflow |= other.is_workflow
         self.outcomes += other.outcomes
         self.duration += other.duration
         self.wait += other.wait
@@ -90,6 +92,7 @@ class Figures:
     def to_json(self) -> dict[str, Any]:
         return {
             "queues": sorted(self.queues),
+            "is_workflow": self.is_workflow,
             **{outcome: self.outcomes[outcome] for outcome in OUTCOMES},
             "duration": self.duration,
             "wait": self.wait,
@@ -108,6 +111,7 @@ class Figures:
             _number(fields["last_success_ms"] or 0),
             _number(fields["last_failure_ms"] or 0),
             _checked(str, fields["last_exception"] or "") or None,
+            _checked(bool, fields["is_workflow"]),
         )
 
 
