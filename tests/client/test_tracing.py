@@ -185,3 +185,10 @@ def test_context_is_passed_on_without_a_tracer_provider(ayder, monkeypatch):
 def test_the_client_does_not_import_optional_packages():
     check = "import sys, ayder.client; assert not {'opentelemetry', 'pydantic', 'attrs', 'msgspec'} & sys.modules.keys()"
     subprocess.run([sys.executable, "-c", check], check=True)
+
+
+def test_a_job_that_a_shutdown_interrupts_is_no_error(ayder, spans):
+    ayder.topic("traced-shutdown").send("job")
+    with suppress(KeyboardInterrupt), next(ayder.queue("traced-shutdown", "g").jobs(follow=False)):
+        raise KeyboardInterrupt
+    assert [span.status.is_ok for span in spans()] == [True, True]

@@ -3,6 +3,7 @@
 import os
 import random
 import sys
+import threading
 
 import pytest
 
@@ -154,3 +155,33 @@ def test_records_from_a_slow_pipe_are_sent_early_and_a_rerun_skips_them(flags, c
         assert main(["produce", topic, "--once", "import", "-p", "0", *flags]) == 3
     assert load(cli, topic, b"a\nb\nc\nd\ne\n", "-p", "0").code == 0
     assert cli("consume", topic).lines == list("abcde")
+
+
+def test_a_rejection_is_not_blamed_on_a_changed_input(cli):
+    assert "valve" in load(cli, "once.rejected", b'{"valve":"b"}\n', "--json").err
+
+
+@pytest.mark.slow
+def test_without_the_kv_scope_a_pause_in_the_input_does_not_end_a_batch(cli, monkeypatch):
+    ask = Node.json
+    reading, writing = os.pipe()
+
+    def produce_only(node, call, timeout_s=None):
+        if call.path.startswith("/kv/"):
+            ending.start()
+            raise Forbidden("no scope", code="forbidden")
+        return ask(node, call, timeout_s)
+
+    def end_input():
+        os.write(writing, b"e\n")
+        os.close(writing)
+
+    ending = threading.Timer(0.3, end_input)
+    os.write(writing, b"a\nb\nc\nd\n")
+    with open(reading) as stdin, monkeypatch.context() as patched:
+        patched.setattr(json_input, "_READ_AHEAD_S", 0)
+        patched.setattr(Node, "json", produce_only)
+        patched.setattr(sys, "stdin", stdin)
+        assert main(["produce", "once.paused", "--once", "import", "-p", "0", "--linger", "1ms"]) == 0
+    assert "5 of them were already stored" in load(cli, "once.paused", b"a\nb\nc\nd\ne\n", "-p", "0").err
+    assert cli("consume", "once.paused").lines == list("abcde")

@@ -329,3 +329,8 @@ def test_a_queue_of_tasks_is_shown_as_one(cli, shop, attempts, limit):
     heading, settings, *_ = cli("queue", "show", shop.topic, "workers", "--states").lines
     assert heading.startswith(f"application {shop.name}, queue default:")
     assert settings.startswith(f"each task decides its own backoff and attempts{limit};")
+
+
+def test_status_says_that_a_task_is_not_known(cli, shop):
+    (status,) = cli("tasks", "status", shop.name, "--task", "misspelt", "-o", "json").documents
+    assert any("misspelt" in note for note in status["notes"])

@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from ayder.client import AsyncClient, Conflict, LockLost
+from ayder.client.backends.async_backend import TaskEvent
 from ayder.client.testing import Node
 
 Runner = Callable[[Callable[[AsyncClient], Awaitable[Any]]], Any]
@@ -117,3 +118,15 @@ def test_errors_propagate_from_a_block_unwrapped(run: Runner) -> None:
                 await ayder.kv("tasks").put("k", "v", cas=999_999)
 
     run(main)
+
+
+def test_an_event_keeps_nothing_of_the_waits_that_have_ended(memory_peak):
+    """A worker waits for the same events for as long as it runs."""
+
+    async def main():
+        event = TaskEvent()
+        with memory_peak(50_000):
+            for _ in range(500):
+                await event.wait(0)
+
+    anyio.run(main, backend="asyncio")

@@ -226,3 +226,19 @@ def test_the_loops_continue_when_threads_can_be_started_again(monkeypatch):
             patch.setattr(threading.Thread, "start", fail)
             threads.add(slot.plan, slot.call)
         assert slot.has_ended.wait(60)
+
+
+def test_a_kept_thread_ends_if_the_threads_are_closed_while_its_loop_waits():
+    is_waiting = threading.Event()
+    others = set(threading.enumerate())
+
+    def plan(start):
+        yield from slot.plan(start)
+        is_waiting.set()
+        yield Wait(ThreadEvent(), 600)
+
+    slot = ModelSlot(["quick"], None)
+    with closing(SlotThreads(print)) as threads:
+        threads.add(plan, slot.call, keeps_thread=lambda: True)
+        assert is_waiting.wait(60)
+    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 30)

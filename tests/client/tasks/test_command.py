@@ -134,3 +134,10 @@ def test_tasks_survive_a_failover_with_scoped_tokens(monkeypatch, tmp_path):
 def test_the_reference_lists_the_scopes_that_are_tested(token):
     scopes = ", ".join(f"`{scope}`" for scope in SCOPES[token])
     assert f"| {scopes} |" in text_of("reference/tasks.md")
+
+
+def test_a_missing_dependency_is_not_reported_as_a_missing_application(tmp_path, monkeypatch):
+    (tmp_path / "broken_jobs.py").write_text("import missing_dependency")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ModuleNotFoundError, match="missing_dependency"):
+        command.main(["worker", "broken_jobs:tasks"])

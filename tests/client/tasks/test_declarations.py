@@ -160,3 +160,16 @@ def test_another_process_imports_a_pickled_task():
     program = "import pickle, sys; print(pickle.load(sys.stdin.buffer).name)"
     printed = subprocess.check_output([sys.executable, "-c", program], input=pickle.dumps(application.fail), cwd=ROOT)
     assert printed.decode().strip() == application.fail.name
+
+
+def test_a_pickled_task_that_is_no_longer_declared_is_named(tasks):
+    pickled = pickle.dumps(tasks.task(name="current")(lambda: None))
+    with pytest.raises(pickle.UnpicklingError, match="task removed"):
+        pickle.loads(pickled.replace(b"current", b"removed"))
+
+
+def test_a_task_can_come_from_a_module_that_was_not_imported(tasks):
+    def send(): ...
+
+    send.__module__ = "plugins.mail"
+    assert tasks.task(send).name == "plugins.mail.send"

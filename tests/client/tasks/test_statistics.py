@@ -229,3 +229,10 @@ def test_an_old_hour_is_ignored_even_if_it_has_not_expired(store, keys):
         keys.put(key, value)
     assert list(read(store, NOON + 25 * HOUR_S - 1).tasks) == ["report"]
     assert list(read(store, NOON + 25 * HOUR_S).tasks) == []
+
+
+@pytest.mark.parametrize(("valid", "invalid"), [('"dead":1', '"dead":-1'), ('"27"', '"9999"')], ids=["count", "bucket"])
+def test_an_hour_with_a_number_out_of_range_is_skipped(store, keys, valid, invalid):
+    key = f"v1/hour/{NOON}000"
+    keys.put(key, VERSION_1[key].replace(valid, invalid))
+    assert read(store).tasks == {}

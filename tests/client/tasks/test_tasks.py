@@ -483,3 +483,10 @@ def test_an_async_application_enqueues_and_runs_tasks_in_its_own_loop(tasks, ech
             await client.close()
 
     run(main)
+
+
+def test_invalid_arguments_are_rejected_even_if_the_unique_name_is_taken(echo):
+    unique = echo.using(unique="a")
+    unique.enqueue(1)
+    with pytest.raises(TypeError):
+        unique.enqueue({1})

@@ -8,6 +8,7 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import partial
 
 import anyio
@@ -205,10 +206,8 @@ def test_cancelling_the_worker_releases_its_jobs(ayder_node, queue, backend):
             with anyio.CancelScope() as scope:
                 await client.queue(queue.topic, "g").run(handler)
 
-    try:
+    with pytest.raises(asyncio.CancelledError) if backend == "asyncio" else nullcontext():
         anyio.run(main, backend=backend)
-    except asyncio.CancelledError:
-        assert backend == "asyncio"
     assert remaining(queue) == "abc"
 
 

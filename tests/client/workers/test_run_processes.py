@@ -252,3 +252,24 @@ def test_a_lambda_and_an_async_client_are_rejected(ayder_node):
         Client(ayder_node.url).queue("t", "g").run(lambda job: None, processes=True)
     with pytest.raises(TypeError, match="blocking"):
         AsyncClient(ayder_node.url).queue("t", "g").run(print, processes=True)
+
+
+MAIN_WITH_TWO_NAMES = """
+import functools, sys
+from ayder.client import Client
+
+class Settings: ...
+
+def handle(settings, job):
+    print(isinstance(settings, Settings))
+
+if __name__ == "__main__":
+    Client(sys.argv[1]).queue(sys.argv[2], "g").run(functools.partial(handle, Settings()), processes=True, follow=False)
+"""
+
+
+@pytest.mark.slow
+def test_a_child_imports_the_main_module_once(ayder, ayder_node, tmp_path):
+    (tmp_path / "worker.py").write_text(MAIN_WITH_TWO_NAMES)
+    arguments = [sys.executable, "worker.py", ayder_node.url, queue_of(ayder, "a").topic]
+    assert subprocess.check_output(arguments, cwd=tmp_path, timeout=120, text=True) == "True\n"

@@ -82,3 +82,11 @@ async def test_a_response_that_does_not_fit_is_finished_by_an_ordinary_send(tran
         with contextlib.suppress(BlockingIOError):
             rest = rest[member.tls.send(rest) :]
     assert received + client.read_nowait() == b"".join(responses)
+
+
+def test_the_unsent_part_of_a_plain_response_is_returned(transfers):
+    response = bytes(8 << 20)
+    ours, theirs = socket_pair()
+    with ours, theirs:
+        ((_, rest),) = transfers.send_all([member_of(ours)], [response])
+    assert 0 < len(rest) < len(response)

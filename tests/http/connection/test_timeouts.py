@@ -127,6 +127,16 @@ async def test_a_client_that_reads_nothing_is_disconnected(client: Client, autoj
     assert client.transport.closed
 
 
+async def test_a_client_that_does_not_read_a_late_response_is_disconnected(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
+    client.transport.room = 1000
+    client.send(b"POST /later HTTP/1.1\r\nHost: a\r\n\r\n")
+    await trio.sleep(2)
+    client.application.deferred[0].resolve(Response(200, bytes(2000)))
+    assert await seconds_until_ended(client, 10 + SLACK) >= 10 - SLACK
+
+
 async def test_a_client_that_reads_slowly_stays_connected(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.transport.room = 1000
     client.send(b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n" + GET)

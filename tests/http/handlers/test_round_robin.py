@@ -89,3 +89,14 @@ async def test_added_partitions_get_their_turn_and_a_retry_keeps_its_partition(v
             retry = await post("/broker/topics/t/produce?idempotency_key=once", b"1")
             assert (retry["partition"], retry["duplicate"]) == (first["partition"], True)
         assert used == set(range(5))
+
+
+async def test_the_idempotency_key_places_a_batch_that_is_encoded_in_a_thread(monkeypatch, virtual_time):
+    monkeypatch.setattr(routes, "_LARGE_TYPED_BYTES", 100)
+    batch = produce(TYPED * 10, "?format=records&idempotency_key=once", endpoint="produce-ndjson")
+    async with running(0) as node, await node.connect() as stream:
+        await node.client.post("/broker/topics", {"name": "t", "partitions": PARTITIONS})
+        (first,) = await exchange(stream, batch)
+        (retry,) = await exchange(stream, batch)
+    assert partition_in(retry) == partition_in(first)
+    assert json.loads(retry.body)["duplicate"]

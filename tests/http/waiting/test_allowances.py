@@ -112,6 +112,16 @@ async def test_a_connection_gets_its_idle_timeout_after_a_long_wait():
         assert not node.server.state.connections
 
 
+async def test_a_browser_at_the_connection_limit_gets_time_to_send_its_request(monkeypatch):
+    monkeypatch.setattr("ayder.http.connection.listener._REJECTED_REQUEST_SECONDS", 60)
+    async with node_with_crowd(**LIMITS) as (node, crowd):
+        url = (await node.client.post("/tickets", {"url": "/broker/topics/t/records"}))["url"]
+        await crowd.add(b"GET", b"GET", b"GET", b"")
+        crowd.sockets[-1].sendall(f"GET {url} HTTP/1.1\r\nHost: localhost\r\n{STREAM}\r\n\r\n".encode())
+        await trio.lowlevel.wait_readable(crowd.sockets[-1])
+        assert b"event: retry" in crowd.received()[-1]
+
+
 async def test_a_browser_at_the_connection_limit_is_asked_to_retry():
     async with node_with_crowd(http__cors_origins="https://shop.example", **LIMITS) as (node, crowd):
         url = (await node.client.post("/tickets", {"url": "/broker/topics/t/records"}))["url"]

@@ -263,3 +263,18 @@ async def test_a_deleted_topic_loses_erased_keys_without_a_false_alarm(
         if not warns:
             assert (await node.get(f"/broker/erase/{erasure_id}"))["done"]
         await until(lambda: not holding(tmp_path, VALUE))
+
+
+async def test_a_damaged_segment_is_not_taken_for_an_older_copy(tmp_path, caplog):
+    async with standalone(tmp_path, storage__pack=False) as node:
+        await node.post("/broker/topics/t/produce?partition=0&key=other", b"undamaged")
+        await node.post("/admin/snapshot", {})
+        erasure_id = (await node.post("/broker/erase", {"keys": [KEY.decode()], "topics": ["t"]}))["id"]
+        await erased(node, erasure_id)
+
+    segment = tmp_path / FIRST_SEGMENT
+    assert b"undamaged" in segment.read_bytes()
+    segment.write_bytes(segment.read_bytes().replace(b"undamaged", b"corrupted"))
+    async with standalone(tmp_path, storage__pack=False) as node:
+        await until(lambda: not node.node.broker.erased.unconfirmed)
+        assert "older copy" not in caplog.text

@@ -259,6 +259,7 @@ async def test_a_decimals_default_that_is_written_as_text_gets_a_warning():
         (PRICE, "0", '"0" means 0.48'),
         (PRICE, "00", '"00" means 123.36'),
         (PRICE, "n/a", '"n/a" means'),
+        (PRICE, "1" * 200, "is not the number that it spells"),
         ([PRICE, "null"], "-1", '"-1" means'),
         ({**PRICE, "type": "fixed", "name": "Money", "size": 5}, "12.50", "means 2112952865.76"),
         ({"type": "array", "items": line}, [{"price": "1.5"}], "Order.d[0].price"),
@@ -281,3 +282,11 @@ async def test_a_float_that_becomes_a_double_gets_a_warning():
             await register(client, f"s{number}", record(("price", shape("float"))))
             (warning,) = await warnings_of(client, f"s{number}", record(("price", shape("double"))))
             assert "19.99 is read as 19.98999" in warning
+
+
+def test_a_codec_without_another_schema_to_fall_back_to_reports_an_undecodable_value():
+    schema = {"type": "record", "name": "Order", "fields": [{"name": "price", "type": PRICE}]}
+    codec = AvroCodec(json.dumps(schema), options=ReadOptions(falls_back_to_writer=True))
+    decimal_of_5000_bytes = b"\x90\x4e" + b"\x7f" * 5000
+    with pytest.raises(Undecodable):
+        codec.decode(decimal_of_5000_bytes)

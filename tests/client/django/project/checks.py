@@ -3,7 +3,7 @@
 import logging
 import subprocess
 import sys
-from contextlib import contextmanager, redirect_stderr
+from contextlib import contextmanager, redirect_stderr, suppress
 from datetime import timedelta
 from importlib import import_module
 from io import StringIO
@@ -78,6 +78,8 @@ class BackendTests(SimpleTestCase):
         assert add.get_result(result.id) == result
         handle = default_task_backend.tasks.result(result.id)
         assert handle.state() == "delayed"
+        with self.assertRaisesMessage(TaskResultDoesNotExist, result.id):
+            add.get_result(result.id + "0")
         handle.cancel()
         for missing in (result.id, result.id + "0", "mail:0:99:x", "other:0:0:x", "123"):
             with self.assertRaisesMessage(TaskResultDoesNotExist, missing):
@@ -102,6 +104,13 @@ class BackendTests(SimpleTestCase):
                 configure_logging("logging.config.dictConfig", setting)
                 work("--threads")
             assert (log.getvalue().count("state=SUCCESSFUL"), log.getvalue().count("running the tasks")) == (1, 1), log.getvalue()
+
+    def test_an_interrupted_task_stays_in_its_queue(self):
+        handle = default_task_backend.tasks.result(fail.enqueue("interrupt").id)
+        self.addCleanup(handle.cancel)
+        with suppress(KeyboardInterrupt):
+            work("--threads")
+        assert handle.state() == "waiting"
 
     def test_mistakes_are_reported(self):
         with self.assertRaisesMessage(TypeError, "do not fit"):

@@ -33,6 +33,8 @@ def describe_context(context, crashes):
 def fail(how):
     if how == "exit":
         sys.exit(3)
+    if how == "interrupt":
+        raise KeyboardInterrupt
     if how == "result":
         return object()
     if how == "dead letter":
