@@ -100,7 +100,8 @@ def test_the_console_and_python_compute_the_same_figures(browser, node, deploy, 
 
     go(browser, "#/tasks/compared")
     shown = {
-        row["Task"]: [int(row[title]) for title in ("Succeeded", "Retried", "Died")] for row in rows(browser, ".task-figures")
+        row["Task"].removesuffix(" workflow"): [int(row[title]) for title in ("Succeeded", "Retried", "Died")]
+        for row in rows(browser, ".task-figures")
     }
     assert shown == {name: [task.outcomes[outcome] for outcome in OUTCOMES] for name, task in expected.tasks.items()}
 
