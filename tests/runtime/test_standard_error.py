@@ -2,6 +2,7 @@
 
 import logging
 import os
+import select
 import sys
 
 import pytest
@@ -86,3 +87,20 @@ async def test_a_node_reports_what_it_dropped_from_every_source(pipe, stream, mo
 
         standard_error.dropped.last_at -= 600
         assert (await client.get("/ready"))["warnings"] == []
+
+
+def test_no_write_is_so_large_that_a_pipe_could_mix_it_with_another(pipe, monkeypatch):
+    sizes, write = [], os.write
+
+    def measured_write(descriptor, data):
+        if descriptor == pipe.writer:
+            sizes.append(len(data))
+        return write(descriptor, data)
+
+    monkeypatch.setattr(standard_error, "BUFFER_BYTES", 100_000)
+    monkeypatch.setattr(os, "write", measured_write)
+    writer = LineWriter(pipe.writer, Dropped())
+    for _ in range(100):
+        writer.add(b"x" * 99 + b"\n", is_audit=False)
+    assert len(pipe.read(writer)) == 100
+    assert max(sizes) <= select.PIPE_BUF

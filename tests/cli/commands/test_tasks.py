@@ -334,3 +334,8 @@ def test_a_queue_of_tasks_is_shown_as_one(cli, shop, attempts, limit):
 def test_status_says_that_a_task_is_not_known(cli, shop):
     (status,) = cli("tasks", "status", shop.name, "--task", "misspelt", "-o", "json").documents
     assert any("misspelt" in note for note in status["notes"])
+
+
+def test_a_fair_queue_is_recognised_before_any_worker_has_run(cli, shop):
+    Tasks(shop.name, shop.client, fair_queues={"fair": 8}).deploy("fair")
+    assert b"each task decides" in cli("queue", "show", f"{shop.name}.fair", "workers").out

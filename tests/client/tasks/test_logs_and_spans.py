@@ -75,3 +75,19 @@ def test_a_workflow_has_one_trace(tasks, spans, is_scheduled):
     traces = [span.context.trace_id for span in spans() if span.attributes.get("ayder.task.name") == "step"]
     assert traces == [spans()[0].context.trace_id] * 2
     assert not any("error.type" in span.attributes for span in spans())
+
+
+@pytest.mark.parametrize(("is_released", "ending"), [(True, "it is released"), (False, "its workflow gets the failure")])
+def test_only_a_dead_step_is_said_to_fail_its_workflow(tasks, caplog, is_released, ending):
+    @tasks.task(name="step", max_attempts=1)
+    def step():
+        if is_released:
+            current_job().release(500)
+        raise KeyError
+
+    workflow = tasks.workflow(name="flow")(lambda: step.enqueue().get())
+    tasks.deploy()
+    workflow.enqueue()
+    drain(tasks)
+    (line,) = [message for message in caplog.messages if message.startswith("step (")]
+    assert ending in line

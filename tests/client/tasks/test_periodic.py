@@ -100,3 +100,11 @@ def test_a_redriven_occurrence_runs(tasks, periodic):
     tasks.queue().redrive()
     drain(tasks)
     assert periodic.runs == [1, 2, 1]
+
+
+def test_an_occurrence_runs_although_its_schedule_has_been_deleted(tasks):
+    periodic = Periodic(tasks)
+    periodic.fire(1)
+    tasks.client.schedule(f"{tasks.name}.periodic.tick").delete()
+    drain(tasks)
+    assert periodic.runs == [1]

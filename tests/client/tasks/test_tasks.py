@@ -490,3 +490,61 @@ def test_invalid_arguments_are_rejected_even_if_the_unique_name_is_taken(echo):
     unique.enqueue(1)
     with pytest.raises(TypeError):
         unique.enqueue({1})
+
+
+def test_a_worker_in_an_event_loop_skips_unknown_and_replaced_jobs(tasks, echo, topic, calls, ayder_node, caplog):
+    topic.send({"task": "unknown"}, priority=0)
+    _, latest = [echo.using(debounce="a").enqueue(number) for number in (1, 2)]
+
+    async def main():
+        async with AsyncClient(ayder_node.url, token=ayder_node.token) as client:
+            worker = asyncio.create_task(tasks.arun(client))
+            await latest.aget(120)
+        await worker
+
+    asyncio.run(main())
+    assert calls == [2]
+    assert "failed in attempt" not in caplog.text
+
+
+def test_with_keep_result_0_a_replaced_job_stores_nothing(tasks):
+    task = tasks.task(keep_result=0)(lambda: None).using(debounce="a")
+    tasks.deploy()
+    results = [task.enqueue(), task.enqueue()]
+    drain(tasks)
+    assert [result.state() for result in results] == ["finished", "finished"]
+
+
+def test_a_copy_of_a_unique_job_does_not_write_the_result_that_they_share(tasks, echo, topic):
+    echo.using(unique="a", delay=1000).enqueue(1)
+    (record,) = topic.read()
+    topic.send(record.value, priority=0)
+    drain(tasks)
+    assert list(tasks.client.kv(f"{tasks.name}.results").items()) == []
+
+
+def test_a_task_that_returns_a_generator_has_not_succeeded(tasks):
+    task = tasks.task(keep_result=0, max_attempts=1)(lambda: (number for number in range(3)))
+    tasks.deploy()
+    result = task.enqueue()
+    drain(tasks)
+    assert result.state() == "dead"
+
+
+def test_the_value_of_a_task_that_has_released_its_job_is_ignored(tasks):
+    @tasks.task
+    def postponed():
+        current_job().release(1000)
+        return object()
+
+    tasks.deploy()
+    result = postponed.enqueue()
+    drain(tasks)
+    assert result.state() == "delayed"
+
+
+def test_a_duplicate_without_an_id_is_finished(tasks, echo, topic):
+    echo.using(unique="a", delay=1000).enqueue(1)
+    topic.send({"task": "echo", "args": [2], "unique": "a"}, priority=0)
+    drain(tasks)
+    assert tasks.queue().get_job((0, 1)).state == "finished"

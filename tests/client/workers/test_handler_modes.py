@@ -289,3 +289,9 @@ def test_a_draining_worker_ends_with_its_last_job(ayder, monkeypatch, order):
     with ThreadPoolExecutor() as threads, ayder:
         threads.submit(queue.run, handler, concurrency=3, follow=False).result(60)
     assert seen == list(range(7))
+
+
+def test_a_cycle_of_exceptions_is_copied_once():
+    error = ValueError()
+    error.__cause__ = error
+    assert rebuild_exception(copy_exception(error)).__cause__ is None

@@ -90,6 +90,13 @@ class BackendTests(SimpleTestCase):
         work("--threads")
         assert add.get_result(f"default:0:{sent.offset}:x").return_value == 5
 
+    def test_a_job_of_an_unknown_task_has_no_result(self):
+        sent = default_task_backend.tasks.client.topic("site.default").send({"task": "removed", "id": "y"})
+        job_id = f"default:0:{sent.offset}:y"
+        self.addCleanup(default_task_backend.tasks.result(job_id).cancel)
+        with self.assertRaisesMessage(TaskResultDoesNotExist, job_id):
+            default_task_backend.get_result(job_id)
+
     def test_each_line_is_logged_once(self):
         own_handler = {
             "version": 1,

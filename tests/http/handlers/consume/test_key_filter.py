@@ -69,3 +69,17 @@ async def test_a_key_is_found_in_every_partition():
         for partition in (0, 2):
             await send(client, {"value": str(partition), "key": "a"}, partition=partition)
         assert values(await client.get("/broker/topics/t/records?key=a")) == ["0", "2"]
+
+
+@pytest.mark.parametrize("path", PATHS[:2])
+async def test_a_long_poll_finds_a_new_record_that_is_only_on_disk(path, monkeypatch):
+    async with running() as client, trio.open_nursery() as nursery:
+        await client.produce("t", b"0")
+
+        async def produce():
+            await trio.testing.wait_all_tasks_blocked()
+            monkeypatch.setattr(type(client.node.fetcher), "from_memory", lambda *_: None)
+            await send(client, {"value": "a", "key": "a"})
+
+        nursery.start_soon(produce)
+        assert values(await client.get(f"{path}?key=a&wait_ms=20000")) == ["a"]
