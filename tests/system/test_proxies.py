@@ -8,7 +8,6 @@ import resource
 import shutil
 import socket
 import ssl
-import subprocess
 import urllib.request
 from contextlib import ExitStack, closing, contextmanager
 
@@ -26,27 +25,11 @@ from tests.support.soak import short_and_long
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import SETTLE_S, Cluster
 from tests.system.deploy_files import DEPLOY, LIMIT_S
+from tests.system.proxies import adapted, running
 
 pytestmark = pytest.mark.slow
 MAX_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 STREAM = {"Accept": "text/event-stream"}
-
-
-def adapted(name, replacements):
-    text = (DEPLOY / name).read_text()
-    for before, after in replacements.items():
-        assert before in text, before
-        text = text.replace(before, after)
-    return text
-
-
-@contextmanager
-def running(folder, command, environment=None):
-    with (folder / "proxy.log").open("w") as log, subprocess.Popen(command, env=environment, stderr=log) as process:
-        try:
-            yield
-        finally:
-            process.kill()
 
 
 def nginx(folder, node_port, port):

@@ -9,7 +9,7 @@ from ayder.http.context import topic_cursors
 from ayder.http.middleware.read_index import ReadIndex
 from ayder.model.records import TopicPosition
 from tests.http.event_collector import EVENT_STREAM
-from tests.http.waiting.test_cluster import PARTITION, TOPIC, send, stop_applying, subscribe, ticket
+from tests.http.waiting.subscribers import PARTITION, TOPIC, send, stop_applying, subscribe, ticket
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
 

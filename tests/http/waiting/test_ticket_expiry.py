@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from tests.http.event_collector import EVENT_STREAM
-from tests.http.waiting.test_cluster import PARTITION, TOPIC, end_reason, send, subscribe, values
+from tests.http.waiting.subscribers import PARTITION, TOPIC, end_reason, send, subscribe, values
 from tests.support.in_process import running
 from tests.support.three_nodes import three_nodes
 

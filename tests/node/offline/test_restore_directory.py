@@ -68,7 +68,7 @@ async def test_the_last_node_of_three_bootstraps_a_new_cluster(tmp_path, monkeyp
             await until(lambda: leader.node.broker.store.last_index > end)
             added = {"node_id": "n4", "advertise_addr": f"127.0.0.1:{free_ports(1)[0]}"}
             with monkeypatch.context() as patch:  # as if the followers had failed just after they replied to the leader's check
-                patch.setattr("ayder.raft.leader.Leader.responsive", lambda _leader: list(NAMES))
+                patch.setattr("ayder.raft.leader.Leader.responsive", lambda _leader, *_: list(NAMES))
                 nursery.start_soon(leader.ask, "POST", "/ha/membership/add", added)
                 await until(lambda: "n4" in leader.node.driver.consensus.membership.members)
             await assert_backup_is_refused(leader)

@@ -11,7 +11,7 @@ from tests.support.ports import free_ports
 from tests.system.docs.incidents import cluster_of_the_guide, prepare
 from tests.system.docs.machines import Machines
 from tests.system.docs.pages import text_of
-from tests.system.test_proxies import adapted, running
+from tests.system.proxies import adapted, running
 
 pytestmark = pytest.mark.slow
 
