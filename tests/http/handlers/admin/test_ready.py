@@ -42,8 +42,9 @@ async def test_a_node_warns_while_a_table_waits_for_space(monkeypatch, virtual_t
         with monkeypatch.context() as patch:
             patch.setattr(kv_api, "_FULL_RATIO", 0)
             await send(client, record(b"ann", b"1"))
-            await until(lambda: client.node.warnings)
-            (warning,) = (await client.get("/ready"))["warnings"]
-            assert "waits for space in the KV store" in warning and "latest" not in warning
+            await until(lambda: len(client.node.warnings) == 2)  # the other says that the store is full
+            warnings = " ".join((await client.get("/ready"))["warnings"])
+            assert "waits for space in the KV store" in warnings
+            assert "latest" not in warnings
         await until(lambda: not client.node.warnings)
         await until(lambda: client.node.streams.records == 1)
