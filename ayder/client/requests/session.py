@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import lru_cache
 from typing import Protocol
 from urllib.parse import quote
 from weakref import WeakValueDictionary
@@ -83,4 +84,10 @@ def path_segment(name: str) -> str:
         raise TypeError(f"a topic, group or namespace name must be a str, not {type(name).__name__}")
     if not name:
         raise ValueError("a topic, group or namespace name must not be empty")
+    return _quoted(name)
+
+
+@lru_cache(256)
+def _quoted(name: str) -> str:
+    """Cached, because a child process names its queue for every job."""
     return quote(name, safe="")

@@ -6,6 +6,7 @@ Some calls go to a fair queue, and some are the first step of a workflow. They a
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -133,7 +134,7 @@ class TaskCalls(Feature):
         """Run the due jobs in a worker that has the nodes' clock."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(worker, "Recorder", partial(Recorder, clock=self.clock))
-            patch.setattr(execution, "seconds_due", lambda record: self.clock() - record.timestamp_ms / 1000)
+            patch.setattr(execution, "time", SimpleNamespace(time=self.clock))
             patch.setattr(recorder, "STOP_TIMEOUT_S", STEP_S)  # on a busy machine, it must not give up its last write
             drain(self.tasks, "default", FAIR, concurrency=2, lease=LEASE_S, statistics=True)
 
