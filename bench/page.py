@@ -49,7 +49,7 @@ def readme_table(headlines: Mapping[str, str]) -> str:
             "NATS: {production_synced}",
             "NATS: {production_default}",
         ),
-        ("The same, sustained: while old records are packed and idempotency keys expire", "{sustained}", "", ""),
+        ("The same in a longer run, once records are packed and idempotency keys expire", "{sustained}", "", ""),
         ("Three nodes, no TLS, a typical request, one topic", "{plain}", "NATS: {plain_synced}", "NATS: {plain_default}"),
         ("The highest rate: the same on 900 connections", "{highest}", "NATS: {highest_synced}", "NATS: {highest_default}"),
         (
