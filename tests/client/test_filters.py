@@ -31,6 +31,7 @@ def test_a_read_equals_the_model(either_node, topic):
     check_client(topic, FILTERS)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("partition", [None, 1, [0, 1]])
 def test_following_finds_matches_after_many_other_records(either_node, topic, partition):
     topic.send("0", key="ann", partition=1)

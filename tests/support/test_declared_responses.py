@@ -8,6 +8,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "message"),
     [

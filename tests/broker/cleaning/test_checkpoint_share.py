@@ -134,6 +134,7 @@ async def test_a_topic_that_is_deleted_before_its_segments_are_sealed_is_reclaim
         assert await cleaner.reclaim(cleaner._enough_bytes()) > 8 * SEGMENT_BYTES
 
 
+@pytest.mark.slow
 async def test_a_backup_includes_sealed_segments_whose_checkpoint_was_skipped(tmp_path, written):
     async with node_in(tmp_path / "a") as client:
         await begin(client, written)

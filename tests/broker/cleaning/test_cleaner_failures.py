@@ -46,6 +46,7 @@ def with_secret(path):
             return sorted(file.name for file in (path / "log").iterdir() if SECRET in revealed(file.read_bytes()))
 
 
+@pytest.mark.slow
 @pytest.mark.contained_failures
 @pytest.mark.parametrize("method", ["compacted_bytes", "drop_segment"])
 async def test_collection_skips_a_failing_segment_and_retries_it_without_another_trim(tmp_path, monkeypatch, method):
@@ -86,6 +87,7 @@ async def test_an_erasure_skips_a_damaged_segment_and_searches_no_other_segment_
         assert {count for segment_id, count in searches.items() if segment_id != 2} == {1}
 
 
+@pytest.mark.slow
 async def test_an_erasure_finds_records_that_were_merged_into_a_segment_it_had_already_searched(tmp_path, monkeypatch):
     monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(erasure, "_RETRY_S", 0.01)

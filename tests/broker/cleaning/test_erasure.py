@@ -60,6 +60,7 @@ async def test_an_erased_record_is_gone_at_once_and_then_from_every_file(tmp_pat
         await erased(client, begun["id"])
 
 
+@pytest.mark.slow
 async def test_an_erased_key_is_removed_from_the_kv_store_its_history_and_its_exports(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await client.call("PUT", "/kv/app/other", b"stays", ok=200)

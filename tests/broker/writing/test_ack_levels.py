@@ -35,6 +35,7 @@ async def test_ack_majority_reports_the_confirmed_replica_count() -> None:
         assert "ack" not in await leader.post(PRODUCE, b"z")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["produce", "produce-ndjson"])
 async def test_ack_all_waits_for_every_voter(path: str) -> None:
     async with three_nodes() as cluster:
@@ -71,12 +72,14 @@ async def test_ack_all_times_out_when_a_voter_is_down(tmp_path: Path) -> None:
         }
 
 
+@pytest.mark.slow
 async def test_the_cluster_write_mode_is_the_default() -> None:
     async with three_nodes(cluster__write_mode="sync-all") as cluster:
         await topic(cluster)
         assert (await cluster.leader.post(PRODUCE, b"x"))["ack"]["level"] == "all"
 
 
+@pytest.mark.slow
 async def test_ack_leader_needs_only_the_leaders_disk() -> None:
     """With no confirmed replica, only the weakest level is reached, and the response claims no more."""
     async with three_nodes() as cluster:
@@ -115,6 +118,7 @@ async def test_an_unpredictable_offset_is_reported_on_commit() -> None:
         assert (again["duplicate"], again["offset"]) == (True, keyed["offset"])
 
 
+@pytest.mark.slow
 async def test_a_provisional_offset_is_exact_while_leadership_is_unchanged() -> None:
     """Sixty concurrent writes, some acknowledged before their commit: each value is at the offset that was reported."""
     async with three_nodes() as cluster:

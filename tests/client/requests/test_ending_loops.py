@@ -25,6 +25,7 @@ def fill(ayder, name):
         ayder.kv(name).put(str(number), "v")
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:a record of topic")
 @pytest.mark.parametrize("loop", LOOPS)
 def test_close_ends_a_busy_loop_after_the_current_item(ayder, ayder_node, loop):
@@ -51,6 +52,7 @@ def test_close_ends_a_busy_worker_and_returns_its_other_jobs(ayder, ayder_node):
     assert (info["ready"] + info["due"], info["in_flight"]) == (4, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:a record of topic")
 @pytest.mark.parametrize("loop", LOOPS)
 def test_an_idle_timeout_ends_a_loop_once_it_has_caught_up(ayder, loop):

@@ -15,6 +15,7 @@ def divide(tasks):
     return task
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("wrong_part", ["random", "empty", "of another job"])
 @pytest.mark.parametrize(("delay", "number", "state"), [(1000, 1, "delayed"), (0, 0, "dead"), (0, 1, "succeeded")])
 def test_a_wrong_id_is_finished(tasks, divide, wrong_part, delay, number, state):

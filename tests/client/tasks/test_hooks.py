@@ -49,6 +49,7 @@ def of_kind(kind, function):
     return {"plain": function, "async": async_function, "wrapped async": wrapped}[kind]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["plain", "async", "wrapped async"])
 def test_hooks_share_the_context_of_their_task(tasks, finish, kind):
     @contextmanager
@@ -71,6 +72,7 @@ def test_hooks_share_the_context_of_their_task(tasks, finish, kind):
     assert hooks[-1][1:] == ["work", result.id, thread]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["plain", "async"])
 def test_a_hook_gets_the_exception(tasks, finish, kind):
     tasks.around(lambda job: suppress(ZeroDivisionError))
@@ -119,6 +121,7 @@ def test_on_failure_runs_once_however_a_job_dies(tasks, handler, failures, act, 
     assert failures == [(b"ann", "work", [[1]], {"b": 2}, stored_reason)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @pytest.mark.parametrize("act", [lambda: 1 / 0, lambda: current_job().dead_letter()], ids=["raise", "dead_letter"])
 def test_on_failure_runs_in_every_mode(tasks, handler, failures, finish, kind, act):

@@ -37,6 +37,7 @@ def ack_in_transaction(tasks):
         changes.ack(current_job())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("declare", [Tasks.task, Tasks.workflow])
 @pytest.mark.parametrize(
     ("act", "options", "remaining"),

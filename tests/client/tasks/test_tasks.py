@@ -79,6 +79,7 @@ def test_a_task_is_still_a_function(tasks):
         current_job()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("value", [{1}, b"x", datetime.now(UTC), math.nan, [{"a": {1: 2}}], {None: 1}])
 def test_arguments_that_json_would_change_are_rejected(echo, topic, value):
     with pytest.raises(TypeError):
@@ -88,6 +89,7 @@ def test_arguments_that_json_would_change_are_rejected(echo, topic, value):
     assert list(topic.read()) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
@@ -179,6 +181,7 @@ def test_each_task_has_its_own_backoff_and_attempts_and_can_be_redriven(tasks, e
     assert result.get() == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("act", "state", "attempt", "ends_in"),
     [
@@ -283,6 +286,7 @@ def test_a_newer_worker_runs_what_an_older_one_has_released(tasks, topic):
 
 
 # -- unique and debounced jobs --
+@pytest.mark.sampled
 @pytest.mark.parametrize("ending", ["success", "cancel", "dead", "purge", "deleted topic"])
 def test_a_unique_name_is_free_however_its_job_ends(tasks, echo, topic, ending):
     """Other systems keep a lock that some of these endings forget to release."""

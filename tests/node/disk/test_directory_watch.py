@@ -110,6 +110,7 @@ async def test_a_lost_meta_file_is_written_again(tmp_path, change):
         assert await values(client) == ["before"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [os.remove, partial(os.truncate, length=100)])
 async def test_a_lost_sealed_segment_is_reported_without_being_read(tmp_path, change):
     async with living(tmp_path) as client:

@@ -27,6 +27,7 @@ def varint(number: int) -> bytes:
     return out + bytes([number])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("schema", "payload", "value"),
     [

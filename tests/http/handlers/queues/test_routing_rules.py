@@ -367,6 +367,7 @@ async def test_a_damaged_priority_blocks_the_lower_ones(monkeypatch):
             assert (await client.post(f"{QUEUE}/receive", ok=None))["error"] == "storage_damaged"
 
 
+@pytest.mark.slow
 async def test_a_higher_priority_goes_first_behind_many_delayed_jobs_and_after_an_election(monkeypatch):
     monkeypatch.setattr(in_flight, "ROW_GROUP_RECORDS", 100)
     monkeypatch.setattr(shared_partition, "_ROW_GROUPS", 1)
