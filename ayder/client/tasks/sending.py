@@ -82,7 +82,7 @@ def failure_job(
     handler: Definition, value: bytes, reason: str, key: bytes, unique_part: str = ""
 ) -> tuple[TaskMessage, SendOptions]:
     """Return the job that calls an ``on_failure`` task for the job with this ``value``."""
-    failed = parse(value)  # anew, because the task may have changed its arguments
+    failed = parse(value)  # again, because the task may have changed its arguments
     arguments = failed.task, failed.args, failed.kwargs, reason
     message = TaskMessage(handler.name, arguments, {}, new_id(unique_part, is_workflow=handler.is_workflow), tenant=failed.tenant)
     return message, SendOptions(handler.queue, handler.priority, key=key or None)

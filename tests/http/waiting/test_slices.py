@@ -160,7 +160,12 @@ async def test_no_heartbeat_passes_a_record_that_is_being_sent_to_a_group(monkey
         await write(node.client, produce("t", "key=u1"))
         await trio.sleep(0.01)
         trio.lowlevel.remove_instrument(heartbeats)
-        for data in crowd.received():
+
+        received = crowd.received()
+        for _ in range(10):  # during a slow write, heartbeats fill the sockets, and the record waits behind them
+            await trio.sleep(0.01)
+            received = [earlier + later for earlier, later in zip(received, crowd.received(), strict=True)]
+        for data in received:
             assert data.count(b"payload") == 1
             assert b"id: 0\n" not in data.partition(b"id: 0\ndata")[0]
 
