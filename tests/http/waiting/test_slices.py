@@ -11,6 +11,7 @@ from tests.http.access.route_requests import grant
 from tests.http.frontends.nodes import request
 from tests.http.waiting.clients import KINDS, STREAM, node_with_crowd, produce, write
 from tests.support.in_process import scoped_tokens
+from tests.support.waiting import until
 
 CLIENTS = 60
 SLICE = 4
@@ -162,9 +163,13 @@ async def test_no_heartbeat_passes_a_record_that_is_being_sent_to_a_group(monkey
         trio.lowlevel.remove_instrument(heartbeats)
 
         received = crowd.received()
-        for _ in range(10):  # during a slow write, heartbeats fill the sockets, and the record waits behind them
-            await trio.sleep(0.01)
-            received = [earlier + later for earlier, later in zip(received, crowd.received(), strict=True)]
+
+        def all_have_the_record():
+            """After many small writes, the last ones may arrive only after the first read."""
+            received[:] = [earlier + later for earlier, later in zip(received, crowd.received(), strict=True)]
+            return all(b"payload" in data for data in received)
+
+        await until(all_have_the_record)
         for data in received:
             assert data.count(b"payload") == 1
             assert b"id: 0\n" not in data.partition(b"id: 0\ndata")[0]
