@@ -375,6 +375,27 @@ def test_further_cancellations_of_run_do_not_interrupt_a_cleanup(ayder, ayder_no
     assert remaining(queue) == ("" if first_cause == "timeout" else "a")
 
 
+def test_run_raises_a_cancellation_that_arrives_while_it_only_awaits_a_cleanup(ayder, ayder_node, monkeypatch):
+    monkeypatch.setattr("ayder.client.backends.async_backend.CLEANUP_TIMEOUT_S", 60)
+    monkeypatch.setattr("ayder.client.workers.worker_pool.RELEASE_S", 0)
+    queue, workers = queue_of(ayder, "a"), []
+
+    async def handler(job):
+        try:
+            signal.raise_signal(signal.SIGTERM)
+            await anyio.sleep_forever()
+        finally:
+            workers[0].cancel()
+
+    async def main():
+        async with AsyncClient(ayder_node.url) as client:
+            workers.append(asyncio.create_task(client.queue(queue.topic, "g").run(handler, grace=0)))
+            await asyncio.wait(workers)
+
+    asyncio.run(main())
+    assert workers[0].cancelled()
+
+
 def test_the_end_of_asyncio_run_cancels_a_handler_once(ayder_node, queue, monkeypatch):
     monkeypatch.setattr("ayder.client.backends.async_backend.CLEANUP_TIMEOUT_S", 60)
     has_started, workers, steps = asyncio.Event(), [], []
