@@ -105,7 +105,7 @@ def rates_of(name: str, found: Mapping[str, Sequence[float]]) -> dict[str, str]:
 
 def production(scale: Scale) -> Section:
     with three_nodes.systems(scale.root, is_production=True) as loads:
-        found = in_turns(scale.rounds(5), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
+        found = in_turns(scale.rounds(11), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
     return Section(table(BESIDE_NATS, beside_nats("Production", found)), rates_of("production", found))
 
 
@@ -137,10 +137,11 @@ def sustained(scale: Scale) -> Section:
 
 def packing(scale: Scale) -> Section:
     with three_nodes.ayder_cluster(scale.root, is_production=True) as (nodes, load):
-        load(64, scale.seconds(4))
         name = nodes.leader()
         leader = nodes.nodes[name]
-        records = sum(produce.record_counts(leader))
+        # With few records, the fixed cost of each partition would count for more than it does in a real segment.
+        while (records := sum(produce.record_counts(leader))) < scale.records(60_000):
+            load(64, scale.seconds(5))
         leader.call("POST", "/admin/snapshot")  # this seals the segment
         for node in nodes.nodes.values():
             node.kill()
@@ -149,7 +150,7 @@ def packing(scale: Scale) -> Section:
             with running(source):
                 return [1e6 * packing_cost.seconds_to_pack(leader.data / "log", name, source) / records]
 
-        found = in_turns(scale.rounds(5), {source: partial(pack, source) for source in (REPOSITORY, scale.previous)})
+        found = in_turns(scale.rounds(9), {source: partial(pack, source) for source in (REPOSITORY, scale.previous)})
     (ours,), (previous,) = found.values()
     head = ("Records", "CPU time to pack a record", f"In {PREVIOUS_VERSION}", f"÷ {PREVIOUS_VERSION}")
     return Section(table(head, [(figure(records), us(ours), us(previous), f"{ours / previous:.2f}")]))
@@ -167,12 +168,12 @@ def plain(scale: Scale) -> Section:
     return Section(table(BESIDE_NATS, rows), rates_of("plain", few) | rates_of("highest", many))
 
 
-def drain_in_turns(scale: Scale, workers: Mapping[str, AbstractContextManager[jobs.Worker]]) -> dict[str, float]:
+def drain_in_turns(scale: Scale, workers: Mapping[str, AbstractContextManager[jobs.Worker]], rounds: int) -> dict[str, float]:
     """Start the workers, and return the median of each one's jobs a second."""
     with ExitStack() as stack:
         started = {name: stack.enter_context(worker) for name, worker in workers.items()}
         loads = {name: lambda worker=worker: [worker.drain(scale.seconds(0.5))] for name, worker in started.items()}
-        return {name: rate for name, (rate,) in in_turns(scale.rounds(3), loads).items()}
+        return {name: rate for name, (rate,) in in_turns(scale.rounds(rounds), loads).items()}
 
 
 def job_rates(scale: Scale) -> Section:
@@ -187,7 +188,7 @@ def job_rates(scale: Scale) -> Section:
             }
             if concurrency == 64:
                 workers["`Queue.run` of `AsyncClient`"] = jobs.queue_run(node, jobs.Options(concurrency, "async"))
-            rates = drain_in_turns(scale, workers)
+            rates = drain_in_turns(scale, workers, rounds=5)
             rows += [(concurrency, name, figure(rate), f"{rate / rates['BullMQ']:.2f}") for name, rate in rates.items()]
             if concurrency == 64:
                 names = {"jobs": "`Queue.run`", "bullmq": "BullMQ", "dramatiq": "Dramatiq"}
@@ -206,7 +207,7 @@ def tasks(scale: Scale) -> Section:
             for name, start in systems.items():
                 workers[name] = start(jobs.Options(8, mode))
                 workers[f"{name} with results"] = start(jobs.Options(8, mode, keeps_results=True))
-            rates = drain_in_turns(scale, workers)
+            rates = drain_in_turns(scale, workers, rounds=9)
             for name, rate in rates.items():
                 dramatiq = rates["Dramatiq with results" if name.endswith("with results") else "Dramatiq"]
                 rows.append((f"8 {mode}", name, figure(rate), f"{rate / rates['`Queue.run`']:.2f}", f"{rate / dramatiq:.2f}"))
@@ -429,10 +430,10 @@ def delivery(scale: Scale) -> Section:
             trials |= {(system, name): trial for name, trial in consumers.items()}
         trials |= {("JetStream", name): trial for name, trial in nats.items()}
         samples: dict[tuple[str, str], list[float]] = {key: [] for key in trials}
-        for _ in range(scale.rounds(10)):
+        for _ in range(scale.rounds(40)):
             for key, trial in trials.items():
                 trial(next(values))  # the first record after a pause is not counted
-                samples[key] += [1000 * trial(next(values)) for _ in range(scale.records(40))]
+                samples[key] += [1000 * trial(next(values)) for _ in range(10)]
 
     rows, p50 = [], {key: median(found) for key, found in samples.items()}
     for (system, name), found in samples.items():
