@@ -1,4 +1,4 @@
-"""Stores the progress of a running task, in a KV key beside its result."""
+"""Stores the progress of a running task, in the KV namespace that also has its result."""
 
 from __future__ import annotations
 

@@ -29,9 +29,9 @@ KEPT_HOURS = 25
 OUTCOMES = ("succeeded", "retried", "dead")
 MAX_TASKS = 400
 OTHER_TASKS = "(other)"
-"""Stands for the tasks beyond the first ``MAX_TASKS`` of an hour."""
+"""The name used for the tasks beyond the first ``MAX_TASKS`` of an hour."""
 UNKNOWN_TASKS = "(unknown)"
-"""Stands for the names that a worker does not declare. Any sender can invent them, so they are not stored."""
+"""Replaces the names that a worker does not declare. Any sender can invent them, so they are not stored."""
 BUCKETS_PER_DOUBLING = 4
 LAST_BUCKET = 128
 MALFORMED = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
