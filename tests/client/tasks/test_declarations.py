@@ -162,10 +162,10 @@ def test_another_process_imports_a_pickled_task():
     assert printed.decode().strip() == application.fail.name
 
 
-def test_a_pickled_task_that_is_no_longer_declared_is_named(tasks):
-    pickled = pickle.dumps(tasks.task(name="current")(lambda: None))
-    with pytest.raises(pickle.UnpicklingError, match="task removed"):
-        pickle.loads(pickled.replace(b"current", b"removed"))
+def test_a_pickled_task_that_is_no_longer_declared_is_named():
+    pickled = pickle.dumps(application.fail)
+    with pytest.raises(pickle.UnpicklingError, match=r"task \S*gone"):
+        pickle.loads(pickled.replace(b"fail", b"gone"))
 
 
 def test_a_task_can_come_from_a_module_that_was_not_imported(tasks):
