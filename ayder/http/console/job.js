@@ -47,7 +47,8 @@ export async function jobView({ page, path: [topic, group, partition, offset], s
       if (shown === null) show(status, jobStatus(job, null)); // in case the record cannot be read
       details = await get(path, { query: { details: 1 }, signal });
       show(reason, failureReason(details));
-      record.replaceChildren(h("h2", {}, "Record"), ...(await recordParts(topic, details, signal)));
+      const title = details.record && details.record_topic !== topic ? "Dead letter" : "Record";
+      record.replaceChildren(h("h2", {}, title), ...(await recordParts(topic, details, signal)));
       shown = version;
     }
     const ofTask = taskQueue(info) && (await taskOutcome(taskQueue(info), job, details.record, signal));

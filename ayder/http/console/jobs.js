@@ -196,7 +196,7 @@ class JobList {
 
   #emptyText({ next_cursor: hasMore }) {
     if (hasMore) return "None found so far. The next page continues the search.";
-    return this.task ? `None found for the task ${keyText(this.task)}.` : this.empty;
+    return this.task ? `None found for the task ${keyText(this.task)}. Jobs that have succeeded are not listed.` : this.empty;
   }
 
   /** The node examines a limited number of records per request, and cannot filter by task, so a page may take several. */

@@ -12,6 +12,7 @@ const MAX_ID_LENGTH = 128;
 const SHOWN_STEPS = 50;
 const PREVIEW = 200;
 const NO_RESULT = "No result is stored. The job was cancelled or redriven, or its result has expired or is not kept.";
+const NO_STEP_RESULT = "A step's result is deleted when its workflow succeeds, and a cancelled step has none.";
 const CANCELLING = "Cancelling a workflow here does not cancel its steps. The command ayder tasks cancel does.";
 const NO_ID = "This job has no id, as with any periodic task, so no result says whether it succeeded or was cancelled.";
 
@@ -41,7 +42,8 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     if (job.state === "finished") {
       const result = id ? await readResult(store, id) : null;
       outcome.state = result?.state ?? job.state;
-      outcome.parts.push(h("h2", {}, "Result"), result ? resultParts(store, result) : h("p.quiet", {}, id ? NO_RESULT : NO_ID));
+      const explanation = workflow ? NO_STEP_RESULT : NO_RESULT;
+      outcome.parts.push(h("h2", {}, "Result"), result ? resultParts(store, result) : h("p.quiet", {}, id ? explanation : NO_ID));
     }
     const progress = id && (await readKey(store.namespace, `progress:${id}`, signal));
     if (progress) outcome.parts.push(h("h2", {}, "Progress"), valueView(progress));

@@ -8,11 +8,12 @@ import uuid
 import pytest
 
 from ayder.client import Client
-from ayder.client.tasks import Tasks, command
+from ayder.client.tasks import Tasks, command, current_job
 from ayder.client.tasks.inspection import jobs as inspected_jobs
-from ayder.client.tasks.statistics import Recorder
+from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.runtime import executable
 from tests.client.tasks.workers import drain
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -187,6 +188,25 @@ def test_a_job_that_succeeded_differs_from_one_that_was_cancelled(cli, shop, for
     drain(shop.tasks, "default")
     assert shown(succeeded)[-3:] == ["state        succeeded", 'progress     "half"', "result       null"]
     assert "finished without a result" in shown(cancelled)[-1]
+
+
+def test_a_step_of_a_workflow_that_succeeded_says_why_it_has_no_result(cli, shop):
+    workflow = shop.order.enqueue()
+    drain(shop.tasks)
+    assert workflow.get() == [7, None]
+    assert any("deleted when its workflow succeeds" in line for line in cli("tasks", "show", shop.name, "mail:0:0").lines)
+
+
+def test_a_running_job_names_its_worker_as_the_status_does(shop):
+    def names():
+        job = current_job()
+        live = wait_for(lambda: read_statistics(shop.tasks.store).workers, "the worker is not listed")
+        return [job.queue.get_job(job.record).worker], list(live)
+
+    result = shop.tasks.task(names).enqueue()
+    drain(shop.tasks, "default", concurrency=2, statistics=True)
+    of_job, of_status = result.get()
+    assert of_job == of_status
 
 
 def test_a_workflow_shows_its_steps_and_cancels_them(cli, shop):

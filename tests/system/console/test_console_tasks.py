@@ -59,6 +59,20 @@ def test_the_page_of_a_job_shows_its_result_and_progress(browser, node):
     browser.see('Progress\n{\n  "sent": 17')
 
 
+def test_a_job_that_has_succeeded_is_found_by_its_id(browser, node):
+    result = shop_tasks.charge.enqueue(2)
+    sign_in(browser, node, "observer")
+    go(browser, "#/tasks/shop")
+    browser.fill("Result id", "17")
+    browser.press("Enter")
+    browser.see("An id begins with a queue")
+
+    browser.fill("Result id", f" {result.id}")
+    browser.press("Enter")
+    browser.see("State\nsucceeded")
+    assert result.id in browser.text()
+
+
 def test_a_cancelled_job_is_not_shown_as_succeeded(browser, node):
     result = shop_tasks.export_orders.enqueue()
     result.cancel()

@@ -13,6 +13,7 @@ from ayder.formats.printable import printable
 _SHOWN_CHARACTERS: Final = 60
 _LABEL_WIDTH: Final = 13
 _NO_RESULT: Final = "finished without a result: it was cancelled or redriven, or its result has expired or is not kept"
+_NO_STEP_RESULT: Final = "finished; a step's result is deleted when its workflow succeeds, and a cancelled step has none"
 
 Job = Mapping[str, Any]
 
@@ -33,7 +34,7 @@ def print_jobs(jobs: Sequence[Job]) -> None:
 
 def print_job(job: Job) -> None:
     record = job.get("record", {})
-    was_enqueued_then = "timestamp_ms" in record and job["state"] != "dead"  # a dead job's record is its dead letter
+    time_label = "died" if job["state"] == "dead" else "enqueued"  # a dead job's record is its dead letter
     _print_fields(
         {
             "id": job["id"],
@@ -42,7 +43,7 @@ def print_job(job: Job) -> None:
             "kwargs": _json_of(job, "kwargs"),
             "value": record.get("value") if job["task"] is None else None,
             "key": record.get("key") or None,
-            "enqueued": rfc3339(record["timestamp_ms"] / 1000) if was_enqueued_then else None,
+            time_label: rfc3339(record["timestamp_ms"] / 1000) if "timestamp_ms" in record else None,
             "attempt": job.get("attempt") or None,
             "worker": job.get("worker"),
             "reason": job.get("reason") or (job.get("last_failure") or {}).get("reason"),
@@ -53,10 +54,11 @@ def print_job(job: Job) -> None:
 
 def print_outcome(job: Job) -> None:
     """Print what only the task layer knows about a job."""
-    is_unexplained = job["state"] == "finished" and not job.keys() & {"note", "reason", "result"}
+    is_unexplained = job["state"] == "finished" and not job.get("reason") and not job.keys() & {"note", "result"}
+    explanation = _NO_STEP_RESULT if "step_of" in job else _NO_RESULT
     _print_fields(
         {
-            "state": _NO_RESULT if is_unexplained else f"{job['state']}, {_timing(job)}".removesuffix(", "),
+            "state": explanation if is_unexplained else f"{job['state']}, {_timing(job)}".removesuffix(", "),
             "step of": job.get("step_of"),
             "replaced by": job.get("replaced_by"),
             "progress": _json_of(job, "progress"),

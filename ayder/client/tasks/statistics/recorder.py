@@ -45,7 +45,8 @@ class Recorder:
         self._keys: Keys[Blocks] = Keys(session, stored.namespace_of(store.name))
         self._store = store
         self._clock = clock
-        self._worker_key = stored.WORKER_PREFIX + session.new_worker_name()
+        self.worker_name = session.new_worker_name()
+        self._worker_key = stored.WORKER_PREFIX + self.worker_name
         self._worker = LiveWorker(sorted(queues), slots, sorted(store.definitions), int(clock() * 1000))
 
         self._attempts: deque[tuple[float, str, str, str, float | None, float | None, str | None, bool]] = deque()
