@@ -24,7 +24,7 @@ from typing import Any
 from ayder import __version__
 from bench import page
 from bench.cluster import machine_line
-from bench.node import PREVIOUS_RELEASE, REPOSITORY, checkout, fresh_directory
+from bench.node import PREVIOUS_RELEASE, PREVIOUS_VERSION, REPOSITORY, checkout, fresh_directory
 from bench.requirements import require
 from bench.sections import SECTIONS, Scale
 
@@ -65,6 +65,7 @@ def setup_table(root: Path) -> str:
     versions |= {name: importlib.metadata.version(package) for name, package in packages.items()}
     rows = [
         ("Release", f"{__version__}, at commit `{output_of('git', 'log', '-1', '--format=%h')}`"),
+        ("Baseline", f"Release {PREVIOUS_VERSION}"),
         ("Machine", f"{machine_line(root)}; {platform.system()}"),
         ("Software", ", ".join(f"{name} {version}" for name, version in versions.items())),
     ]

@@ -152,7 +152,7 @@ def packing(scale: Scale) -> Section:
 
         found = in_turns(scale.rounds(9), {source: partial(pack, source) for source in (REPOSITORY, scale.previous)})
     (ours,), (previous,) = found.values()
-    head = ("Records", "CPU time to pack a record", f"In {PREVIOUS_VERSION}", f"÷ {PREVIOUS_VERSION}")
+    head = ("Records", "CPU time to pack a record", "In the baseline", "÷ baseline")
     return Section(table(head, [(figure(records), us(ours), us(previous), f"{ours / previous:.2f}")]))
 
 
@@ -237,7 +237,7 @@ def task_overhead(scale: Scale) -> Section:
                         rates[worker].append(worker.drain(scale.seconds(0.3)))
             ratios = [ratio_with_range(rates[default], rates[other]) for other in (without_statistics, previous)]
             rows.append((f"8 {mode}", figure(median(rates[default])), *ratios))
-    return Section(table(("Mode", "Jobs/s", "÷ `--no-statistics`", f"÷ {PREVIOUS_VERSION}"), rows))
+    return Section(table(("Mode", "Jobs/s", "÷ `--no-statistics`", "÷ baseline"), rows))
 
 
 def ratio_with_range(ours: Sequence[float], theirs: Sequence[float]) -> str:
@@ -442,7 +442,7 @@ def delivery(scale: Scale) -> Section:
             rows.append((system, name, "Yes", *times, f"{p50[system, name] / p50[PREVIOUS_VERSION, name]:.2f}"))
         elif system == "JetStream":
             rows.append((system, name, "No", *times, ""))
-    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99", f"p50 ÷ {PREVIOUS_VERSION}"), rows)
+    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99", "p50 ÷ baseline"), rows)
     return Section(text, {"long_poll": ms(p50["ayder", "Long poll"]), "jetstream": ms(p50["JetStream", "Push consumer"])})
 
 
