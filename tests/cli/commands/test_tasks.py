@@ -7,11 +7,12 @@ import uuid
 
 import pytest
 
-from ayder.client import Client
+from ayder.client import Client, Unavailable
 from ayder.client.tasks import Tasks, command, current_job
 from ayder.client.tasks.inspection import jobs as inspected_jobs
 from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.runtime import executable
+from tests.client.tasks.interference import Requests
 from tests.client.tasks.workers import drain
 from tests.support.waiting import wait_for
 
@@ -50,6 +51,11 @@ def shop(node, monkeypatch):
     monkeypatch.setattr("ayder.client.tasks.statistics.recorder.STOP_TIMEOUT_S", 60)  # for a busy machine
     with Client(node) as client:
         yield Shop(client)
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    return Requests(monkeypatch)
 
 
 def problem_kinds(cli, shop, *flags):
@@ -195,6 +201,54 @@ def test_a_step_of_a_workflow_that_succeeded_says_why_it_has_no_result(cli, shop
     drain(shop.tasks)
     assert workflow.get() == [7, None]
     assert any("deleted when its workflow succeeds" in line for line in cli("tasks", "show", shop.name, "mail:0:0").lines)
+
+
+def test_a_workflow_that_succeeded_lists_no_steps(cli, shop, monkeypatch):
+    workflow = shop.order.enqueue()
+    monkeypatch.setattr("ayder.client.tasks.workflows.in_chunks", lambda *_: ())  # as if its worker had died before the clean-up
+    drain(shop.tasks)
+    (job,) = cli("tasks", "show", shop.name, workflow.id, "-o", "json").documents
+    assert job["state"] == "succeeded"
+    assert "steps" not in job
+
+
+def test_a_list_of_jobs_says_how_long_one_has_run_and_that_there_are_more(cli, shop):
+    shop.echo.enqueue(1)
+    shop.echo.enqueue(2)
+    shop.lease()
+    listed = cli("tasks", "jobs", shop.name, "--count", "1")
+    assert "running for" in listed.lines[-1]
+    assert "there are more jobs" in listed.err
+
+
+@pytest.mark.parametrize("state", ["running", "held"])
+def test_the_status_says_that_a_queue_is_running_or_held(cli, shop, state):
+    shop.client.topic(shop.topic).send("not a task")
+    shop.record("echo", "succeeded")
+    shop.lease()
+    if state == "held":
+        shop.tasks.queue().hold(600)
+    (row,) = [line for line in cli("tasks", "status", shop.name).lines if line.startswith("default ")]
+    assert state in row.split()
+
+
+def test_a_redrive_that_fails_part_way_says_how_far_it_got(cli, shop, requests):
+    shop.divide.enqueue()
+    drain(shop.tasks, "default")
+    requests.fail(b".mail/workers/redrive", Unavailable("refused", code="no_quorum"))
+    assert "1 job redriven before this error" in cli("tasks", "redrive", shop.name).err
+
+
+def test_a_cancellation_that_fails_says_that_it_may_be_partial(cli, shop, requests):
+    ids = shop.echo.enqueue(1).id, shop.mail.enqueue().id
+    requests.fail(b"/cancel", Unavailable("refused", code="no_quorum"), skip=1)
+    assert "some jobs may have been cancelled" in cli("tasks", "cancel", shop.name, *ids).err
+
+
+def test_a_queue_is_not_ignored_when_a_job_is_cancelled(cli, shop):
+    result = shop.echo.enqueue(1)
+    assert cli("tasks", "cancel", shop.name, result.id, "--queue", "mail").code == 2
+    assert result.state() == "waiting"
 
 
 def test_a_running_job_names_its_worker_as_the_status_does(shop):

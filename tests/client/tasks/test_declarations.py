@@ -27,6 +27,10 @@ def refund():
     return "refund"
 
 
+async def async_generator():
+    yield
+
+
 def without_wraps(function):
     return lambda: function()
 
@@ -125,6 +129,10 @@ def test_a_typed_task_whose_decorator_supplies_an_argument_takes_keywords(tasks)
         lambda tasks, function: tasks.workflow(function),
         lambda tasks, function: tasks.workflow(receipt, expires=0.5),
         lambda tasks, function: tasks.task(function, soft_timeout=1),
+        lambda tasks, function: tasks.task(lambda: (yield)),
+        lambda tasks, function: tasks.task(async_generator),
+        lambda tasks, function: tasks.task(receipt, max_attempts=2.5),
+        lambda tasks, function: tasks.around(None),
         lambda tasks, function: tasks.around(function),
         lambda tasks, function: tasks.around(lambda job: (yield)),
         lambda tasks, function: tasks.task(receipt, on_failure=tasks.task(refund)),
@@ -173,3 +181,8 @@ def test_a_task_can_come_from_a_module_that_was_not_imported(tasks):
 
     send.__module__ = "plugins.mail"
     assert tasks.task(send).name == "plugins.mail.send"
+
+
+def test_a_name_in_place_of_the_function_gets_a_hint(tasks):
+    with pytest.raises(TypeError, match="write name='charge'"):
+        tasks.task("charge")

@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
@@ -75,3 +76,34 @@ def test_the_mode_ends_with_its_outermost_block():
             result = tasks.task(lambda: 1).enqueue()
         assert tasks.result(result.id) is result
     assert tasks.result(result.id) is not result
+
+
+@pytest.mark.parametrize("act", [lambda job: None, lambda job: job.release() / 0], ids=["returns", "releases and raises"])
+def test_on_failure_does_not_run_for_a_job_that_is_not_dead(tasks, act):
+    reports = []
+    report = tasks.task(name="report")(lambda *arguments: reports.append(arguments))
+    task = tasks.task(name="task", on_failure=report)(lambda: act(current_job()))
+    with suppress(TypeError):
+        task.enqueue()
+    assert reports == []
+
+
+def test_an_async_task_sets_its_progress(tasks):
+    @tasks.task
+    async def count():
+        await tasks.aset_progress(3)
+
+    assert count.enqueue().progress() == 3
+
+
+def test_a_workflow_may_ask_for_a_failure_in_a_later_round(tasks):
+    invert = tasks.task(name="invert")(lambda number: 1 / number)
+
+    @tasks.workflow
+    def flow():
+        failing = invert.enqueue(0)
+        invert.enqueue(1).get()
+        invert.enqueue(2).get()
+        return failing.state()
+
+    assert flow.enqueue().get() == "dead"

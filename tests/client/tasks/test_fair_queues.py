@@ -4,7 +4,7 @@ import zlib
 
 import pytest
 
-from ayder.client import Conflict, NotFound
+from ayder.client import Conflict, NotFound, Unavailable
 from ayder.client.tasks import Tasks, current_job
 from tests.client.tasks.workers import drain
 
@@ -88,3 +88,10 @@ def test_a_deployed_queue_cannot_change(tasks, before, after):
     Tasks(tasks.name, tasks.client, fair_queues=before).deploy("q")
     with pytest.raises(Conflict, match=r"cannot be changed\. Use a new name"):
         Tasks(tasks.name, tasks.client, fair_queues=after).deploy("q")
+
+
+def test_only_a_full_store_makes_a_send_go_without_its_idempotency_key(tasks, note, requests):
+    tasks.deploy()
+    requests.fail(b"/transaction", Unavailable("refused", code="no_quorum"), times=1)
+    with pytest.raises(Unavailable):
+        note.enqueue()

@@ -9,8 +9,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from ayder.client import tracing
-from ayder.client.tasks import current_job
+from ayder.client.tasks import Tasks, current_job
+from tests.client.renewals import LONG_LEASE_S, renew_every
 from tests.client.tasks.workers import drain
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.parametrize(
@@ -91,3 +93,42 @@ def test_only_a_dead_step_is_said_to_fail_its_workflow(tasks, caplog, is_release
     drain(tasks)
     (line,) = [message for message in caplog.messages if message.startswith("step (")]
     assert ending in line
+
+
+def test_a_failure_after_an_acknowledgement_is_not_said_to_be_retried(tasks, caplog):
+    @tasks.task(name="charge")
+    def charge():
+        with tasks.client.transaction() as changes:
+            changes.ack(current_job())
+        raise KeyError
+
+    tasks.deploy()
+    charge.enqueue()
+    drain(tasks)
+    assert "it has already acknowledged its job" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_failure_without_a_lease_is_not_said_to_be_retried(tasks, caplog, monkeypatch):
+    @tasks.task(name="charge")
+    def charge():
+        job = current_job()
+        job.queue.dead_letter(job.record)
+        wait_for(lambda: job.lost)
+        raise KeyError
+
+    renew_every(monkeypatch, 0.05)
+    tasks.deploy()
+    charge.enqueue()
+    drain(tasks, lease=LONG_LEASE_S)
+    assert "it has lost its lease, so this is not reported" in caplog.text
+
+
+def test_a_job_in_a_fair_queue_continues_the_trace_of_its_sender(tasks, spans):
+    tasks = Tasks(tasks.name, tasks.client, fair_queues={"default": 2})
+    task = tasks.task(name="charge")(lambda: None)
+    tasks.deploy()
+    task.enqueue()
+    drain(tasks)
+    sent, processed = spans()
+    assert processed.context.trace_id == sent.context.trace_id

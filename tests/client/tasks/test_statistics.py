@@ -9,9 +9,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from ayder.client import Forbidden, OutcomeUnknown, Unavailable
+from ayder.client import Conflict, Forbidden, OutcomeUnknown, Unavailable
 from ayder.client.kv import Keys
 from ayder.client.tasks.statistics import Recorder, read_statistics, stored
+from tests.client.tasks.workers import drain
 
 HOUR_S = 3600
 NOON = 1_798_632_000
@@ -193,6 +194,26 @@ def test_a_missing_scope_is_reported_once_and_can_be_granted_later(store, monkey
     recorder.write_if_due(3 * HOUR_S)
     assert caplog.text.count(f"kv:{store.name}.*") == 1
     assert read(store).tasks["charge"].outcomes == {"succeeded": 3}
+
+
+def test_figures_that_keep_conflicting_are_left_for_the_next_write(store, requests, monkeypatch):
+    monkeypatch.setattr("ayder.client.tasks.statistics.writer._MAX_CONFLICT_PAUSE_S", 0)
+    requests.fail(b'{"tasks":{', Conflict("another worker was first"), times=25)
+    recorder = recorder_of(store)
+    succeed(recorder)
+    recorder.write_if_due(0)
+    assert read(store).tasks == {}
+    recorder.write_if_due(HOUR_S)
+    assert read(store).tasks["charge"].outcomes == {"succeeded": 1}
+
+
+def test_a_job_that_dies_without_running_has_no_duration(tasks, store):
+    tasks.deploy()
+    tasks.client.topic(tasks.queue().topic).send("not a task")
+    drain(tasks, statistics=True)
+    (figures,) = read_statistics(store).tasks.values()
+    assert figures.outcomes == {"dead": 1}
+    assert not figures.duration
 
 
 VERSION_1 = {

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from ayder.client import Client, Unavailable
+from ayder.client import Client, NotFound, Unavailable
 from ayder.client.tasks import Tasks, current_job
 from ayder.client.testing import running_node
 from tests.client.tasks.workers import dead_reasons, drain
@@ -126,6 +126,28 @@ def test_on_a_full_store_only_the_jobs_that_have_their_names_run(tasks, note, re
     assert calls == [1]
     assert [job.attempt for job in tasks.queue().list_jobs()] == [0]
     assert "its name could not be claimed: the store is full" in caplog.text
+
+
+def test_a_unique_job_does_not_run_if_an_outage_keeps_it_from_renewing_its_claim(tasks, note, requests, calls):
+    note.using(unique="claimed").enqueue(1)
+    requests.fail(b"PUT /kv", Unavailable("refused", code="no_quorum"))
+    drain(tasks)
+    assert calls == []
+
+
+@pytest.mark.slow
+def test_a_step_waits_for_space_no_longer_than_its_workflow_lasts(tasks, note, requests, calls):
+    step = {"task": "note", "args": [1], "id": "step", "step_of": {"job": "default:0:99:flow", "keep": 1, "wake": False}}
+    tasks.client.topic(tasks.queue().topic).send(step)
+    requests.fail(b'"ack"', FULL, times=10)
+    drain(tasks, lease=600)
+    assert calls == [1]
+    assert tasks.queue().get_job((0, 0)).state == "leased"
+
+
+def test_erasing_in_an_application_that_is_not_deployed_is_an_error(tasks):
+    with pytest.raises(NotFound, match="nothing was erased"):
+        tasks.erase("ann")
 
 
 def test_a_step_waits_for_space_and_renews_its_lease(tasks, note, requests, calls, monkeypatch):
