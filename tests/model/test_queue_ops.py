@@ -4,7 +4,8 @@ from array import array
 
 import pytest
 
-from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops, encode_op
+from ayder.model.errors import CorruptLog
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops, encode_op, read_receipts
 
 PLACE = "0200 03000000 2900000000000000 0000000000010000"
 """Partition 2, three records from offset 41, and lease 2**40."""
@@ -31,3 +32,15 @@ def test_an_operation_matches_its_golden_bytes(fields, golden):
 
 def test_every_kind_has_golden_bytes():
     assert {kind.name for kind in QueueOpKind} == set(KINDS)
+
+
+@pytest.mark.parametrize("name", ["ACK", "reason", "keys"])
+def test_a_truncated_operation_is_corrupt_even_if_more_bytes_follow(name):
+    body = QUEUE_HEAD.pack(1) + bytes.fromhex(GOLDEN[name][1])
+    with pytest.raises(CorruptLog):
+        next(decode_ops(body, 0, len(body) - 1))
+
+
+def test_a_long_receipt_does_not_make_up_for_a_short_one():
+    with pytest.raises(ValueError, match="a" * 30):
+        read_receipts(["a" * 30, "b" * 34])

@@ -141,6 +141,20 @@ def test_flags_that_the_applications_own_client_would_ignore_are_rejected(projec
     assert project.start("deploy", node).wait(LIMIT_S) == 2
 
 
+def test_flags_that_agree_with_the_applications_own_client_are_accepted(project, node, client):
+    with (project.directory / "jobs.py").open("a") as module:
+        module.write(f"from ayder.client import Client\ntasks.client = Client({node!r})\n")
+    project.run("deploy", node)
+    assert f"{project.name}.mail" in client.topics()
+
+
+def test_a_module_without_tasks_is_not_deployed(project, node):
+    """A deployment would delete the schedules of all periodic tasks."""
+    (project.directory / "jobs.py").write_text(f"from ayder.client.tasks import Tasks\ntasks = Tasks({project.name!r})\n")
+    assert project.start("deploy", node).wait(LIMIT_S) == 2
+    assert "has no tasks" in project.log
+
+
 def test_tokens_without_the_kv_scope(cli, project, tmp_path, monkeypatch):
     scopes = {"admin" * 8: ["*"], "worker" * 8: [f"consume:{project.name}.*"]}
     admin, worker = scopes

@@ -132,7 +132,9 @@ def test_a_workflow_is_marked_and_is_never_the_slowest_task(cli, shop):
 
 
 def test_the_module_has_the_same_status(shop, capsys):
+    command.main(["status", shop.name, "--check"])
     shop.mail.enqueue()
+    command.main(["status", shop.name])
     with pytest.raises(SystemExit, match="1"):
         command.main(["status", shop.name, "--check"])
     assert "queue mail has due jobs, but no worker" in capsys.readouterr().out

@@ -89,6 +89,21 @@ async def test_a_connection_with_a_request_in_progress_stays(virtual_time, front
         assert (await read_some(stream, 1))[0].status == 200
 
 
+async def test_a_connection_that_has_begun_a_request_since_the_last_eviction_stays(virtual_time):
+    async with limited(0, 2) as connect:
+        streams = [await connect(), await connect()]
+        for stream in streams:
+            await warm_up(stream)
+            await trio.sleep(2)
+        assert await is_served(await connect())
+
+        await streams[1].send_all(HEALTH[:9])
+        await trio.sleep(0.01)
+        assert not await is_served(await connect())
+        await streams[1].send_all(HEALTH[9:])
+        assert (await read_some(streams[1], 1))[0].status == 200
+
+
 @with_any_frontends
 async def test_a_long_poll_is_not_evicted_at_the_limit_of_its_address(virtual_time, frontends, monkeypatch):
     monkeypatch.setattr("ayder.http.connection.admission.is_loopback", lambda _: False)

@@ -66,6 +66,14 @@ async def test_a_long_poll_that_need_not_wait_is_served_beyond_the_allowance():
         assert b'"acked":1' in crowd.received()[-1]
 
 
+async def test_a_receive_of_several_jobs_beyond_the_allowance_returns_what_it_has_leased():
+    async with node_with_crowd(**LIMITS) as (node, crowd):
+        await add_each(crowd, "KV poll by key", 6)
+        await write(node.client, produce("t"))
+        await crowd.add(request("POST", f"/broker/queue/t/shared/receive?limit=10&{WAIT}"))
+        assert statuses(crowd)[-1] == 200
+
+
 async def test_long_polls_that_fit_under_max_connections_are_accepted():
     async with node_with_crowd(http__max_connections=5, http__max_stream_subscribers=1) as (_, crowd):
         await add_each(crowd, "topic poll", 6)

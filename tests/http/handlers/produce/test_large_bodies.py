@@ -100,6 +100,14 @@ async def test_a_large_typed_batch_behaves_like_a_small_one() -> None:
         assert sum(one["high_watermark"] for one in (await client.get("/broker/topics/new"))["partitions"]) == 1000
 
 
+@pytest.mark.slow
+async def test_a_record_without_a_key_does_not_move_the_others_of_a_large_batch() -> None:
+    async with running(topics__default_partitions=3) as client:
+        small = await produce(client, "t", body_of(7))
+        large = await produce(client, "t", body_of(1000) + b'\n{"value":"no key"}')
+        assert {one["partition"] for one in large["results"]} >= {one["partition"] for one in small["results"]}
+
+
 def test_headers_are_encoded_in_one_pass_and_still_validated() -> None:
     given = {"ü" * 40: "x", "a": "ü", "b": ""}
     (found,) = ndjson.parse_records(
