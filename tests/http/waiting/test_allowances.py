@@ -66,11 +66,11 @@ async def test_a_long_poll_that_need_not_wait_is_served_beyond_the_allowance():
         assert b'"acked":1' in crowd.received()[-1]
 
 
-async def test_a_receive_of_several_jobs_beyond_the_allowance_returns_what_it_has_leased():
+async def test_the_first_receive_of_a_queue_returns_its_jobs_beyond_the_allowance():
     async with node_with_crowd(**LIMITS) as (node, crowd):
         await add_each(crowd, "KV poll by key", 6)
         await write(node.client, produce("t"))
-        await crowd.add(request("POST", f"/broker/queue/t/shared/receive?limit=10&{WAIT}"))
+        await crowd.add(request("POST", f"/broker/queue/t/new/receive?{WAIT}"))
         assert statuses(crowd)[-1] == 200
 
 

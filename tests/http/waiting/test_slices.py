@@ -136,14 +136,16 @@ async def test_streams_that_are_reset_end_later_instead_of_in_the_poll(name):
 
 
 async def test_a_revoked_stream_gets_no_record_while_it_awaits_its_turn(monkeypatch):
+    monkeypatch.setattr("ayder.http.middleware.revocation.call_in_turn", lambda _: None)  # that turn never comes
     async with node_with_crowd(toml=scoped_tokens(user="*")) as (node, crowd):
         await crowd.add(*[request("GET", "/broker/topics/t/records", b"", STREAM, token="user")] * 20)
         assert {data[:12] for data in crowd.received()} == {b"HTTP/1.1 200"}
-        monkeypatch.setattr("ayder.http.middleware.revocation.call_in_turn", lambda _: None)  # that turn never comes
         grant(node.client)
         await write(node.client, produce("t"))
         await trio.sleep(1)
-        assert all(b'"unauthorized"' in data and b"payload" not in data for data in crowd.received())
+        for data in crowd.received():
+            assert b"payload" not in data
+            assert b'"unauthorized"' in data
 
 
 async def test_no_heartbeat_passes_a_record_that_is_being_sent_to_a_group(monkeypatch):
