@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import mean, median, quantiles
 from typing import NamedTuple
 
 import anyio
@@ -19,6 +19,7 @@ from bench import (
     baselines,
     chart,
     client,
+    closed_loop,
     delivery_latency,
     fair_queues,
     fixed_rate,
@@ -122,15 +123,18 @@ def sustained(scale: Scale) -> Section:
         first = load(64, scale.seconds(5))
         while not has_aged():
             load(64, scale.seconds(5))
-        packed_bytes = leader.metric("ayder_log_packed_bytes")
-        later = load(64, scale.seconds(40))
+        # Packing is paced, so a period of fixed length may not include a whole segment.
+        rounds, packed_bytes = [], leader.metric("ayder_log_packed_bytes")
+        while len(rounds) < 4 or leader.metric("ayder_log_packed_bytes") == packed_bytes:
+            rounds.append(load(64, scale.seconds(10)))
+        later = closed_loop.Result(*map(mean, zip(*rounds, strict=True)))
         packed_mb = (leader.metric("ayder_log_packed_bytes") - packed_bytes) / 1e6
     rows = [
         (label, figure(rate), f"{rate / first.requests_per_s:.2f}", ms(p50), ms(p99), us(leader_us))
         for label, (rate, p50, p99, _, leader_us) in {"The first seconds": first, "Sustained": later}.items()
     ]
     head = ("Period", "Requests/s", "÷ the first seconds", "p50", "p99", "Leader's CPU per request")
-    text = f"{table(head, rows)}\n\nIn the second period, the leader's packed segments grew by {packed_mb:.1f} MB."
+    text = f"{table(head, rows)}\n\nIn those {len(rounds)} rounds, the leader's packed segments grew by {packed_mb:.1f} MB."
     headline = f"{figure(later.requests_per_s)}/s, after {figure(first.requests_per_s)}/s at first"
     return Section(text, {"sustained": headline})
 
