@@ -135,8 +135,7 @@ def sustained(scale: Scale) -> Section:
     ]
     head = ("Period", "Requests/s", "÷ the first seconds", "p50", "p99", "Leader's CPU per request")
     text = f"{table(head, rows)}\n\nIn those {len(rounds)} rounds, the leader's packed segments grew by {packed_mb:.1f} MB."
-    headline = f"{figure(later.requests_per_s)}/s, after {figure(first.requests_per_s)}/s at first"
-    return Section(text, {"sustained": headline})
+    return Section(text, {"sustained": f"{figure(later.requests_per_s)}/s"})
 
 
 def packing(scale: Scale) -> Section:
