@@ -9,6 +9,9 @@ from trio.testing import wait_all_tasks_blocked
 from ayder.raft import batch_writer
 from ayder.runtime import poller
 
+REAL_MAX_WAIT_S = batch_writer._MAX_CLIENT_WAIT_S
+"""Read at import, before ``VirtualTime`` sets it to 0."""
+
 
 class Commit:
     """A writer whose clients send nothing more. Time passes only when the writer reads the clock, or the poller blocks."""
@@ -21,6 +24,7 @@ class Commit:
         self._is_writing = trio.Event()
         self._writer = batch_writer.BatchWriter(None, SimpleNamespace(missing_requests=lambda: clients), None)
         monkeypatch.setattr(self._writer, "write_next", self._write_next)
+        monkeypatch.setattr(batch_writer, "_MAX_CLIENT_WAIT_S", REAL_MAX_WAIT_S)
         monkeypatch.setattr(batch_writer, "time", SimpleNamespace(perf_counter=self._clock))
         monkeypatch.setattr(poller, "select", SimpleNamespace(select=self._block))
         monkeypatch.setattr(poller, "monotonic_ns", lambda: 1)

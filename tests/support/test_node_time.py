@@ -4,11 +4,13 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import trio
 import trio.testing
 
+from ayder.raft import batch_writer
 from ayder.runtime import clocks
 from tests.support.in_process import running
 from tests.support.virtual_time import VirtualTime
@@ -83,6 +85,19 @@ async def test_waiting_for_all_tasks_to_block_skips_no_time():
         before = trio.current_time()
         await trio.testing.wait_all_tasks_blocked()
         assert trio.current_time() == before
+
+
+async def test_the_speed_of_the_cpu_does_not_decide_when_the_next_write_begins(monkeypatch):
+    infinitely_fast_cpu = SimpleNamespace(perf_counter=lambda: 1.0)
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        writer = client.node.driver._writer
+        with monkeypatch.context() as patch:
+            patch.setattr(batch_writer, "time", infinitely_fast_cpu)
+            await client.post("/broker/topics/t/produce", b"value")
+            await trio.lowlevel.checkpoint()
+            is_waiting_for_clients = writer.has_sent_responses
+        assert not is_waiting_for_clients
 
 
 @pytest.mark.real_time("it tests the mark")
