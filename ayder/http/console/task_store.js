@@ -8,7 +8,7 @@ const GROUP = "workers";
 const MAX_ATTEMPTS = 10_000;
 const PRIORITIES = 16;
 const TOPIC = /^([A-Za-z0-9][\w-]{0,63})\.([A-Za-z0-9][\w-]{0,63})$/;
-const JOB_ID = /^([\w-]+):(\d+):(\d+)(?::|$)/;
+const JOB_ID = /^([\w-]+):(\d+):(\d+)(?::(.*))?$/s;
 
 /** Return the `application` and `name` of a queue that looks as `deploy` creates it, or else null. See `recognise`. */
 export function taskQueue({ topic, group, max_attempts: maxAttempts, hasTasks }) {
@@ -51,10 +51,12 @@ export function periodicTask({ schedule, topic }) {
   return application && schedule.startsWith(prefix) ? { application, task: schedule.slice(prefix.length) } : null;
 }
 
-/** Parse `queue:partition:offset`, or a whole `Result.id`, into `{topic, group, partition, offset}`. Return null if invalid. */
+/** Parse `queue:partition:offset`, or a whole `Result.id`, which also has a `resultKey`. Return null if invalid. */
 export function parseJobId(application, text) {
   const match = typeof text === "string" && JOB_ID.exec(text);
-  return match ? { topic: `${application}.${match[1]}`, group: GROUP, partition: match[2], offset: match[3] } : null;
+  if (!match) return null;
+  const [, queue, partition, offset, resultKey] = match;
+  return { topic: `${application}.${queue}`, group: GROUP, partition, offset, resultKey };
 }
 
 /** Return the KV key of a workflow's head, which is also the prefix of its steps' results. */

@@ -4,14 +4,14 @@ import { poll } from "./api.js";
 import { ago, count, h, keyText, lagText, plural, show } from "./dom.js";
 import { applyAction, firstLine, STATES } from "./jobs.js";
 import { applicationUrl, jobUrl } from "./location.js";
-import { action, askToConfirm, errorNotice, field, filterField, form, problemCount, Table } from "./parts.js";
+import { action, askToConfirm, errorNotice, filterField, problemCount, Table } from "./parts.js";
 import { deadBadge, limitedBadge, pausedBadge, stateCount } from "./queues.js";
 import { ruleText } from "./schedules.js";
 import { dayChart } from "./task_chart.js";
 import { findingList, queueLink, roughDuration, taskLink } from "./task_findings.js";
+import { findJobForm } from "./task_search.js";
 import { percentile } from "./task_statistics.js";
 import { hasNoWorker, isFailing, lastRunDied, listApplications, queuePath, readStatus } from "./task_status.js";
-import { parseJobId } from "./task_store.js";
 
 const SHOWN_APPLICATIONS = 5;
 const SHOWN_ROWS = 500;
@@ -72,7 +72,7 @@ class ApplicationSection {
       h("div.task-queues", {}, h("h3", {}, "Queues"), this.queues.element),
       this.workerPart,
       h("h3", {}, "Find a job"),
-      findJobForm(name),
+      findJobForm(name, signal),
     );
   }
 
@@ -114,16 +114,6 @@ class ApplicationSection {
     await applyAction("redrive", "Redrive", queuePath(queue), jobs, this.outcome);
     await this.load(this.application);
   }
-}
-
-/** A queue lists no job that has succeeded, so only its id leads to its page. */
-function findJobForm(application) {
-  const input = h("input", { required: true, placeholder: "default:0:17" });
-  return form(h("div.fields", {}, field("Result id", input)), "Open job", (_, outcome) => {
-    const job = parseJobId(application, input.value.trim());
-    if (job) location.hash = jobUrl(job, job);
-    else show(outcome, h("p.notice", {}, "An id begins with a queue, a partition and an offset, as in default:0:17."));
-  });
 }
 
 const hasRecords = ({ hours, workers }) => hours.length > 0 || workers.length > 0;

@@ -59,18 +59,38 @@ def test_the_page_of_a_job_shows_its_result_and_progress(browser, node):
     browser.see('Progress\n{\n  "sent": 17')
 
 
-def test_a_job_that_has_succeeded_is_found_by_its_id(browser, node):
+def find_job(browser, text):
+    browser.fill("Result id", text)
+    browser.press("Enter")
+
+
+@pytest.mark.parametrize("form", [" {place}:{key}", "{place}:", "{place}"])
+def test_a_job_that_has_succeeded_is_found_by_its_id_or_its_position(browser, node, form):
     result = shop_tasks.charge.enqueue(2)
+    place, _, key = result.id.rpartition(":")
     sign_in(browser, node, "observer")
     go(browser, "#/tasks/shop")
-    browser.fill("Result id", "17")
-    browser.press("Enter")
-    browser.see("An id begins with a queue")
-
-    browser.fill("Result id", f" {result.id}")
-    browser.press("Enter")
+    find_job(browser, form.format(place=place, key=key))
     browser.see("State\nsucceeded")
     assert result.id in browser.text()
+
+
+def test_a_wrong_id_opens_no_job(browser, node):
+    place, _, _ = shop_tasks.charge.enqueue(2).id.rpartition(":")
+    sign_in(browser, node, "observer")
+    go(browser, "#/tasks/shop")
+    find_job(browser, "17")
+    browser.see("An id begins with a queue")
+
+    find_job(browser, f"{place}:from-a-deleted-topic")
+    browser.see("The job at this position has another id")
+    assert browser.evaluate("location.hash") == "#/tasks/shop"
+
+
+def test_an_empty_list_of_jobs_does_not_suggest_that_none_ran(browser, node):
+    sign_in(browser, node)
+    go(browser, "#/queues/shop.exports/workers?task=shop.send_receipt")
+    browser.see("Jobs that have succeeded are not listed")
 
 
 def test_a_cancelled_job_is_not_shown_as_succeeded(browser, node):
