@@ -19,7 +19,7 @@ class TaskFields:
     """Whether the task runs in eager mode, within the call of ``enqueue``."""
 
     result: bytes | None = None
-    """What is stored with the acknowledgement. For internal use."""
+    """The value to store with the acknowledgement. For internal use."""
     claim_version: int = 0
     """The version of the claim on a unique name, once this job has it. For internal use."""
     is_skipped: bool = False
@@ -30,7 +30,7 @@ class TaskFields:
 
     @property
     def label(self) -> str:
-        """What log messages call the job. For internal use."""
+        """The job's name in log messages. For internal use."""
         place = f"job {self.record.partition}:{self.record.offset} of topic {self.record.topic}"
         return f"{shown(self.task_name)} ({place})" if self.task_name else place
 

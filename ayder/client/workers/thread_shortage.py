@@ -1,4 +1,4 @@
-"""What a blocking ``Queue.run`` does while the system refuses it threads.
+"""Keeps a blocking ``Queue.run`` working while the system refuses it threads.
 
 Each slot normally renews its own leases, but one that waits for a thread cannot. During a shortage the supervisor, which runs
 in the caller's thread, therefore renews the leases of all slots. The slots take turns in the threads that exist.

@@ -1,4 +1,4 @@
-"""What ``ayder produce --once NAME`` changes. A *run* is one execution of the command: ``OnceRun`` with the flag, else ``Run``.
+"""Implements ``ayder produce --once NAME``. A *run* is one execution of the command: ``OnceRun`` with the flag, else ``Run``.
 
 A rerun is safe in two ways. Each request's idempotency key is derived from the name and from a ``RequestId``, its position in the
 input, so the node recognises a request that an earlier run sent. In addition, a *journal* in the KV store has the count and
@@ -63,7 +63,7 @@ class Run:
     """A run that sends all its input, and remembers nothing."""
 
     resume_hint = ""
-    """What to add to the count of stored records after an interruption."""
+    """The text to add to the count of stored records after an interruption."""
 
     def __init__(self, node: Node, options: Options, form: RecordForm) -> None:
         self._node = node

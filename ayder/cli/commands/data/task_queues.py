@@ -1,4 +1,4 @@
-"""What ``ayder queue`` says about a queue of tasks, whose workers override its backoff and its limit on attempts."""
+"""The output of ``ayder queue`` for a queue of tasks, whose workers override its backoff and its limit on attempts."""
 
 from __future__ import annotations
 

@@ -117,8 +117,8 @@ class Figures:
 
 def add_figures(total: dict[str, Figures], more: Mapping[str, Figures], max_tasks: float = math.inf) -> None:
     for task, figures in more.items():
-        has_room = task in total or len(total) < max_tasks
-        total.setdefault(task if has_room else OTHER_TASKS, Figures()).add(figures)
+        fits = task in total or len(total) < max_tasks
+        total.setdefault(task if fits else OTHER_TASKS, Figures()).add(figures)
 
 
 def encode_hour(tasks: Mapping[str, Figures]) -> bytes:
