@@ -344,6 +344,18 @@ def test_a_debounced_call_during_a_run_gets_another_run(tasks, echo, calls):
 
 
 # -- deployment --
+def test_the_first_worker_also_deploys_the_schedules_of_other_queues(tasks):
+    tasks.task(name="mail")(lambda: None)
+    tasks.task(name="report", queue="reports", cron="0 3 29 2 *")(lambda: None)
+    drain(tasks, "default")
+    assert tasks.client.schedule(f"{tasks.name}.periodic.report").get()["topic"] == f"{tasks.name}.reports"
+
+
+def test_a_worker_without_tasks_names_the_likely_cause(tasks):
+    with pytest.raises(ValueError, match="does its module import"):
+        drain(tasks)
+
+
 def test_deploy_follows_the_code_but_a_worker_reverts_nothing(tasks, caplog, calls):
     def schedules():
         names = [name for name in tasks.client.schedules() if name.startswith(f"{tasks.name}.")]
