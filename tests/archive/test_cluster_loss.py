@@ -25,6 +25,7 @@ def test_losing_all_nodes_loses_nothing_that_was_archived(tmp_path: Path) -> Non
     assert burnt.restored >= burnt.archived > 0, burnt
 
 
+@pytest.mark.slow
 async def test_a_record_is_archived_within_the_interval(tmp_path: Path) -> None:
     async with archiving(tmp_path / "node", archive__interval_ms=INTERVAL_MS) as client:
         await client.produce("t", b"first")

@@ -10,6 +10,7 @@ from ayder.client.erasures import Erasure
 from ayder.client.testing import Node
 
 
+@pytest.mark.slow
 def test_erased_records_and_keys_are_gone(ayder: Client) -> None:
     visits, customers = ayder.topic("erased.visits"), ayder.kv("erased.customers")
     visits.create(1)
@@ -40,6 +41,7 @@ def test_wait_respects_its_timeout(ayder: Client) -> None:
     assert Erasure(ayder._session, answer).wait(0) is False
 
 
+@pytest.mark.slow
 def test_the_async_client_can_erase(ayder_node: Node) -> None:
     async def main() -> None:
         async with AsyncClient(ayder_node.url, token=ayder_node.token) as ayder:

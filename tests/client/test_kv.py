@@ -49,6 +49,7 @@ def test_a_key_expires(ayder: Client) -> None:
     assert [next(changes).type for _ in range(2)] == ["put", "expire"]
 
 
+@pytest.mark.slow
 def test_many_keys_come_in_pages(ayder: Client) -> None:
     keys = ayder.kv("many")
     names = [f"key-{number:04}" for number in range(600)]

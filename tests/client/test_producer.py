@@ -130,6 +130,7 @@ producer.send("no flush")
 """
 
 
+@pytest.mark.slow
 def test_every_process_stores_its_own_records_once_when_it_exits(ayder_node, topic):
     subprocess.run([sys.executable, "-c", PROGRAM, ayder_node.url, topic.name], check=True, timeout=60)
     assert sorted(stored(topic)) == ["atexit", "forked in the block", "multiprocessing", "no flush", "parent"]

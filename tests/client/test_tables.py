@@ -8,6 +8,7 @@ from ayder.client.erasures import Erasure
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.slow
 def test_a_copy_follows_the_table_and_starts_again_after_an_erasure(ayder: Client, monkeypatch, caplog):
     monkeypatch.setattr(entries, "PAGE", 1)
     topic, table = ayder.topic("followed"), ayder.kv("followed")
@@ -44,6 +45,7 @@ def test_waiting_for_an_incomplete_erasure_raises(ayder: Client):
         Erasure(ayder._session, status).wait()
 
 
+@pytest.mark.slow
 def test_a_table_whose_topic_was_recreated_warns_and_can_be_created_again(ayder: Client, caplog):
     topic, table = ayder.topic("replaced"), ayder.kv("replaced")
     topic.send("old", key="ann")

@@ -128,6 +128,7 @@ def body_by_h11(wire):
     return body
 
 
+@pytest.mark.slow
 @drawn(100)
 @given(CHUNKED, st.integers(1, 40))
 def test_a_chunked_body_is_read_as_h11_reads_it_however_it_arrives(wire, piece_bytes):

@@ -169,6 +169,7 @@ async def test_a_produce_with_an_epoch_never_auto_creates_the_topic(call: str) -
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
+@pytest.mark.slow
 async def test_a_tail_on_a_follower_reports_the_leader() -> None:
     """Otherwise the stream would end before its first record, and the client would reconnect every second."""
     async with three_nodes() as cluster:

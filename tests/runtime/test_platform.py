@@ -125,6 +125,7 @@ def test_the_open_file_limit_is_raised_where_the_hard_limit_overstates_it(monkey
     assert limits[-1][0] == 16_384
 
 
+@pytest.mark.slow
 def test_only_the_runtime_package_reads_proc_and_sys() -> None:
     """Ruff bans the Linux-only functions, but cannot ban paths."""
     readers = {path for path in PACKAGE.rglob("*.py") if re.search(r"[\"'}]/(proc|sys)/", path.read_text())}

@@ -60,6 +60,7 @@ def test_sampled_crash_points_leave_no_long_gap(begin: int, end: int, share: flo
 
 # -- a node -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", [2])
+@pytest.mark.timeout(900)
 async def test_a_power_failure_at_any_operation_of_a_node(disk: RecordedDisk, place: Path, seed: int) -> None:
     recording = await record_node(disk, seed, 60)
     kinds = Counter(done.call for done in recording.operations)

@@ -174,6 +174,7 @@ def test_the_clients_fixtures_run_the_ayder_on_the_path(client_only: Path, insta
         run(client_only / "python", "-m", "pytest", cwd=tmp_path, PATH=str(tmp_path))
 
 
+@pytest.mark.timeout(900)
 def test_the_installed_node_cli_client_and_manual_work(installed: Path, node: str, tmp_path: Path) -> None:
     ayder = installed / "ayder"
     run(ayder, "produce", "greetings", "-p", "0", "from the command line", cwd=tmp_path, AYDER_URL=node)

@@ -68,6 +68,7 @@ def log_after(client, index):
     return b"".join(store.read_entries(at, at, 1)[0].payload for at in range(index + 1, store.last_index + 1))
 
 
+@pytest.mark.slow
 async def test_retries_get_the_same_responses_and_reach_no_file(tmp_path, monkeypatch):
     Clocks().use(monkeypatch)
     settings = {"storage__log": "aof", "storage__preallocate_bytes": 0, "storage__data_dir": str(tmp_path)}

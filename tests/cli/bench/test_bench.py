@@ -100,6 +100,7 @@ def slow_server(halt_at: int, halt_s: float) -> Iterator[str]:
         thread.join()
 
 
+@pytest.mark.slow
 def test_requests_scheduled_during_a_stall_count_as_late() -> None:
     job = ProduceJob("t", 1, NumberedRecords(16, 1), None)
     with slow_server(halt_at=20, halt_s=0.5) as url:
@@ -110,6 +111,7 @@ def test_requests_scheduled_during_a_stall_count_as_late() -> None:
     assert load.latencies.at(0.6) > 0.02, "about fifty of the hundred had to wait"
 
 
+@pytest.mark.slow
 def test_requests_scheduled_at_the_end_are_counted() -> None:
     job = ProduceJob("t", 1, NumberedRecords(16, 1), None)
     with slow_server(halt_at=10, halt_s=0.6) as url:

@@ -10,6 +10,7 @@ def places(cli, topic):
     return set(cli("consume", topic, "--format", r"%k %p\n").out.splitlines())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--once", "copy")])
 def test_redriven_copies_are_left_out(cli, flags):
     source, copy = f"copy.source{len(flags)}", f"copy.target{len(flags)}"

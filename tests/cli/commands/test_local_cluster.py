@@ -128,6 +128,7 @@ async def test_a_stopped_child_stays_down_and_the_others_keep_running(stage: Sta
     assert stage.printed[-1] == "node-2 stopped"
 
 
+@pytest.mark.slow
 async def test_a_killed_child_is_restarted_with_backoff(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_cluster, "FIRST_PAUSE_S", 0.125)
     monkeypatch.setattr(local_cluster, "MAX_PAUSE_S", 0.25)

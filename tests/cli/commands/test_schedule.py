@@ -21,6 +21,7 @@ def test_put_list_show_and_delete(cli, node):
     assert cli("schedule", "rm", "report").code == 1
 
 
+@pytest.mark.slow
 def test_pause_run_and_resume_and_what_a_worker_learns(cli, node, tmp_path):
     put = ("schedule", "put", "billing", "bills", "v", "--cron", "@annually")
     cli(*put)

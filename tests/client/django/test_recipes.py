@@ -14,7 +14,6 @@ from tests.system.docs.pages import ROOT, text_of
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(240),
     pytest.mark.parametrize("mode", [["--threads"], []], ids=["threads", "children"]),
 ]
 

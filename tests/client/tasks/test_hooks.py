@@ -97,6 +97,7 @@ def handler(tasks, failures):
     return task
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("act", "options", "reason"),
     [

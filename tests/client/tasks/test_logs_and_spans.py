@@ -35,6 +35,7 @@ def test_a_failure_has_its_task_attempt_duration_and_consequence(tasks, caplog, 
     assert re.fullmatch(rf"charge \(job 0:0 of topic \S+\) failed in attempt 1 of [15] after \d+\.\d\d s; {ending}", line)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("text", ["a\nFORGED \x1b[31m\u202e\udc80", "y" * 50_000], ids=["controls", "long"])
 @pytest.mark.parametrize("field", ["task", "kwargs"])
 @pytest.mark.parametrize("timestamp_ms", [None, 1], ids=["postponed", "dead"])

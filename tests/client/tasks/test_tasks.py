@@ -277,6 +277,7 @@ def test_an_unknown_task_waits_a_day_for_a_newer_worker(tasks, topic, caplog, me
         assert (job.state, job.attempt, round(job.ends_in, -2)) == ("delayed", 0, postponement)
 
 
+@pytest.mark.slow
 def test_a_newer_worker_runs_what_an_older_one_has_released(tasks, topic):
     newer = Tasks(tasks.name, tasks.client)
     result = newer.task(name="new")(lambda: current_job().attempt).enqueue()
@@ -396,6 +397,7 @@ def test_deploy_explains_a_topic_that_was_created_by_a_record(tasks):
         tasks.deploy()
 
 
+@pytest.mark.slow
 def test_if_one_queue_stops_all_do(tasks, echo):
     stop = tasks.task(queue="other")(lambda: sys.exit(3))
     tasks.deploy()
@@ -483,6 +485,7 @@ def test_an_async_task_that_outlasts_its_cancellation_is_reported(tasks, caplog,
     assert "after it was cancelled" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [lambda main: asyncio.run(main()), trio.run], ids=["asyncio", "trio"])
 def test_an_async_application_enqueues_and_runs_tasks_in_its_own_loop(tasks, echo, ayder_node, run):
     @tasks.task
@@ -508,6 +511,7 @@ def test_invalid_arguments_are_rejected_even_if_the_unique_name_is_taken(echo):
         unique.enqueue({1})
 
 
+@pytest.mark.slow
 def test_a_worker_in_an_event_loop_skips_unknown_and_replaced_jobs(tasks, echo, topic, calls, ayder_node, caplog):
     topic.send({"task": "unknown"}, priority=0)
     _, latest = [echo.using(debounce="a").enqueue(number) for number in (1, 2)]

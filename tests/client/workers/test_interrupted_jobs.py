@@ -35,6 +35,7 @@ def test_a_shutdown_uses_no_attempt(queue, error, is_released):
     assert_outcome(queue, is_released=is_released)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("is_released", [False, True])
 def test_cancellation_uses_an_attempt_unless_the_job_is_released(ayder_node, queue, backend, is_released):

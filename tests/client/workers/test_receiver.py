@@ -92,6 +92,7 @@ def test_a_rejected_ack_affects_only_its_own_job(ayder):
     assert [(job.text, job.failure.code) for job in jobs if job.lost] == [("d", "lease_lost")]
 
 
+@pytest.mark.slow
 def test_an_ack_does_not_wait_for_the_long_poll(ayder, traffic):
     queue = queue_of(ayder, "a")
 
@@ -128,6 +129,7 @@ def test_only_free_slots_get_jobs_and_their_renewals_are_shared(ayder, traffic, 
     assert not any(job.lost for job in jobs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("worker", [None, "named"])
 @pytest.mark.parametrize("is_ordered_later", [False, True])
 def test_partitions_are_processed_in_parallel_and_in_order(ayder, traffic, worker, is_ordered_later):

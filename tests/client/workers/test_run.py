@@ -59,6 +59,7 @@ def test_jobs_run_concurrently_in_the_callers_context(queue):
     assert (dead(queue), remaining(queue)) == ({}, "")
 
 
+@pytest.mark.slow
 def test_a_thread_is_reused_until_it_hangs(queue):
     may_return, jobs, threads = threading.Event(), [], []
 

@@ -50,6 +50,7 @@ def is_running(pid):
         return False
 
 
+@pytest.mark.slow
 def test_one_child_serves_every_outcome(ayder, handler, caplog):
     queue = queue_of(ayder, ["pass", "raise", "exit", "retry", "dead raise", "postpone", "transaction", "queue", "sigterm"])
     queue.run(handler, processes=True, follow=False)

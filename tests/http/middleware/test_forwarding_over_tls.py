@@ -67,6 +67,7 @@ async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
     assert "could not forward the request to the leader (this node does not trust its certificate: " in error.message
 
 
+@pytest.mark.slow
 async def test_the_context_is_built_once_and_again_after_a_rotation(tmp_path, monkeypatch):
     file = tmp_path / "trusted.pem"
     settings = dict.fromkeys(("http.tls_certificate", "http.tls_key"), str(file))

@@ -99,6 +99,7 @@ async def test_an_idle_node_stops_and_puts_its_deleted_segment_back(tmp_path):
         assert await values(client) == ["before"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [os.remove, partial(os.truncate, length=0)])
 async def test_a_lost_meta_file_is_written_again(tmp_path, change):
     async with living(tmp_path) as client:

@@ -192,6 +192,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @drawn(100)
 @given(values)
 def test_state_codec_round_trips(value: Any) -> None:

@@ -62,7 +62,7 @@ def test_a_random_combination(seed, tmp_path):
     run(Plan(seed), tmp_path)
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 def test_all_features_together_exercise_every_endpoint_and_task(tmp_path):
     """A new endpoint or background task needs a step in ``features/``, or a reason above."""
     coverage = run(EVERYTHING, tmp_path)

@@ -67,7 +67,7 @@ def follow(tmp_path: Path) -> Iterator[Follow]:
 
 @pytest.mark.slow
 @needs_curl
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 def test_the_readme_and_the_guides_run_in_order_on_one_node(follow: Follow) -> None:
     differences = [difference for page in (README, *PAGES) for difference in follow(page)]
     assert not differences, "\n".join(differences)

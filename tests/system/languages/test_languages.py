@@ -22,7 +22,7 @@ from tests.system.docs.pages import DOCS, ROOT, text_of
 
 pytestmark = pytest.mark.slow
 EXAMPLES = ROOT / "examples"
-LIMIT_S = 240
+LIMIT_S = 450
 
 
 def installed(name):

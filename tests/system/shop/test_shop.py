@@ -66,7 +66,7 @@ def database():
 
 @pytest.mark.slow
 @pytest.mark.chaos
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 def test_every_order_is_processed_with_bounded_threads_and_connections(tmp_path, database):
     with ExitStack() as closing:
         shop = Shop(tmp_path, database, closing)

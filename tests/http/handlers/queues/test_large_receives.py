@@ -29,6 +29,7 @@ def receipts(reply):
     return [one["receipt"] for one in reply.json()["messages"]]
 
 
+@pytest.mark.slow
 async def test_large_records_are_not_encoded_on_the_event_loop(monkeypatch):
     Clocks().use(monkeypatch)
     with monkeypatch.context() as patch:

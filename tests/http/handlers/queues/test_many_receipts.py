@@ -94,6 +94,7 @@ async def test_a_queue_ordered_by_partition_keeps_the_order_of_receipts():
     assert {one["reason"] for one in found["refused"]} == {"too_early"}
 
 
+@pytest.mark.slow
 async def test_a_stale_receipt_does_not_keep_its_neighbours_from_being_dead_lettered():
     async with running() as client:
         receipts = await shuffled_receipts(client, max_attempts=1, dead_letter="dead")
