@@ -123,9 +123,10 @@ def sustained(scale: Scale) -> Section:
         first = load(64, scale.seconds(5))
         while not has_aged():
             load(64, scale.seconds(5))
-        # Packing is paced, so a period of fixed length may not include a whole segment.
+        # Packing comes in bursts, and some segments are tiny, so neither a fixed period nor one more segment would be enough.
         rounds, packed_bytes = [], leader.metric("ayder_log_packed_bytes")
-        while len(rounds) < 4 or leader.metric("ayder_log_packed_bytes") == packed_bytes:
+        min_growth_bytes = 1 if scale.is_trial else 1_000_000
+        while len(rounds) < 4 or leader.metric("ayder_log_packed_bytes") - packed_bytes < min_growth_bytes:
             rounds.append(load(64, scale.seconds(10)))
         later = closed_loop.Result(*map(mean, zip(*rounds, strict=True)))
         packed_mb = (leader.metric("ayder_log_packed_bytes") - packed_bytes) / 1e6
