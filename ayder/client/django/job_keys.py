@@ -29,23 +29,25 @@ _RECORD_ID = re.compile(r"[0-9a-f]{24}")
 logger = logging.getLogger("ayder.client")
 
 
-def create(store: Store, job: JobId, delay_s: float) -> None:
+def create(store: Store, job: JobId, task: str, delay_s: float) -> None:
     """Store the key of a job that has been sent. A failure is logged."""
     results = store.client.kv(store.results_namespace)
     try:
         with suppress(Conflict):  # the job has succeeded already
             results.put(PREFIX + job.result_key, str(job), cas=0, ttl=RETENTION_S + delay_s)
     except AyderError as error:
-        logger.warning("job %s was sent, but get_result may not find it, because storing its key failed: %s", job, error)
+        text = "job %s of task %s was sent, but get_result may not find it, because storing its key failed: %s"
+        logger.warning(text, job, task, error)
 
 
-def shorten(store: Store, job: JobId, keep_result: float) -> None:
+def shorten(store: Store, job: JobId, task: str, keep_result: float) -> None:
     """Make the key of a job that has succeeded expire with its result. A failure is logged."""
     results = store.client.kv(store.results_namespace)
     try:
         results.put(PREFIX + job.result_key, str(job), ttl=keep_result + MARGIN_S, timeout=SHORTEN_TIMEOUT_S)
     except AyderError as error:
-        logger.warning("job %s has succeeded, but its key could not be set to expire with its result: %s", job, error)
+        text = "job %s of task %s has succeeded, but its key could not be set to expire with its result: %s"
+        logger.warning(text, job, task, error)
 
 
 def find(store: Store, result_id: str) -> JobId:

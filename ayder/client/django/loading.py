@@ -14,7 +14,7 @@ from django.core.management.base import CommandError
 from django.utils.module_loading import autodiscover_modules
 
 from ayder.client.django.apis import DEFAULT_API
-from ayder.client.django.backend import Backend, modules_being_imported
+from ayder.client.django.backend import Backend, declaring_modules, modules_being_imported
 from ayder.client.tasks.command import log_to_stderr
 from ayder.client.tasks.store import Store
 
@@ -22,13 +22,14 @@ logger = logging.getLogger("ayder.client")
 
 
 def load(alias: str, modules: Sequence[str] = ()) -> Store:
-    """Import ``modules`` and the ``tasks`` module of each app, and return the tasks of the backend ``alias``."""
+    """Import ``modules`` and the ``tasks`` module of each app, and return the tasks that the backend ``alias`` can run."""
     if not apps.ready:
         django.setup()
     backend = _backend(alias)
     for module in modules:
         _import_unless_removed(module)
     autodiscover_modules("tasks")
+    backend.register_tasks_of_other_backends()
     log_to_stderr()
     return backend.tasks.store
 
@@ -38,13 +39,13 @@ def queue_names(alias: str) -> list[str]:
     return load(alias).queue_names(_backend(alias).queues)
 
 
-def modules_for_children(alias: str) -> list[str]:
+def modules_for_children() -> list[str]:
     """Return the modules that a child must import to know the tasks of this process.
 
     A command's system checks import views, template tags and more, and running them in each child would be slow.
     """
     urlconf = getattr(settings, "ROOT_URLCONF", "")  # views can also connect signals and register hooks
-    modules = [*_backend(alias).registry.modules, urlconf]
+    modules = [*declaring_modules, urlconf]
     callers = modules_being_imported()  # importing one of these would start another worker
     return [module for module in modules if module in sys.modules and module not in callers]
 

@@ -17,9 +17,11 @@ from django.test import SimpleTestCase
 from django.utils import timezone
 from django.utils.log import configure_logging
 
+from ayder.client import Refused
 from ayder.client.django import Backend
 from ayder.client.django.backend import queue_priority
 from ayder.client.django.loading import load
+from ayder.client.kv import Keys
 from ayder.client.tasks import TaskFailed, Tasks
 from project.api import PACKAGE, TaskResultDoesNotExist, default_task_backend, signals, work
 from project.tasks import add, describe_context, fail, greet, query, query_async, with_session
@@ -138,6 +140,33 @@ class BackendTests(SimpleTestCase):
         for result in results:
             result.refresh()
         assert [result.return_value for result in results] == ["Welcome", "Ann Lee"]
+
+    def test_a_worker_knows_the_tasks_of_other_backends_but_not_their_queues(self):
+        call_command("ayder_deploy", backend="slow")
+        results = [
+            greet.using(backend="slow", queue_name="default").enqueue("Ann"),
+            import_module("project.templatetags.names").capitalize.using(backend="slow").enqueue("ann lee"),
+        ]
+        command = [sys.executable, "-m", "django", "ayder_worker", "--backend=slow", "--drain", "--concurrency=1"]
+        subprocess.run(command, check=True)
+        for result in results:
+            result.refresh()
+        assert [result.status for result in results] == ["SUCCESSFUL"] * 2
+        assert "slow.mail" not in default_task_backend.tasks.client.topics()
+
+    def test_a_backend_finds_the_result_of_a_task_that_was_declared_with_another(self):
+        result = add.enqueue(1)
+        work("--threads")
+        found = import_module(PACKAGE).task_backends["reader"].get_result(result.id)
+        assert found.return_value == 1
+        assert found.task.backend == "reader"
+
+    def test_a_traceback_that_cannot_be_stored_is_logged_with_its_task(self):
+        fail.enqueue("raise")
+        with self.assertLogs("ayder.client", "WARNING") as logs, patch.object(Keys, "put", side_effect=Refused("full")):
+            work("--threads", "--no-statistics")
+        (line,) = [line for line in logs.output if "the traceback of" in line]
+        assert fail.module_path in line
 
     def test_a_child_starts_after_a_deployment_has_removed_a_module(self):
         with self.assertLogs("ayder.client", "WARNING") as logs:

@@ -150,14 +150,16 @@ class CommitTests(SimpleTestCase):
         with self.assertLogs("ayder.client", "WARNING") as logs, before_the_next_put(refuse), transaction.atomic():
             result = add.enqueue(1)
             add.enqueue(2)
-        assert f"{result.id} was sent, but" in logs.output[0]
+        assert f"{result.id} of task project.tasks.add was sent, but" in logs.output[0]
         assert waiting() == [1, 2]
 
     def test_a_job_succeeds_although_its_worker_cannot_store_the_key(self):
         with transaction.atomic():
             result = add.enqueue(1)
-        with self.assertLogs("ayder.client", "WARNING"), before_the_next_put(Mock(side_effect=Refused("the store is full"))):
-            work("--threads")
+        refuse = Mock(side_effect=Refused("the store is full"))
+        with self.assertLogs("ayder.client", "WARNING") as logs, before_the_next_put(refuse):
+            work("--threads", "--no-statistics")
+        assert f"{result.id} of task project.tasks.add has succeeded" in logs.output[0]
         assert add.get_result(result.id).return_value == 1
 
     def test_a_failed_receiver_stops_no_job(self):

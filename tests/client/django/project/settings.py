@@ -18,5 +18,7 @@ TASKS = {
     "at_once": backend | {"OPTIONS": options | {"ON_COMMIT": False}},
     "undecided": backend | {"OPTIONS": options},
     "undeployed": backend | {"OPTIONS": options | {"ON_COMMIT": True, "NAME": "undeployed"}},
+    "slow": backend | {"QUEUES": ["default"], "OPTIONS": options | {"NAME": "slow"}},
+    "reader": backend | {"OPTIONS": options},
     "immediate": {"BACKEND": f"{os.environ['SITE_PACKAGE']}.backends.immediate.ImmediateBackend"},
 }

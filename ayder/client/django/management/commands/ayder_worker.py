@@ -23,7 +23,7 @@ class Command(BaseCommand):
 
     def handle(self, *_args: object, backend: str, **options: Any) -> None:
         try:
-            load_tasks = partial(load, backend, modules_for_children(backend))
+            load_tasks = partial(load, backend, modules_for_children())
             run_worker(load_tasks, options["queue"] or queue_names(backend), worker_options(options))
         except (AyderError, ValueError) as error:
             raise CommandError(describe_error(error)) from error
