@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from inspect import getattr_static
 from pathlib import Path
-from types import BuiltinFunctionType, FunctionType, MethodType
+from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType
 from typing import Any
 
 
@@ -22,17 +22,16 @@ def default_name(function: Callable[..., Any]) -> str:
 
 
 def qualified_names(function: Callable[..., Any]) -> tuple[str, ...]:
-    """Return the qualified names of a function and of those in its closure at any depth, from the outside in."""
-    functions = [function]
-    if not _is_function(function):  # a decorator that is a class keeps the function in an attribute
-        functions += filter(_is_function, getattr(function, "__dict__", {}).values())
-
-    seen = set(map(id, functions))
-    for outer in functions:  # the list grows meanwhile
-        for inner in filter(_is_function, _enclosed_values(outer)):
-            if id(inner) not in seen:
+    """Return the qualified names of a function and of those that it wraps or encloses at any depth, from the outside in."""
+    callables = [function]
+    seen = {id(function)}
+    for outer in callables:  # the list grows meanwhile
+        for inner in _enclosed_values(outer):
+            if id(inner) not in seen and (callable(inner) or _is_function(inner)):
                 seen.add(id(inner))
-                functions.append(inner)
+                callables.append(inner)
+
+    functions = [function, *filter(_is_function, callables[1:])]
     return tuple(dict.fromkeys(_with_module(found, "__qualname__") for found in functions))
 
 
@@ -61,6 +60,21 @@ def _enclosed_values(function: Any) -> Iterator[Any]:
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
                 yield cell.cell_contents
+    elif not _is_function(function):  # a decorator that is a class keeps the function in an attribute
+        yield from _attribute_values(function)
+
+
+def _attribute_values(instance: object) -> Iterator[Any]:
+    """Yield the values in an instance's dictionary and slots. Like ``_is_function``, this runs none of its code."""
+    if issubclass(type(instance), type):
+        return
+    for base in type(instance).__mro__:
+        for name, descriptor in vars(base).items():
+            if name == "__dict__" and type(descriptor) is GetSetDescriptorType:
+                yield from list(descriptor.__get__(instance).values())
+            elif type(descriptor) is MemberDescriptorType:
+                with suppress(AttributeError):  # the slot has no value
+                    yield descriptor.__get__(instance)
 
 
 def _with_module(function: object, attribute: str) -> str:

@@ -47,6 +47,12 @@ class ClassDecorator:
         return self.function()
 
 
+class SlottedDecorator:
+    __slots__ = ("function", "unset")
+    __init__ = ClassDecorator.__init__
+    __call__ = ClassDecorator.__call__
+
+
 DECORATORS = {
     "none": lambda function: function,
     "without wraps": without_wraps,
@@ -55,6 +61,9 @@ DECORATORS = {
     "cache inside": lambda function: without_wraps(functools.cache(function)),
     "partial": functools.partial,
     "class": ClassDecorator,
+    "class with slots": SlottedDecorator,
+    "class inside": lambda function: without_wraps(ClassDecorator(function)),
+    "two classes": lambda function: ClassDecorator(ClassDecorator(function)),
 }
 
 
@@ -82,6 +91,12 @@ def test_a_factory_replaces_its_task_without_evaluating_lazy_objects(tasks):
     class Lazy:
         def __getattribute__(self, name):
             raise AssertionError(name)
+
+        def __call__(self): ...
+
+        @property
+        def __dict__(self):
+            raise AssertionError("__dict__")
 
     def declare(value, lazy):
         @tasks.task
