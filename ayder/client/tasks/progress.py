@@ -23,7 +23,7 @@ def store_progress(store: Store, value: object) -> None:
     if job is None:  # the task was called directly
         return
     if isinstance(job, EagerJob):
-        job.progress = json.loads(encoded)
+        job.handle.last_progress = json.loads(encoded)
         return
     result_key = JobId.parse(job.result_id).result_key
     if not result_key:  # such a job has no handle

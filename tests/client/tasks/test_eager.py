@@ -3,6 +3,7 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import date
 
 import pytest
 
@@ -74,8 +75,8 @@ def test_the_mode_ends_with_its_outermost_block():
     with tasks.eager():
         with tasks.eager():
             result = tasks.task(lambda: 1).enqueue()
-        assert tasks.result(result.id) is result
-    assert tasks.result(result.id) is not result
+        assert isinstance(tasks.result(result.id), type(result))
+    assert not isinstance(tasks.result(result.id), type(result))
 
 
 @pytest.mark.parametrize("act", [lambda job: None, lambda job: job.release() / 0], ids=["returns", "releases and raises"])
@@ -107,3 +108,65 @@ def test_a_workflow_may_ask_for_a_failure_in_a_later_round(tasks):
         return failing.state()
 
     assert flow.enqueue().get() == "dead"
+
+
+def test_a_handle_that_is_found_by_its_id_returns_the_json_of_a_typed_task(tasks):
+    @tasks.task(typed=True)
+    def today() -> date:
+        return date(2030, 1, 1)
+
+    result = today.enqueue()
+    assert tasks.result(result.id).get() == "2030-01-01"
+    assert result.get() == date(2030, 1, 1)
+
+
+def test_a_task_finds_its_own_handle(tasks):
+    seen = []
+
+    @tasks.task
+    def fail():
+        tasks.set_progress(3)
+        handle = tasks.result(current_job().result_id)
+        seen.extend([handle, handle.state(), handle.progress()])
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        fail.enqueue()
+    handle, state, progress = seen
+    assert state == "leased"
+    assert progress == 3
+    assert handle.state() == "dead"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_on_failure_runs_for_a_result_that_cannot_be_stored(tasks, is_async):
+    async def return_a_set():
+        return {1}
+
+    reasons = []
+    report = tasks.task(name="report")(lambda *arguments: reasons.append(arguments[-1]))
+    task = tasks.task(name="task", on_failure=report)(return_a_set if is_async else lambda: {1})
+    with pytest.raises(TypeError):
+        asyncio.run(task.aenqueue())
+    (reason,) = reasons
+    assert reason.startswith("the task has run, but its result cannot be stored")
+
+
+def test_an_exception_of_on_failure_is_logged_and_does_not_replace_that_of_the_task(tasks, caplog):
+    report = tasks.task(name="report")(lambda *_: {}["recipient"])
+    with pytest.raises(ZeroDivisionError):
+        tasks.task(name="task", on_failure=report)(lambda: 1 / 0).enqueue()
+    assert "KeyError: 'recipient'" in caplog.text
+
+
+def test_a_workflow_gets_the_reason_that_its_step_gave(tasks):
+    charge = tasks.task(name="charge")(lambda: current_job().dead_letter("declined"))
+
+    @tasks.workflow
+    def flow():
+        try:
+            return charge.enqueue().get()
+        except TaskFailed as error:
+            return error.reason
+
+    assert flow.enqueue().get() == "charge: declined"
