@@ -17,6 +17,11 @@ from ayder.client.tasks.messages import TaskMessage
 from ayder.client.tasks.store import RETENTION_S, JobId, Store
 
 
+def is_from_schedule(store: Store, record: Record, task: str) -> bool:
+    """Return whether a task's schedule has sent a record, when it was due or on request. A redrive keeps the header."""
+    return record.headers.get("ayder-schedule") == store.schedule_prefix + task
+
+
 def is_superseded(store: Store, record: Record, message: TaskMessage) -> bool:
     """Return whether a unique job is an occurrence of a periodic task that a later one will run for."""
     schedule_name = store.schedule_prefix + message.task

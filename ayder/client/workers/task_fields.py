@@ -24,6 +24,8 @@ class TaskFields:
     """The version of the claim on a unique name, once this job has it. For internal use."""
     is_skipped: bool = False
     """Whether the task was not called in this delivery. For internal use."""
+    is_in_shared_loop: bool = False
+    """Whether the task's thread has passed a coroutine to the event loop, and can therefore cancel it. For internal use."""
     error_type: str = ""
     """The class name of an exception that failed the attempt without leaving the handler. For internal use."""
     TASK_OUTCOME_ATTRIBUTES = ("claim_version", "is_skipped", "error_type")

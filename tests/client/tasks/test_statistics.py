@@ -193,6 +193,7 @@ def test_a_missing_scope_is_reported_once_and_can_be_granted_later(store, monkey
             recorder.write_if_due(hour * HOUR_S)
     recorder.write_if_due(3 * HOUR_S)
     assert caplog.text.count(f"kv:{store.name}.*") == 1
+    assert f"{store.name}.statistics" in caplog.text
     assert read(store).tasks["charge"].outcomes == {"succeeded": 3}
 
 
@@ -214,6 +215,23 @@ def test_a_job_that_dies_without_running_has_no_duration(tasks, store):
     (figures,) = read_statistics(store).tasks.values()
     assert figures.outcomes == {"dead": 1}
     assert not figures.duration
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("action", "outcome"), [("enqueue", "dead"), ("redrive", "succeeded"), ("run now", "succeeded")])
+def test_only_the_jobs_of_its_schedule_change_the_last_run_of_a_periodic_task(tasks, store, action, outcome):
+    divisors = [0, 1]
+    sync = tasks.task(name="sync", cron="0 3 29 2 *", max_attempts=1)(lambda: 1 / divisors.pop(0))
+    schedule = tasks.client.schedule(f"{tasks.name}.periodic.sync")
+    actions = {"enqueue": sync.enqueue, "redrive": tasks.queue().redrive, "run now": schedule.run}
+    tasks.deploy()
+    schedule.run()
+    drain(tasks, statistics=True)
+
+    actions[action]()
+    drain(tasks, statistics=True)
+    assert divisors == []
+    assert read_statistics(store).last_runs["sync"].outcome == outcome
 
 
 VERSION_1 = {

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from ayder.client import Client, NotFound, Unavailable
+from ayder.client import Client, Forbidden, NotFound, Unavailable
 from ayder.client.tasks import Tasks, current_job
 from ayder.client.testing import running_node
 from tests.client.tasks.workers import dead_reasons, drain
@@ -126,6 +126,16 @@ def test_on_a_full_store_only_the_jobs_that_have_their_names_run(tasks, note, re
     assert calls == [1]
     assert [job.attempt for job in tasks.queue().list_jobs()] == [0]
     assert "its name could not be claimed: the store is full" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["unique", "debounce"])
+def test_a_job_waits_while_the_workers_token_may_not_claim_its_name(tasks, note, requests, calls, caplog, kind):
+    note.using(**{kind: "name"}).enqueue(1)
+    requests.fail(b" /kv", Forbidden("no scope"))
+    drain(tasks)
+    assert calls == []
+    assert [job.attempt for job in tasks.queue().list_jobs()] == [0]
+    assert "its name could not be claimed: no scope" in caplog.text
 
 
 def test_a_unique_job_does_not_run_if_an_outage_keeps_it_from_renewing_its_claim(tasks, note, requests, calls):

@@ -159,6 +159,7 @@ class Recorder:
             return
         self._reported_errors.add(type(error))
         if error.status == 403:
-            logger.warning("statistics are not stored, because the token lacks kv:%s.*; jobs are not affected", self._store.name)
+            text = "no figures are stored, because the token may not write the namespace %s; a worker needs the scope kv:%s.*"
+            logger.warning(text, self._keys.namespace, self._store.name)
         else:
             logger.warning("statistics cannot be stored at the moment: %s", error)
