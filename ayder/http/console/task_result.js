@@ -5,6 +5,7 @@ import { h, keyText, plural } from "./dom.js";
 import { firstLine, positionText, stateBadge, taskName } from "./jobs.js";
 import { jobUrl } from "./location.js";
 import { errorNotice, Table } from "./parts.js";
+import { isUnknownTask, readWorkers } from "./task_statistics.js";
 import { fallbackId, listKeys, parseJobId, parseObject, readKey, stepsPrefix } from "./task_store.js";
 import { valueView } from "./values.js";
 
@@ -14,6 +15,7 @@ const PREVIEW = 200;
 const NO_RESULT = "No result is stored. The job was cancelled or redriven, or its result has expired or is not kept.";
 const NO_STEP_RESULT = "A step's result is deleted when its workflow succeeds, and a cancelled step has none.";
 const CANCELLING = "Cancelling a workflow here does not cancel its steps. The command ayder tasks cancel does.";
+const UNKNOWN_TASK = "No live worker of this queue declares this task, so the job waits for one that does.";
 const NO_ID = "This job has no id, as with any periodic task, so no result says whether it succeeded or was cancelled.";
 
 const textOrNull = (value) => (typeof value === "string" ? value : null);
@@ -37,6 +39,11 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     workflow && ["Step of", jobLink(workflow)],
   ];
   const outcome = { task: keyText(message.task), state: job.state, properties, parts: [] };
+  if (job.state !== "finished" && job.state !== "dead") {
+    const { workers } = await readWorkers(application, signal);
+    if (isUnknownTask(message.task, name, workers)) outcome.parts.push(h("div.notice", {}, UNKNOWN_TASK));
+  }
+
   const store = { application, namespace: `${application}.results`, signal };
   try {
     if (job.state === "finished") {

@@ -71,6 +71,15 @@ export async function readStatistics(application, signal, prefix = "v1/") {
 /** Like `readStatistics`, but read only `lastRuns`. */
 export const readLastRuns = (application, signal) => readStatistics(application, signal, "v1/periodic/");
 
+/** Like `readStatistics`, but read only `workers`. */
+export const readWorkers = (application, signal) => readStatistics(application, signal, "v1/worker/");
+
+/** Return whether a queue has live workers, and none of them declares the task. */
+export function isUnknownTask(task, queueName, liveWorkers) {
+  const workers = liveWorkers.filter(({ queues }) => queues.includes(queueName));
+  return workers.length > 0 && !workers.some(({ tasks }) => tasks.includes(task));
+}
+
 function addEntry(statistics, { key, text }) {
   const [, kind, name] = KEY.exec(key) ?? [];
   const value = parseObject(text, JSON.parse);

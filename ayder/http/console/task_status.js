@@ -3,7 +3,7 @@
 import { get, nullIfMissing } from "./api.js";
 import { positionText, taskField } from "./jobs.js";
 import { unfinishedCount } from "./queue_backlog.js";
-import { isLater, noFigures, readStatistics } from "./task_statistics.js";
+import { isLater, isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
 import { periodicTask, taskQueue, recognise } from "./task_store.js";
 
 const PAGE = 1000;
@@ -117,13 +117,13 @@ function taskRows(statistics, queues, schedules) {
   return [...rows.values()].sort((one, other) => one.name.localeCompare(other.name, "en"));
 }
 
-function addJobs(queue, row, allWorkers) {
+function addJobs(queue, row, workers) {
   const byTask = ({ jobs }) => [...Map.groupBy(jobs, ({ task }) => task)].filter(([name]) => name !== null);
-  const workers = allWorkers.filter(({ queues }) => queues.includes(queue.name));
-  const known = new Set(workers.flatMap(({ tasks }) => tasks));
+  const lacksWorker = hasNoWorker(queue) || workersHaveStopped(queue, workers);
   for (const [name, jobs] of byTask(queue.unfinished)) {
     row(name).queue ??= queue;
-    if (workers.length && !known.has(name)) row(name).unknownIn.push({ queue, jobs });
+    row(name).lacksWorker ||= lacksWorker;
+    if (isUnknownTask(name, queue.name, workers)) row(name).unknownIn.push({ queue, jobs });
   }
   for (const [name, jobs] of byTask(queue.deadJobs)) {
     row(name).queue = queue;

@@ -117,7 +117,7 @@ class ApplicationSection {
 }
 
 const hasRecords = ({ hours, workers }) => hours.length > 0 || workers.length > 0;
-const hasProblem = (task) => isFailing(task) || lastRunDied(task) || task.unknownIn.length > 0;
+const hasProblem = (task) => isFailing(task) || lastRunDied(task) || task.unknownIn.length > 0 || Boolean(task.lacksWorker);
 
 function statisticsNotice(application, statistics) {
   const scope = h("code", {}, `kv:${application}.statistics`);
@@ -177,8 +177,10 @@ function taskTable() {
 function taskCell(task) {
   const { schedule, unknownIn } = task;
   const unknown = unknownIn.length > 0 && [" ", h("span.badge.bad", {}, "unknown")];
+  const noWorker = task.lacksWorker && [" ", h("span.badge.bad", {}, "no worker")];
   const workflow = task.is_workflow && [" ", h("span.badge", { title: "Its duration includes its waiting" }, "workflow")];
-  return [taskLink(task), workflow, unknown, schedule && [h("br"), h("small", {}, ruleText(schedule)), pausedBadge(schedule)]];
+  const rule = schedule && [h("br"), h("small", {}, ruleText(schedule)), pausedBadge(schedule)];
+  return [taskLink(task), workflow, unknown, noWorker, rule];
 }
 
 const exceptionType = (name) => h("code", { title: name }, keyText(name));

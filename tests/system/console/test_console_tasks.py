@@ -127,6 +127,18 @@ def test_the_page_of_a_workflow_shows_its_steps(browser, node):
 
 
 @pytest.mark.usefixtures("recorded")
+def test_the_page_of_a_job_says_if_no_worker_declares_its_task(browser, node, tasks):
+    sign_in(browser, node, "observer")
+    known = shop_tasks.charge.using(delay=3600).enqueue(2)
+    open_job(browser, known)
+    assert "No live worker" not in browser.text()
+
+    unknown = next(job for job in tasks.queue().list_jobs() if "shop.send_survey" in job.preview)
+    go(browser, f"#/queues/shop.default/workers/{unknown.partition}/{unknown.offset}")
+    browser.see("No live worker of this queue declares this task")
+
+
+@pytest.mark.usefixtures("recorded")
 @pytest.mark.parametrize(("token", "scheme", "width"), [("dev", "light", 1280), ("observer", "dark", 390)])
 def test_one_click_names_the_five_problems(browser, node, tmp_path, token, scheme, width):
     browser.send("Emulation.setDeviceMetricsOverride", width=width, height=1500, deviceScaleFactor=1, mobile=False)
@@ -140,6 +152,9 @@ def test_one_click_names_the_five_problems(browser, node, tmp_path, token, schem
         ["Unknown task", "shop.send_survey"],
         ["Slowest", "shop.render_invoice"],
     ]
+    names = {row["Task"] for row in rows(browser, ".task-figures")}
+    assert {name for name in names if name.endswith("no worker")} == {"shop.export_orders no worker"}
+    assert "shop.send_survey unknown" in names
     [worker] = rows(browser, ".task-workers")
     assert (worker["Queues"], worker["Slots per queue"], worker["Known tasks"]) == ("default", "4", "7 tasks")
     assert browser.evaluate("document.documentElement.scrollWidth") == width
