@@ -75,8 +75,8 @@ def test_the_mode_ends_with_its_outermost_block():
     with tasks.eager():
         with tasks.eager():
             result = tasks.task(lambda: 1).enqueue()
-        assert isinstance(tasks.result(result.id), type(result))
-    assert not isinstance(tasks.result(result.id), type(result))
+        assert tasks.result(result.id) is result
+    assert tasks.result(result.id) is not result
 
 
 @pytest.mark.parametrize("act", [lambda job: None, lambda job: job.release() / 0], ids=["returns", "releases and raises"])
