@@ -61,15 +61,13 @@ export function subscribe(getTicketUrl, show, cursor = "") {
  * A running subscription. It dispatches three types of CustomEvent:
  *
  * - `status`: `connected` or `failure` has changed.
- * - `reset`: the cursor became unusable, and the stream has started again where the ticket says. `detail` is the Failure.
+ * - `reset`: the cursor or start position was unusable, and the stream has started with a new ticket. `detail` is the Failure.
  * - `skipped`: retention deleted unread records. `detail` says which.
  */
 class Subscription extends EventTarget {
   #getTicketUrl;
   #show;
   #cursor;
-  /** Whether there was a cursor or an open stream since the last reset, so that the page expects the stream to continue. */
-  #hasStarted;
   /** The topic that the cursor belongs to. A partition's event ids do not say that. */
   #topicId = "";
   /** @type {Failure | null} */
@@ -97,7 +95,6 @@ class Subscription extends EventTarget {
     this.#getTicketUrl = getTicketUrl;
     this.#show = show;
     this.#cursor = cursor;
-    this.#hasStarted = cursor !== "";
     this.#setTimer(() => this.#connect(), 0);
   }
 
@@ -158,7 +155,7 @@ class Subscription extends EventTarget {
     try {
       const url = await Promise.race([this.#getTicketUrl(), rejectOnAbort(this.#attempt.signal)]);
       if (!url) throw new TypeError("getTicketUrl returned no URL");
-      this.#url = new URL(url, globalThis.location?.href).href;
+      this.#url = withStartEvent(new URL(url, globalThis.location?.href));
     } catch (error) {
       return { error: "no_url", message: String(error) };
     }
@@ -227,15 +224,14 @@ class Subscription extends EventTarget {
   #opened() {
     const reset = this.#unreportedReset;
     this.#unreportedReset = null;
-    this.#hasStarted = true;
     this.#setStatus(null);
     if (reset) this.#dispatch("reset", reset);
   }
 
   /** @param {Failure} failure */
   #dropCursor(failure) {
-    if (this.#hasStarted) this.#unreportedReset = failure;
-    this.#hasStarted = false;
+    // Even without a cursor the page must be told, because the next ticket may start after events that it expects.
+    this.#unreportedReset ??= failure;
     this.#cursor = "";
     this.#topicId = "";
   }
@@ -269,6 +265,17 @@ class Subscription extends EventTarget {
     clearTimeout(this.#timer);
     if (!this.#isClosed) this.#timer = setTimeout(callback, delayMs);
   }
+}
+
+/**
+ * Ask for the id of the start position, because the next ticket may start later. A ticket does not sign this parameter.
+ *
+ * @param {URL} url
+ */
+function withStartEvent(url) {
+  // URLSearchParams would change a key that is not UTF-8. If a parameter is repeated, the node uses the first.
+  url.search = `start_event=1&${url.search.slice(1)}`;
+  return url.href;
 }
 
 /** @param {Failure} failure */

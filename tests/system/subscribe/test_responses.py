@@ -91,6 +91,12 @@ def test_three_failures_lead_to_a_new_url_and_only_some_lose_the_cursor(page, no
         assert log == ["last"]
 
 
+def test_a_topic_that_does_not_exist_yet_leads_to_one_reset(page, node):
+    node.replies += [rejection(ErrorCode.TOPIC_NOT_FOUND), rejection(ErrorCode.TOPIC_NOT_FOUND), LAST]
+    page.evaluate(f"start(() => '{node.url}/stream/1')")
+    assert page.log_up_to("last") == ["reset: topic_not_found", "last"]
+
+
 @pytest.mark.parametrize("is_allowed", [False, True])
 def test_a_browser_names_its_origin_as_a_cause_only_if_it_got_no_response(page, node, is_allowed):
     node.replies += [Reply(allowed_origin="*" if is_allowed else node.url), Reply(stays_open=True)]

@@ -21,6 +21,8 @@ PARTITION = "/broker/topics/{}/0/records?key=" + KEY
 WATCH = "/kv/{}?watch=1"
 RECORDS = [(target, storage) for target in (TOPIC, PARTITION) for storage in ("sealed", "rocket")]
 FROM_NOW = [*((target + "&from=latest", storage) for target, storage in RECORDS), (WATCH, "kv"), ("/kv/{}/k?watch=1", "kv")]
+END_POSITIONS = {TOPIC: ("next_cursor", "cursor"), PARTITION: ("next_offset", "offset"), WATCH: ("revision", "since")}
+"""The field in which a page reports its end, and the parameter that starts a stream there."""
 HISTORY = 20
 _numbers = count()
 
@@ -83,6 +85,27 @@ def test_a_new_ticket_continues_before_and_after_the_first_event(page, node, tar
         page.log_up_to(value)
     source.write("three")
     assert page.log_up_to("three") == ["one", "two", "three"]
+
+
+@pytest.mark.parametrize(("target", "storage"), [*RECORDS, (WATCH, "kv")])
+def test_a_new_ticket_with_a_later_absolute_start_skips_nothing(page, node, target, storage):
+    source = Source(node, storage)
+    url = target.format(source.name)
+    field, parameter = END_POSITIONS[target]
+
+    def ticket_from_the_end():
+        end = node.call("GET", url)[field]
+        return node.url + node.call("POST", "/tickets", {"url": f"{url}&{parameter}={end}"})["url"]
+
+    page.evaluate(f"globalThis.ticketUrl = '{ticket_from_the_end()}'; start(() => ticketUrl)")
+    page.until("subscription.connected")
+    go_offline(page)
+    source.write("one")
+    page.evaluate(f"ticketUrl = '{ticket_from_the_end()}'")
+    go_offline(page)
+    page.evaluate("isOffline = false")
+    source.write("two")
+    assert page.log_up_to("two") == ["one", "two"]
 
 
 @pytest.mark.parametrize("new", [["a"], ["a", "b", "c"]], ids=["fewer records", "more records"])
