@@ -295,7 +295,8 @@ class Source:
         columns = sql.SQL(", ").join(map(sql.Identifier, table.columns))
         query = sql.SQL("SELECT {} FROM ONLY {}").format(columns, sql.Identifier(self.name))
         if like is not None:
-            conditions = [sql.SQL("{} = {}").format(sql.Identifier(name), like[name]) for name in table.key]
+            # COALESCE gives the literal the column's type, which ``=`` does not infer for a composite type.
+            conditions = [sql.SQL("{0} = COALESCE({1}, {0})").format(sql.Identifier(name), like[name]) for name in table.key]
             query += sql.SQL(" WHERE ") + sql.SQL(" AND ").join(conditions)
         try:
             with self.database.cursor().copy(sql.SQL("COPY ({}) TO STDOUT").format(query)) as copy:
@@ -303,8 +304,12 @@ class Source:
                     yield dict(zip(table.columns, values, strict=True))
         except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn) as error:
             raise OutOfStep("the table changed while it was read") from error
-        except UNPRINTABLE as error:
-            raise UnsuitableTable(f"PostgreSQL cannot print one of its rows: {error.diag.message_primary}") from error
+        except psycopg.DatabaseError as error:
+            if like is not None and not is_transient(error):  # the change would stay in the slot, and a copy needs no lookup
+                raise OutOfStep(f"PostgreSQL cannot look up a row: {error.diag.message_primary}") from error
+            if isinstance(error, UNPRINTABLE):
+                raise UnsuitableTable(f"PostgreSQL cannot print one of its rows: {error.diag.message_primary}") from error
+            raise
 
 
 @dataclass(frozen=True)
@@ -386,7 +391,7 @@ class Writer:
         try:
             self.producer.close()
         except Invalid as error:  # such as a row that is too large, or does not match the topic's schema
-            raise UnsuitableTable(f"ayder rejects one of its rows: {error}") from error
+            raise UnsuitableTable(f"ayder rejects a batch of its rows: {error}") from error
 
     def key_of(self, row: Row) -> str:
         values = [row[name] for name in self.table.key]
@@ -554,6 +559,12 @@ class Mirror:
             writer.put(new)
         if old and (new is None or writer.key_of(new) != writer.key_of(old)):
             writer.delete(writer.key_of(old))
+
+
+def is_transient(error: psycopg.Error) -> bool:
+    """Return whether the same query may succeed later, as after a lost connection, a deadlock or a timeout."""
+    exceeds_limit = (error.sqlstate or "").startswith("54")  # psycopg counts this class as operational too
+    return isinstance(error, psycopg.OperationalError) and not exceeds_limit
 
 
 def reset_statement(table: Table) -> str:

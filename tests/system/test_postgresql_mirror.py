@@ -233,6 +233,33 @@ def test_updates_that_omit_a_large_value(shop, identity, capsys):
     assert "copying" not in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("definition", "key", "is_copied"),
+    [
+        ("CREATE TYPE code AS (number int)", "(1)", False),
+        ("CREATE TYPE letter AS ENUM ('a'); CREATE DOMAIN code AS letter", "a", True),  # such a domain has no = operator
+    ],
+    ids=["composite", "no operator"],
+)
+def test_an_update_that_omits_a_large_value_passes_with_any_type_of_key(deployment, definition, key, is_copied, capsys):
+    deployment.execute(f"{definition}; CREATE TABLE customers (id code PRIMARY KEY, name text, notes text)")
+    deployment.execute(f"INSERT INTO customers VALUES ('{key}', 'Ann', '{NOTES}')")
+    deployment.synchronize()
+    capsys.readouterr()
+    deployment.execute("UPDATE customers SET name = 'Bob'")
+    assert_equal_after_a_run(deployment)
+    assert ("copying" in capsys.readouterr().out) == is_copied
+
+
+def test_a_lookup_that_times_out_does_not_lead_to_a_copy(shop):
+    with shop.embedded(options="-c lock_timeout=1") as program:
+        table = program.source.describe()
+        with shop.database.transaction():
+            shop.execute("LOCK customers")
+            with pytest.raises(psycopg.errors.LockNotAvailable):
+                list(program.source.rows(table, like={"id": "1"}))
+
+
 @contextlib.contextmanager
 def logged_but_invisible(deployment, statement):
     """Commit a statement that waits for a synchronous standby. Yield a function that ends the wait."""
