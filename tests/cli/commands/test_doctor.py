@@ -98,6 +98,20 @@ def test_each_problem_is_found_and_has_a_fix(wrong: dict[str, Any], expected: st
     assert found.mend
 
 
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [
+        ("it has stored no log entry for 9 s; check whether its disk is full or hangs", "check the disk of b"),
+        ("it has stored no log entry for 9 s; it needs a snapshot first", "wait for it to catch up"),
+        (None, "wait for it to catch up"),
+    ],
+)
+def test_the_advice_for_a_member_that_is_behind_depends_on_the_reason(reason: str | None, advice: str) -> None:
+    member = {"node_id": "b", "state": "behind", "lag_entries": 1, "reason": reason}
+    (found,) = [one for one in findings(WELL | {"nodes": [member]}) if one.state != "ok"]
+    assert found.mend.startswith(advice)
+
+
 def test_checking_a_running_node(node: str, cli: Cli) -> None:
     result = cli("doctor")
     assert result.code == 0, result

@@ -103,6 +103,7 @@ async def test_a_member_that_stores_no_entries_is_behind_until_it_resumes(fault,
             status = await status_of(cluster, failed)
             assert status["state"] == "behind"
             assert "stored no log entry" in status["reason"]
+            assert "its disk" in status["reason"]  # ``ayder doctor`` chooses its advice by these words
             assert (await status_of(cluster, healthy))["state"] == "ready"
             assert (await failed.call("GET", "/ready")).status == (200 if fault is full_disk else 503)
         await trio.sleep(2)
