@@ -1,6 +1,7 @@
 """Tasks with results, retries, delays and names, while claims, results, statistics and records expire.
 
-Some calls go to a fair queue, and some are the first step of a workflow. They all need the blocking client.
+Some calls go to a fair queue, and some are the first step of a workflow. They all need the blocking client. The calls of
+tenants also get the key by which the Django backend finds a job that was sent at a commit.
 """
 
 from collections import Counter
@@ -11,9 +12,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from ayder.client.django import job_keys
 from ayder.client.tasks import Result, TaskFailed, Tasks, current_job, execution, worker
 from ayder.client.tasks.statistics import Recorder, read_statistics, recorder
-from ayder.client.tasks.store import GROUP, RETENTION_S
+from ayder.client.tasks.store import GROUP, RETENTION_S, JobId
 from tests.client.tasks.workers import drain
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, HOUR_MS, STEP_S, Feature
 
@@ -63,6 +65,7 @@ class TaskCalls(Feature):
         self.last_step = tasks.task(self.finish, name="finish")
         self.workflow = tasks.workflow(self.flow, name="flow", expires=WORKFLOW_S, **options)
         self.calls = []
+        self.calls_with_keys = {}
         self.attempts, self.reported, self.finished = [], [], []
         self.partitions = {tenant: set() for tenant in TENANTS}
         await trio.to_thread.run_sync(tasks.deploy, FAIR)
@@ -79,6 +82,8 @@ class TaskCalls(Feature):
             self.partitions[tenant].add(job.record.partition)
         if job.attempt <= failures:
             job.retry()
+        elif number in self.calls_with_keys:
+            job_keys.shorten(self.tasks.store, JobId.parse(job.result_id), "work", KEEP_RESULT_MS / 1000)
         return number
 
     def report(self, task, args, kwargs, reason):
@@ -120,7 +125,10 @@ class TaskCalls(Feature):
         number, failures, delay_ms = self.draw_call()
         tenant = self.random.choice(TENANTS)
         task = self.task.using(queue=FAIR, tenant=tenant, delay=delay_ms / 1000 or None)
-        self.calls.append(Call(number, failures, await task.aenqueue(number, failures, tenant), self.now + delay_ms))
+        call = Call(number, failures, await task.aenqueue(number, failures, tenant), self.now + delay_ms)
+        await trio.to_thread.run_sync(job_keys.create, self.tasks.store, JobId.parse(call.result.id), "work", delay_ms / 1000)
+        self.calls.append(call)
+        self.calls_with_keys[number] = call
 
     async def start_a_workflow(self, call=None):
         number, failures, delay_ms = call or self.draw_call()
@@ -155,6 +163,7 @@ class TaskCalls(Feature):
         assert sorted(self.finished) == [call.number for call in ended if call.is_workflow]
         assert all(len(used) <= 1 for used in self.partitions.values()), "a tenant has changed its partition"
         await self.check_statistics()
+        await trio.to_thread.run_sync(self.check_job_keys)
 
         for call in self.calls:
             state = await call.result.astate()
@@ -171,6 +180,18 @@ class TaskCalls(Feature):
         figures = statistics.tasks.get("work")
         assert (figures.outcomes if figures else Counter()) == expected
         assert not statistics.workers
+
+    def check_job_keys(self):
+        """A key expires with its job's result, or else with its record."""
+        for call in self.calls_with_keys.values():
+            has_succeeded = call.ended_ms is not None and not call.fails
+            expires_ms = call.ended_ms + KEEP_RESULT_MS if has_succeeded else call.due_ms + RETENTION_S * 1000
+            job = JobId.parse(call.result.id)
+            if self.now < expires_ms:
+                assert job_keys.find(self.tasks.store, job.result_key) == job
+            elif self.now > expires_ms + HALF_HOUR_MS:
+                with pytest.raises(ValueError, match="no job has the id"):
+                    job_keys.find(self.tasks.store, job.result_key)
 
     def state_of(self, call):
         if call.ended_ms is None:
