@@ -36,8 +36,8 @@ def run_hour(hours_ago: int) -> None:
         shop_tasks.send_receipt.enqueue(order)
     if hours_ago % 6 == 0:
         shop_tasks.render_invoice.enqueue(PAYABLE_ORDER)
-    shop_tasks.sync_stock.enqueue()
-    shop_tasks.expire_carts.enqueue()
+    for task in ("shop.sync_stock", "shop.expire_carts"):
+        tasks.client.api("POST", f"/schedules/shop.periodic.{task}/run")
     options = worker.WorkerOptions(concurrency=8, processes=False, drain=True)
     with mock.patch.object(worker, "Recorder", partial(Recorder, clock=lambda: time.time() - hours_ago * 3600)):
         worker.run_worker(lambda: tasks.store, ["default"], options, signals=False)
@@ -45,7 +45,7 @@ def run_hour(hours_ago: int) -> None:
 
 def take_screenshot(node: Node, profile: Path, target: Path) -> None:
     with Browser(profile) as chromium, chromium.visitor() as browser:
-        browser.send("Emulation.setDeviceMetricsOverride", width=1280, height=1100, deviceScaleFactor=1, mobile=False)
+        browser.send("Emulation.setDeviceMetricsOverride", width=1280, height=1080, deviceScaleFactor=1, mobile=False)
         sign_in(browser, node)
         go(browser, "#/tasks")
         browser.see("Unknown task")
