@@ -20,6 +20,7 @@ const MIN_RETRY_MS = 1000;
 const MAX_RETRY_MS = 30_000;
 /** The maximum random delay, which keeps all open pages from reconnecting at once. */
 const JITTER_MS = 2000;
+const START_PARAMETER = /^(cursor|from|offset|since)=/;
 const CURSOR_ERRORS = [
   "epoch_changed",
   "offset_out_of_range",
@@ -68,6 +69,8 @@ class Subscription extends EventTarget {
   #getTicketUrl;
   #show;
   #cursor;
+  /** The URL of the first stream since the last reset. Its start position applies until an event gives a cursor. */
+  #firstUrl = "";
   /** The topic that the cursor belongs to. A partition's event ids do not say that. */
   #topicId = "";
   /** @type {Failure | null} */
@@ -155,7 +158,7 @@ class Subscription extends EventTarget {
     try {
       const url = await Promise.race([this.#getTicketUrl(), rejectOnAbort(this.#attempt.signal)]);
       if (!url) throw new TypeError("getTicketUrl returned no URL");
-      this.#url = withStartEvent(new URL(url, globalThis.location?.href));
+      this.#url = new URL(url, globalThis.location?.href).href;
     } catch (error) {
       return { error: "no_url", message: String(error) };
     }
@@ -174,7 +177,8 @@ class Subscription extends EventTarget {
     if (this.#cursor) headers.set("Last-Event-ID", this.#cursor);
     this.#connectionsLeft -= 1;
     this.#restartTimeout();
-    const response = await fetch(this.#url, { headers, signal, cache: "no-store" }).catch((error) => {
+    const url = this.#firstUrl && !this.#cursor ? withStartOf(this.#firstUrl, this.#url) : this.#url;
+    const response = await fetch(url, { headers, signal, cache: "no-store" }).catch((error) => {
       throw signal.aborted ? error : withOriginHint(error, this.#url);
     });
 
@@ -224,6 +228,7 @@ class Subscription extends EventTarget {
   #opened() {
     const reset = this.#unreportedReset;
     this.#unreportedReset = null;
+    this.#firstUrl ||= this.#url;
     this.#setStatus(null);
     if (reset) this.#dispatch("reset", reset);
   }
@@ -233,6 +238,7 @@ class Subscription extends EventTarget {
     // Even without a cursor the page must be told, because the next ticket may start after events that it expects.
     this.#unreportedReset ??= failure;
     this.#cursor = "";
+    this.#firstUrl = "";
     this.#topicId = "";
   }
 
@@ -268,13 +274,18 @@ class Subscription extends EventTarget {
 }
 
 /**
- * Ask for the id of the start position, because the next ticket may start later. A ticket does not sign this parameter.
+ * Give a URL the start position of an earlier one, because a new ticket may start later. A ticket does not sign that position.
  *
- * @param {URL} url
+ * @param {string} earlier
+ * @param {string} latest
  */
-function withStartEvent(url) {
-  // URLSearchParams would change a key that is not UTF-8. If a parameter is repeated, the node uses the first.
-  url.search = `start_event=1&${url.search.slice(1)}`;
+function withStartOf(earlier, latest) {
+  // URLSearchParams would change a key that is not UTF-8.
+  const parametersOf = (/** @type {string} */ url) => new URL(url).search.slice(1).split("&");
+  const start = parametersOf(earlier).filter((parameter) => START_PARAMETER.test(parameter));
+  const others = parametersOf(latest).filter((parameter) => !START_PARAMETER.test(parameter));
+  const url = new URL(latest);
+  url.search = [...others, ...start].join("&");
   return url.href;
 }
 

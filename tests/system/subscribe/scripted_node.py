@@ -4,7 +4,6 @@ import threading
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import attrs
 
@@ -35,7 +34,7 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path.startswith("/stream/"):
             self.server.client = self.connection
             self.server.cursors.append(self.headers["Last-Event-ID"])
-            self.server.tickets.append(int(urlsplit(self.path).path.rpartition("/")[2]))
+            self.server.tickets.append(int(self.path.rpartition("/")[2]))
             self.reply(self.server.replies.pop(0))
         else:
             self.reply(Reply(content_type="text/html"))

@@ -60,6 +60,14 @@ def follow(page, address, url, cursor="", **options):
     page.until("statuses.includes('connected')")
 
 
+def ticket_from_the_end(source, target):
+    """Return a ticket's URL with the current end as its absolute start position."""
+    node, url = source.node, target.format(source.name)
+    field, parameter = END_POSITIONS[target]
+    end = node.call("GET", url)[field]
+    return node.url + node.call("POST", "/tickets", {"url": f"{url}&{parameter}={end}"})["url"]
+
+
 def go_offline(page):
     """Break the connection until the subscription has given up its URL."""
     tickets = page.evaluate("goOffline(), tickets")
@@ -90,22 +98,29 @@ def test_a_new_ticket_continues_before_and_after_the_first_event(page, node, tar
 @pytest.mark.parametrize(("target", "storage"), [*RECORDS, (WATCH, "kv")])
 def test_a_new_ticket_with_a_later_absolute_start_skips_nothing(page, node, target, storage):
     source = Source(node, storage)
-    url = target.format(source.name)
-    field, parameter = END_POSITIONS[target]
-
-    def ticket_from_the_end():
-        end = node.call("GET", url)[field]
-        return node.url + node.call("POST", "/tickets", {"url": f"{url}&{parameter}={end}"})["url"]
-
-    page.evaluate(f"globalThis.ticketUrl = '{ticket_from_the_end()}'; start(() => ticketUrl)")
+    page.evaluate(f"globalThis.ticketUrl = '{ticket_from_the_end(source, target)}'; start(() => ticketUrl)")
     page.until("subscription.connected")
     go_offline(page)
     source.write("one")
-    page.evaluate(f"ticketUrl = '{ticket_from_the_end()}'")
+    page.evaluate(f"ticketUrl = '{ticket_from_the_end(source, target)}'")
     go_offline(page)
     page.evaluate("isOffline = false")
     source.write("two")
     assert page.log_up_to("two") == ["one", "two"]
+
+
+def test_a_start_position_that_becomes_unusable_before_the_first_event_is_reset(page, node):
+    source = Source(node, "kv")
+    page.evaluate(f"globalThis.ticketUrl = '{ticket_from_the_end(source, WATCH)}'; start(() => ticketUrl)")
+    page.until("subscription.connected")
+    go_offline(page)
+    source.write(*["missed"] * 2 * HISTORY)
+    node.call("POST", "/admin/snapshot")  # the history is trimmed when it is written to disk
+    page.evaluate(f"ticketUrl = '{ticket_from_the_end(source, WATCH)}'")
+    go_offline(page)
+    page.evaluate("isOffline = false")
+    source.write("new")
+    assert page.log_up_to("new") == ["reset: revision_compacted", "new"]
 
 
 @pytest.mark.parametrize("new", [["a"], ["a", "b", "c"]], ids=["fewer records", "more records"])

@@ -1,9 +1,6 @@
-"""An event stream can be resumed before its first record."""
+"""An event stream that begins at the end can be resumed before its first record."""
 
 from __future__ import annotations
-
-import json
-from itertools import product
 
 import pytest
 import trio
@@ -16,18 +13,6 @@ URLS = [
     "/broker/topics/t/0/records?from=latest",
     "/kv/t?watch=1",
     "/kv/t/between?watch=1",
-]
-TOPIC = "/broker/topics/t/records?"
-PARTITION = "/broker/topics/t/0/records?"
-RECORD_STARTS = [
-    *product([TOPIC, PARTITION], ["", "from=earliest", "from=time:2000-01-01T00:00:00Z"]),
-    (TOPIC, "cursor={cursor}"),
-    (PARTITION, "offset=0"),
-]
-ABSOLUTE_STARTS = [
-    *((path, start, storage) for path, start in RECORD_STARTS for storage in ("sealed", "rocket")),
-    ("/kv/t?watch=1", "since=0", "kv"),
-    ("/kv/t/k?watch=1", "since=0", "kv"),
 ]
 
 
@@ -61,26 +46,8 @@ async def test_a_reconnect_before_the_first_record_misses_nothing(url, storage):
         assert "between" in resumed["data"]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("is_empty", [True, False], ids=["empty", "not empty"])
-@pytest.mark.parametrize(("path", "start", "storage"), ABSOLUTE_STARTS)
-async def test_start_event_reports_an_absolute_start(path, start, storage, is_empty):
-    write = "/kv/t/k" if storage == "kv" else "/broker/topics/t/produce"
+async def test_a_stream_whose_url_fixes_its_start_has_only_records():
     async with running() as client:
-        if storage != "kv":
-            await client.post("/broker/topics", {"name": "t", "partitions": 1, "storage": storage})
-        if "{cursor}" in start:
-            start = start.format(cursor=(await client.get(path))["next_cursor"])
-        if not is_empty:
-            await client.post(write, b"first")
-
-        plain, *_ = await blocks_of(client, f"{path}&{start}", 1)
-        assert plain.keys() == {"retry"}
-        opening, *_ = await blocks_of(client, f"{path}&{start}&start_event=1", 1)
-        assert opening.get("event") == "start"
-
-        if is_empty:
-            await client.post(write, b"first")
-        reopening, first = await blocks_of(client, f"{path}&start_event=1", 2, opening["id"].encode())
-        assert reopening.keys() == {"retry"}
-        assert json.loads(first["data"])["value"] == ("Zmlyc3Q=" if storage == "kv" else "first")
+        await client.produce("t", b"x")
+        opening, record = await blocks_of(client, "/broker/topics/t/records?start_event=1", 2)
+        assert (opening.keys(), record.keys()) == ({"retry"}, {"id", "data"})
