@@ -8,8 +8,9 @@ An in-flight record moves through two structures on its way to delivery. Each ``
 one kind never means passing over those of the other.
 
 1. ``_heaps`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
-   about the same with a million in flight as with one. Entries are not updated, so each is checked when it is popped.
-   A range that may have both kinds is in both heaps.
+   about the same with a million in flight as with one. A range that may have both kinds is in both heaps.
+   Entries are not updated: a record whose due time changes gets another. A popped entry applies only to the records that still
+   have the due time that it was made for. Otherwise, each outdated entry would give a failing record an extra turn.
 2. ``_ready`` holds the records that are due and wait for no other record. ``available_range`` takes them from there.
 
 In a queue that is ordered by key, the unfinished records of each key form a linked list, and only its head may be delivered.
@@ -17,6 +18,7 @@ In a queue that is ordered by key, the unfinished records of each key form a lin
 
 from __future__ import annotations
 
+import sys
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -39,6 +41,8 @@ _KEYED_ROW_GROUPS: Final = 1
 """Number of row groups that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
+_ANY_TIME: Final = -sys.maxsize
+"""The ``until_ms`` of a heap entry for records whose due times are unknown."""
 _LEASE: Final = int(QueueOpKind.LEASE)
 _PARK: Final = int(QueueOpKind.PARK)
 _SKIP: Final = int(QueueOpKind.SKIP)
@@ -103,6 +107,11 @@ def _end(ends: Sequence[int], number: int) -> int:
     return ends[number] if number < len(ends) else 0
 
 
+def _up_to(now_ms: int) -> range:
+    """Return the due times of the records that are due at ``now_ms``."""
+    return range(-sys.maxsize, now_ms + 1)
+
+
 @attrs.define(eq=False, repr=False, slots=False)
 class SharedPartition:
     """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
@@ -124,11 +133,11 @@ class SharedPartition:
         """The first offset that has not been offered to any worker."""
         self.prefetched_to = 0
         """The highest offset at which a prefetch has been considered."""
-        self._heaps: dict[Kind, list[tuple[int, int, int, bool]]] = {kind: [] for kind in Kind}
-        """Record ranges by due time: (due log time, first offset, count, requeue).
+        self._heaps: dict[Kind, list[tuple[int, int, int, int]]] = {kind: [] for kind in Kind}
+        """Record ranges as (log time of their turn, first offset, count, ``until_ms``).
 
-        When an entry is popped, some of its records may not be due yet. They are pushed again only if ``requeue`` is true.
-        Otherwise they already have a newer entry.
+        ``until_ms`` is the due time that the records had when the entry was made. An entry with ``_ANY_TIME`` applies to all
+        its records, and those that are not due yet when it is popped are pushed again.
         """
         self._ready: dict[Kind, deque[tuple[int, int]]] = {kind: deque() for kind in Kind}
         """Ranges that are available now, as (first offset, count)."""
@@ -172,7 +181,7 @@ class SharedPartition:
     def _index(self, rows: RowGroup) -> None:
         """Add one entry for a whole row group to the heap of each kind that it has."""
         first = rows.offsets[0]
-        entry = (min(rows.until), first, rows.offsets[-1] - first + 1, True)
+        entry = (min(rows.until), first, rows.offsets[-1] - first + 1, _ANY_TIME)
         for kind in self._kinds_among(rows.offsets, rows.attempts):
             heappush(self._heaps[kind], entry)
 
@@ -195,20 +204,20 @@ class SharedPartition:
     def waits(self, first: int, count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
         if self._reserved:
             self._unreserve(range(first, first + count))
-        if not until_ms and were_delivered is None:
-            until_ms = self._searched_at_ms  # released records go behind those that were already due
+        is_released = not until_ms and were_delivered is None
+        turn_ms = self._searched_at_ms if is_released else until_ms  # released records go behind those that were already due
         for kind in _KINDS[were_delivered]:
-            self._push(kind, until_ms, first, count, requeue=False)
+            self._push(kind, turn_ms, first, count, until_ms)
             if len(self._heaps[kind]) > 4 * self.records.size + _HEAP_SLACK:
                 self._rebuild_heaps()
         self._on_change()
 
-    def _push(self, kind: Kind, until_ms: int, first: int, count: int, *, requeue: bool) -> None:
+    def _push(self, kind: Kind, turn_ms: int, first: int, count: int, until_ms: int) -> None:
         heap = self._heaps[kind]
-        is_next = not heap or until_ms < heap[0][0]
-        heappush(heap, (until_ms, first, count, requeue))
+        is_next = not heap or turn_ms < heap[0][0]
+        heappush(heap, (turn_ms, first, count, until_ms))
         if is_next:
-            self._on_available(until_ms)
+            self._on_available(turn_ms)
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
         if self._reserved:
@@ -264,7 +273,7 @@ class SharedPartition:
     def recheck(self, offset: int, *, were_delivered: bool | None = None) -> None:
         """Examine a record again, because an earlier record with its key is finished."""
         for kind in _KINDS[were_delivered]:
-            self._push(kind, 0, offset, 1, requeue=True)
+            self._push(kind, 0, offset, 1, _ANY_TIME)
 
     def _has_moved_keys(self) -> bool:
         return self._others is not None and self._others.is_needed
@@ -280,9 +289,9 @@ class SharedPartition:
         earliest_ms = None
         for heap in self._heaps.values():
             while heap:
-                until_ms, first, count, _ = heap[0]
+                turn_ms, first, count, _ = heap[0]
                 if next(self.records.pieces(first, count), None) is not None:
-                    earliest_ms = until_ms if earliest_ms is None else min(earliest_ms, until_ms)
+                    earliest_ms = turn_ms if earliest_ms is None else min(earliest_ms, turn_ms)
                     break
                 heappop(heap)  # none of its records is still in flight
         return earliest_ms
@@ -315,9 +324,9 @@ class SharedPartition:
             if not ready:
                 return None
             first, count = ready.popleft()
-            for begin, length, until_ms in self._runs(first, count, now_ms):
-                # ``until_ms`` is set if the lease was extended in the meantime.
-                if not until_ms and (taken := self._select(begin, begin + length, limit)):
+            for begin, length, other_ms in self._runs(first, count, _up_to(now_ms)):
+                # ``other_ms`` is set if the lease was extended in the meantime.
+                if other_ms is None and (taken := self._select(begin, begin + length, limit)):
                     if taken.stop < first + count:
                         ready.appendleft((taken.stop, first + count - taken.stop))
                     return taken.start, len(taken)
@@ -341,14 +350,16 @@ class SharedPartition:
         stop = self.examined + _MAX_EXAMINED
         ready = self._ready[kind][0][1] if self._ready[kind] else 0
         while ready < limit and heap and heap[0][0] <= now_ms and self.examined < stop:
-            _, first, count, requeue = heappop(heap)
+            _, first, count, until_ms = heappop(heap)
             self.examined += 1
-            for begin, length, until_ms in self._runs(first, count, now_ms):
-                added = 0 if until_ms else self._make_ready(begin, length, kind)
+            applies_to_all = until_ms == _ANY_TIME
+            due_times = _up_to(now_ms) if applies_to_all else range(until_ms, until_ms + 1)
+            for begin, length, other_ms in self._runs(first, count, due_times):
+                added = self._make_ready(begin, length, kind) if other_ms is None else 0
                 ready += added
                 self.examined += length - added
-                if until_ms and requeue and kind in self._kinds_in(begin, length):
-                    heappush(heap, (until_ms, begin, length, False))
+                if other_ms is not None and applies_to_all and kind in self._kinds_in(begin, length):
+                    heappush(heap, (other_ms, begin, length, other_ms))
 
     def _kinds_in(self, first: int, count: int) -> tuple[Kind, ...]:
         return self._kinds_among(range(first, first + count), self.records.attempts_of(first, count))
@@ -398,24 +409,25 @@ class SharedPartition:
     def _comes_first(self, key: int, offset: int) -> bool:
         return self._heads.get(key) == offset and not self._is_blocked_elsewhere(key, offset)
 
-    def _runs(self, start: int, count: int, now_ms: int) -> Iterator[tuple[int, int, int]]:
+    def _runs(self, start: int, count: int, due_times: range) -> Iterator[tuple[int, int, int | None]]:
         """Group a range's in-flight records by consecutive offsets and equal due times.
 
-        Yield (first offset, count, due log time) for each group. A time of 0 means that the records are due now.
+        Yield (first offset, count, due log time) for each group. All ``due_times`` count as equal, and are yielded as ``None``.
         """
         for number, begin, end in list(self.records.pieces(start, count)):
             rows = self.records.row_groups[number]
-            offsets, until = rows.offsets, rows.until
-            if max(until[begin:end]) <= now_ms and offsets[end - 1] - offsets[begin] == end - begin - 1:
-                yield offsets[begin], end - begin, 0
+            offsets, until = rows.offsets[begin:end], rows.until[begin:end]
+            if min(until) in due_times and max(until) in due_times and offsets[-1] - offsets[0] == len(offsets) - 1:
+                yield offsets[0], len(offsets), None
                 continue
-            at = begin
-            while at < end:
-                first, until_ms = at, until[at] if until[at] > now_ms else 0
+            at = 0
+            while at < len(offsets):
+                first, other_ms = at, None if until[at] in due_times else until[at]
+                times = due_times if other_ms is None else (other_ms,)
                 at += 1
-                while at < end and offsets[at] == offsets[at - 1] + 1 and until_ms == (until[at] if until[at] > now_ms else 0):
+                while at < len(offsets) and offsets[at] == offsets[at - 1] + 1 and until[at] in times:
                     at += 1
-                yield offsets[first], at - first, until_ms
+                yield offsets[first], at - first, other_ms
 
     # -- unread records -------------------------------------------------------------------------------------------
     def first_unread(self) -> int:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from ayder.broker.queues import shared_partition
 from ayder.broker.queues.fairness import Kind
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.state import in_flight as ledgers
@@ -65,6 +67,40 @@ def test_a_ready_record_that_its_late_worker_postpones_is_selected_once(late, of
     shared.put_back(*shared.available_range(100, limit, Kind.REDELIVERY), Kind.REDELIVERY)
     ranges = iter(lambda: shared.available_range(100, limit, Kind.REDELIVERY), None)
     assert sorted(one for first, count in ranges for one in range(first, first + count)) == [1, 2, 3, 4]
+
+
+def failing_for_ever(count, deliveries, seed):
+    """Redeliver ``count`` records that never succeed. Yield each offset, and the time at which each record became due."""
+    rng = random.Random(seed)
+    ledger = InFlightRecords(0)
+    shared = SharedPartition(ledger, 0, lambda _at_ms: None)
+    ledger.add(count, 1, 1, None)
+    extend, release, nack = partial(ledger.extend, count=1), partial(ledger.revoke, count=1), ledger.release
+    due_at = dict.fromkeys(range(count), 1)
+    for turn in range(1, deliveries + 1):
+        now = turn * 10
+        while (available := shared.available_range(now, 1, Kind.REDELIVERY)) is None:
+            assert shared.may_have_available(now, Kind.REDELIVERY)
+        offset, _ = available
+        yield offset, due_at
+
+        due_at[offset] = now + rng.randint(1, 50)
+        assert ledger.lease_again(offset, 1, now, due_at[offset], turn)
+        for change in rng.choice([[], [extend], [release], [extend, nack]]):
+            due_at[offset] = now + rng.randint(1, 50)
+            change(offset, until_ms=due_at[offset])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_redeliveries_go_in_the_order_in_which_they_became_due(seed):
+    for offset, due_at in failing_for_ever(20, 300, seed):
+        assert due_at[offset] == min(due_at.values())
+
+
+def test_rebuilding_the_heaps_delays_a_redelivery_by_at_most_a_round(monkeypatch):
+    monkeypatch.setattr(shared_partition, "_HEAP_SLACK", -60)  # the limit is then 20 entries
+    delivered = [offset for offset, _ in failing_for_ever(20, 300, seed=0)]
+    assert all(len(set(delivered[start : start + 45])) == 20 for start in range(255))
 
 
 @pytest.mark.slow

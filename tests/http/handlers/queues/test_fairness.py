@@ -102,6 +102,34 @@ async def test_a_job_that_is_released_forever_starves_no_retry(clocks):
         assert offsets == set(range(24))
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("order", ["none", "key"])
+@pytest.mark.parametrize("is_extended", [False, True])
+@pytest.mark.parametrize(("ending", "delay_ms"), [("nack", 50), ("nack", 0), ("release", 50), ("release", 0), ("expire", 0)])
+async def test_a_retry_waits_only_for_those_that_were_due_before_it(clocks, ending, delay_ms, is_extended, order):
+    """Eight jobs keep failing, and a round of them takes longer than a lease. Then a ninth job fails once."""
+
+    async def deliver_and_fail():
+        held = await receive(client, "limit=1&lease_ms=200")
+        if is_extended:
+            await client.post(f"{QUEUE}/extend", receipts(held, lease_ms=300))
+        clocks.pass_ms(100)
+        if ending != "expire":
+            await client.post(f"{QUEUE}/{ending}", receipts(held, delay_ms=delay_ms))
+        return held[0]["value"]
+
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        await put(client, order=order, backoff_ms=[])
+        await send(client, *[{"key": name, "value": name} for name in "abcdefgh"])
+        for _ in range(48):
+            await deliver_and_fail()
+        await send(client, {"key": "z", "value": "z"})
+        delivered = [await deliver_and_fail() for _ in range(16)]
+        next_round = delivered[delivered.index("z") + 1 :][:9]
+        assert sorted(next_round) == list("abcdefghz")
+
+
 @pytest.mark.parametrize("cold", [0, 1])
 async def test_a_kind_keeps_its_turn_while_its_records_are_read_from_disk(clocks, monkeypatch, cold):
     async with running() as client:
