@@ -408,9 +408,7 @@ async def test_a_full_queue_still_redelivers_a_lower_priority(monkeypatch):
 
 async def test_a_dead_letter_topic_with_priorities_gets_dead_letters_at_the_lowest():
     async with running() as client:
-        async with trio.open_nursery() as nursery:
-            for name in ("dead", "t"):
-                nursery.start_soon(client.post, "/broker/topics", {"name": name, "priorities": 3})
+        await client.post_together("/broker/topics", [{"name": name, "priorities": 3} for name in ("dead", "t")])
         assert client.node.broker.topic("dead").created_index == client.node.broker.topic("t").created_index
         await put(client, max_attempts=1, dead_letter="dead")
         await send(client, *[{"value": key, "key": key, "priority": 2} for key in ("", "a", "b", "c")])
