@@ -182,6 +182,7 @@ def test_context_is_passed_on_without_a_tracer_provider(ayder, monkeypatch):
     assert [record.headers for record in ayder.topic("unrecorded.next").read()] == [{"traceparent": PARENT}]
 
 
+@pytest.mark.slow
 def test_the_client_does_not_import_optional_packages():
     check = "import sys, ayder.client; assert not {'opentelemetry', 'pydantic', 'attrs', 'msgspec'} & sys.modules.keys()"
     subprocess.run([sys.executable, "-c", check], check=True)

@@ -96,6 +96,7 @@ def test_which_lines_look_like_csv() -> None:
         assert delimiter_of(lines) is None
 
 
+@pytest.mark.slow
 def test_long_lines_are_read_in_pieces_with_the_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
     def outcome(data: bytes) -> list[bytes] | str:
         try:
@@ -114,6 +115,7 @@ def test_long_lines_are_read_in_pieces_with_the_same_result(monkeypatch: pytest.
             assert outcome(data) == whole, data
 
 
+@pytest.mark.slow
 def test_a_wide_header_takes_linear_time_and_has_a_limit() -> None:
     header = b",".join(b"c%d" % number for number in range(100_000))
     with pytest.raises(ValueError, match="two columns are named 'c99999'"):
@@ -122,6 +124,7 @@ def test_a_wide_header_takes_linear_time_and_has_a_limit() -> None:
         csv_objects(header + b",x", 10)
 
 
+@pytest.mark.slow
 def test_a_partly_read_file_is_freed_without_the_garbage_collector(memory_peak) -> None:
     data = b"a\n" + b"1\n" * 500_000
     gc.disable()

@@ -32,6 +32,7 @@ def test_text_that_does_not_match_its_encoding_is_rejected(data: bytes, expected
         as_utf8(data)
 
 
+@pytest.mark.slow
 @drawn(200)
 @given(st.lists(st.sampled_from(["a", "\\", '"', "\ud83d", "\ude00", "😀", "\n", "ü", "\\ud83d"]), max_size=8).map("".join))
 def test_each_lone_surrogate_becomes_one_replacement_character(text: str) -> None:

@@ -7,6 +7,7 @@ import ssl
 import warnings
 from datetime import UTC, datetime
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -46,6 +47,7 @@ def test_a_chain_is_valid_while_all_its_certificates_are(chain):
     assert common_validity("".join(map(ssl.DER_cert_to_PEM_cert, chain))) == (max(begins), min(ends))
 
 
+@pytest.mark.slow
 @drawn(150)
 @given(st.integers(0, 70), st.sampled_from(b"0129Z") | st.integers(0, 255))
 def test_with_one_byte_changed_it_agrees_with_the_library(at, byte):

@@ -7,6 +7,7 @@ import io
 import json
 from decimal import Decimal
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ TEXTS = st.text('ab,;\t|"\r\né😀 ', max_size=5).map(lambda inner: f"x{inner}x
 """Cells that are neither numbers nor trimmed."""
 
 
+@pytest.mark.slow
 @drawn(150)
 @given(PIECES, st.sampled_from([None, "point", "comma", "json"]))
 def test_any_input_becomes_json_objects_or_a_value_error(data, decimals):

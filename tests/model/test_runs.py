@@ -56,6 +56,7 @@ def gapped(lines: list[bytes]) -> bytes:
     return encode_run(3, 2, len(lines), struct.pack(f"<{len(ends)}I", *ends), b"\n".join(lines), gap=1)
 
 
+@pytest.mark.slow
 @drawn(60)
 @given(record_lists, producers | st.just(bytes(256)))
 def test_all_encoders_produce_the_same_bytes(given_records: list[Record], producer: bytes) -> None:
@@ -131,6 +132,7 @@ def test_values_that_kept_their_line_feeds(lines: list[bytes]) -> None:
     assert_holds(Run(gapped(lines)), [Record(line) for line in lines])
 
 
+@pytest.mark.slow
 @drawn(40)
 @given(st.lists(st.tuples(lines_of_one_body, st.booleans(), st.integers(0, 2**42)), min_size=1, max_size=4))
 def test_merging_keeps_values_and_times(parts: list[tuple[list[bytes], bool, int]]) -> None:

@@ -50,6 +50,7 @@ def test_sizes_survive_repeated_erasures(batch, first, second):
     assert run.weight_until(run.count) == remaining, "a page is limited by what it returns"
 
 
+@pytest.mark.slow
 @drawn(80)
 @given(records, places, places)
 def test_sizes_that_an_earlier_release_lost_count_towards_the_first_such_record(batch, lost, later):

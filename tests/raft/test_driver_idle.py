@@ -111,6 +111,7 @@ async def running(clock: MockClock) -> AsyncIterator[Rig]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_an_idle_follower_wakes_for_heartbeats_and_rarely_otherwise(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         await rig.follows(2.0)  # the term was just written, so log maintenance is still active

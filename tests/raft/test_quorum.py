@@ -39,6 +39,7 @@ def test_the_committed_index_is_the_highest_that_some_majority_holds(size: int, 
     assert committed_index(voters, match) == best
 
 
+@pytest.mark.slow
 @given(
     st.sets(st.sampled_from(NAMES), min_size=1),
     st.sets(st.sampled_from(NAMES)),
@@ -77,6 +78,7 @@ def test_non_voters_never_count() -> None:
 
 
 # -- configurations -----------------------------------------------------------------------------------------------------------
+@pytest.mark.slow
 @given(
     st.sets(st.sampled_from(NAMES), min_size=1),
     st.sets(st.sampled_from(NAMES)),

@@ -70,6 +70,7 @@ def test_a_follower_that_hears_its_leader_sleeps_for_half_a_timeout_and_no_longe
     assert ticks.plan(TICK_S, 0, may_skip=False) == pytest.approx(2 * TICK_S)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_a_follower_campaigns_at_the_same_tick_as_one_that_skips_none(seed: int) -> None:
     rng = random.Random(seed)

@@ -142,6 +142,7 @@ async def test_a_record_larger_than_the_read_size_is_returned_whole(pair):
     assert poll(server, 100) == (b"x" * 16384, False)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ending", ["close_notify", "FIN", "FIN inside a record"])
 async def test_the_end_of_input_follows_the_data_and_sending_remains_possible(pair, ending):
     server, client = pair

@@ -28,6 +28,7 @@ async def store(client: Client, topic: str, **values: bytes) -> None:
     await client.post("/broker/erase", {"keys": ["ann"], "topics": [topic]})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("decode", "value"),
     [

@@ -1,7 +1,7 @@
 """A pytest plug-in that divides the cases of a parametrized test between the two tiers.
 
-Of a test marked ``sampled``, ``make test`` runs a fifth of the cases, but at least two. The others get the mark ``slow``, so
-``make test-slow`` runs them. The sample depends only on the names of the cases. It is drawn at random, because every fifth row
+Of a test marked ``sampled``, ``make test`` runs a tenth of the cases, rounded up. The others get the mark ``slow``, so
+``make test-slow`` runs them. The sample depends only on the names of the cases. It is drawn at random, because every tenth row
 of a table could have the same value in one column.
 """
 
@@ -10,12 +10,11 @@ import random
 
 import pytest
 
-_SHARE = 1 / 5
-_MIN_CASES = 2
+_ONE_IN = 10
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "sampled: make test runs a fifth of its cases, and make test-slow runs the others")
+    config.addinivalue_line("markers", "sampled: make test runs a tenth of its cases, and make test-slow runs the others")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests by their marks
@@ -28,6 +27,6 @@ def pytest_collection_modifyitems(items):
     for (_, name), cases in tables.items():
         cases.sort(key=lambda case: case.name)
         random.Random(name).shuffle(cases)
-        sample_size = max(_MIN_CASES, math.ceil(len(cases) * _SHARE))
+        sample_size = math.ceil(len(cases) / _ONE_IN)
         for case in cases[sample_size:]:
             case.add_marker(pytest.mark.slow)

@@ -27,8 +27,8 @@ def fast_cases(cases):
     return {case.name for case in cases if "slow" not in case.marks}
 
 
-@pytest.mark.parametrize(("size", "expected"), [(1, 1), (4, 2), (11, 3), (100, 20)])
-def test_a_fifth_of_the_cases_stay_fast_but_at_least_two(size, expected):
+@pytest.mark.parametrize(("size", "expected"), [(1, 1), (4, 1), (11, 2), (100, 10)])
+def test_a_tenth_of_the_cases_stay_fast_but_at_least_one(size, expected):
     assert len(fast_cases([Case(number, "sampled") for number in range(size)])) == expected
 
 

@@ -151,6 +151,7 @@ async def test_groups_of_rocket_topics_expire_too(clocks):
         assert await swept(client) == ["g"]
 
 
+@pytest.mark.slow
 async def test_downtime_does_not_count(clocks, tmp_path):
     settings = {"topics__group_idle_ms": IDLE_MS, "storage__log": "aof", "storage__data_dir": tmp_path}
     async with running(**settings) as client:

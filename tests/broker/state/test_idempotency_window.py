@@ -21,6 +21,7 @@ def kept(window: IdempotencyWindow) -> Keyed:
     return [item for generation in window.generations() for item in generation.items()]
 
 
+@pytest.mark.slow
 @given(steps, st.integers(1, 20), st.integers(1, 60))
 def test_keys_expire_by_count_and_age_and_survive_a_checkpoint_at_any_point(
     steps: list[tuple[int, int]], entries: int, window_ms: int

@@ -11,6 +11,7 @@ from tests.broker.queue_state_machine import QueueStateMachine
 KINDS = [QueueOpKind[name] for name in ("ACK", "NACK", "EXTEND", "RELEASE", "POSTPONE", "DEAD_LETTER")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ["none", "key", "partition"])
 def test_overlapping_ranges_are_settled_as_in_the_model(order, monkeypatch):
     monkeypatch.setattr(in_flight, "ROW_GROUP_RECORDS", 8)

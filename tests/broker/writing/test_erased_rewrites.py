@@ -147,6 +147,7 @@ async def in_one_go(client):
         client.node.driver.poke()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["record", "batch", "put"])
 async def test_a_retry_that_is_queued_with_its_original_and_the_erasure_is_not_logged(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)
@@ -229,6 +230,7 @@ async def values(client, topic):
     return [one["value"] for one in (await client.get(f"/broker/topics/{topic}/0/records"))["messages"]]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["nack", "transaction", "redrive"])
 async def test_a_record_that_is_erased_while_it_is_copied_stays_erased(tmp_path, monkeypatch, way):
     async with living(tmp_path) as client:

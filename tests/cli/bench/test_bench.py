@@ -24,6 +24,7 @@ from ayder.cli.bench.queue_job import QueueJob
 from tests.cli.conftest import Cli
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 3000), min_size=1, max_size=50), st.floats(0, 1))
 def test_percentiles_are_exact_to_a_fifth_of_a_percent(seconds: list[float], share: float) -> None:
     latencies = Latencies()

@@ -23,6 +23,7 @@ def test_redriven_copies_are_left_out(cli, flags):
     assert cli("consume", copy).lines == ["a", "b"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("count", "flags", "is_split"), [(3, (), False), (8, (), True), (2, (), True), (8, ("--repartition",), False)]
 )

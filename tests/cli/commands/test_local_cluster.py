@@ -98,6 +98,7 @@ async def running(cluster: LocalCluster, stage: Stage, expected: int) -> AsyncIt
     assert cluster.running == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_a_signal_stops_all_children_and_each_receives_it_once(stage: Stage, number: signal.Signals) -> None:
     nodes = [stage.player(1), stage.player(2), stage.player(3)]

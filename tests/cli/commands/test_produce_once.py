@@ -26,6 +26,7 @@ def stored(cli, topic):
     return sorted(cli("consume", topic, "--format", r"%k:%v\n").out.splitlines(keepends=True))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 def test_a_growing_input_with_failures_at_any_request(seed, cli, monkeypatch):
     chance, ask, topic = random.Random(seed), Node.json, f"once.{seed}"

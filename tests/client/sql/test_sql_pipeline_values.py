@@ -214,6 +214,7 @@ def test_lineage(query, copied, passed):
     assert [name for name in "abc" if lineage.passes_on([name])] == list(passed)
 
 
+@pytest.mark.slow
 def test_declared_decimals_and_text_are_exact(pipe):
     pipe.send(b'{"d":1.000000000000000001,"s":0.10000000000000000001}', b'{"d":1e-19}', b'{"d":100}', b'{"d":1e-999999999}')
     types = {"d": "decimal(20, 18)", "s": "VARCHAR"}

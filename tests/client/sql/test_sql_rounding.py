@@ -8,6 +8,7 @@ ROUNDED = ["12345678901234567.89", "0.123456789012345678", "9007199254740993", "
 EXACT = ["12.50", "0.30000000000000004", "0.10000000000000001", "9007199254740992", "1.7976931348623157e308", "5e-324"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("number", ROUNDED + EXACT)
 def test_numbers_that_a_double_rounds_are_found_at_any_depth(number):
     kinds = {

@@ -9,10 +9,12 @@ import re
 from pathlib import Path
 
 import duckdb
+import pytest
 
 from ayder.client.sql.spreadsheet import spreadsheet_header, spreadsheet_rows
 
 
+@pytest.mark.slow
 def test_no_cell_is_a_formula(tmp_path: Path) -> None:
     rng = random.Random(3)
     pieces = [*',;|\t\r\n "a', "=f()", "+f()", "-f()", "@f()"]

@@ -176,6 +176,7 @@ def test_a_forked_child_leaves_the_connection_of_its_parent_alone(server, kind: 
     call(client.close)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("backend", ["blocking", "asyncio", "trio"])
 def test_a_tls_connection_carries_bodies_larger_than_the_socket_buffers(backend: str) -> None:
     authority, server_context, trusting = (

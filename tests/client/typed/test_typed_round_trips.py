@@ -288,6 +288,7 @@ def test_each_class_gets_one_warning_that_names_the_field(caplog):
     assert caplog.messages == ["Generated is sent as plain JSON, although the_field would be read back changed"] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("make", [as_dataclass, as_attrs, as_model])
 @pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], dict[str, object] | None])
 def test_a_field_that_accepts_any_value_is_plain_json_with_one_warning(make, annotation, caplog):

@@ -77,6 +77,7 @@ async def statuses_and_values(frontends, writes):
         return [response.status for response in read_answers(await read_all(stream))], await values(node)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("writes", [[produce() + b"\r\n"], [produce(), b"\r\n"], [b"\r\n" + produce()]])
 async def test_a_frontend_takes_requests_that_have_a_line_break_between_them(virtual_time, merged, writes):
     assert await statuses_and_values(1, writes * 5) == ([200] * 5, ["1"] * 5)

@@ -41,6 +41,7 @@ async def test_a_decompressed_body_counts_until_its_long_poll_is_cancelled(monke
         assert budget.held == 0
 
 
+@pytest.mark.slow
 async def test_a_long_poll_does_not_keep_a_large_body(memory_peak):
     body = gzip.compress(b"{}" + b" " * MIB)
     async with running() as client, trio.open_nursery() as nursery:

@@ -52,6 +52,7 @@ async def warnings_about(leader, nursery):
     return seen
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("silent_s", [7, math.inf], ids=["stalled", "dead"])
 @pytest.mark.parametrize("outcome", [REFUSED, HANGS, Response(502, b"Bad Gateway")], ids=["refused", "hangs", "proxy"])
 async def test_a_silent_leader_causes_no_warning(autojump_clock, nursery, caplog, silent_s, outcome):

@@ -38,6 +38,7 @@ async def poll_across_a_leader_change(cluster, targets):
     return replies
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("start", ["latest", "%6Catest", "tail:0"])
 async def test_a_forwarded_poll_from_the_end_fails_instead_of_starting_again(virtual_time, start):
     async with three_nodes(cluster__forward=True) as cluster:
@@ -45,6 +46,7 @@ async def test_a_forwarded_poll_from_the_end_fails_instead_of_starting_again(vir
     assert [(reply.status, reply.json().get("error")) for reply in replies] == [(503, "no_quorum")] * 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("query", "count"), [("from=earliest&wait_ms=5000", 1), ("from=latest", 0), ("from=tail:1&wait_ms=0", 1)]
 )

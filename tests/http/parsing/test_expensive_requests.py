@@ -51,6 +51,7 @@ def test_decoding_in_steps_gives_the_same_values_and_errors(operation, indent, m
     assert outcome(large_json.decode_in_steps, DECODE, text, UNMETERED, 6) == outcome(DECODE, text)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("target", "body", "status"),
     [

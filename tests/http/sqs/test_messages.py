@@ -91,6 +91,7 @@ async def test_each_batch_entry_has_its_own_result(sqs, clocks):
     assert await sqs.bodies("q") == ["b"]
 
 
+@pytest.mark.slow
 async def test_invalid_sends_are_rejected_by_name_and_store_nothing(sqs):
     await sqs.create("q", MaximumMessageSize=100_000)
     await sqs.create("q.fifo")

@@ -124,6 +124,7 @@ async def test_streams_that_share_a_ticket_end_in_slices(monkeypatch):
         assert iterations.most <= CLIENTS // 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", STREAMS)
 async def test_streams_that_are_reset_end_later_instead_of_in_the_poll(name):
     async with node_with_crowd() as (node, crowd):

@@ -157,6 +157,7 @@ async def test_an_older_export_is_not_used_if_the_log_after_it_is_gone(tmp_path:
     await assert_goes_on(tmp_path, before)
 
 
+@pytest.mark.slow
 async def test_an_older_export_is_used_if_the_log_continues_from_it(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await put(client, b"k", b"old")

@@ -239,6 +239,7 @@ async def test_a_repair_waits_for_disk_space(tmp_path: Path, monkeypatch: pytest
         assert seen(client) == before
 
 
+@pytest.mark.slow
 async def test_log_cleaning_during_a_repair_is_not_treated_as_data_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a cluster member would discard its log, with all its records, and start empty."""
     monkeypatch.setattr(repair_loop, "_RETRY_S", 0.01)

@@ -48,6 +48,7 @@ def replace_with_a_copy(path):
     path.with_suffix(".copy").replace(path)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("change", [os.remove, replace_with_a_copy, partial(os.truncate, length=100)])
 async def test_no_write_into_a_lost_file_is_acknowledged(tmp_path, change):
     with pytest.RaisesGroup(OpenFileLost, flatten_subgroups=True):

@@ -357,6 +357,7 @@ def test_an_invalid_string_is_undecodable(payload: bytes) -> None:
         AvroCodec('"string"').decode(payload)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("schema", "where"),
     [

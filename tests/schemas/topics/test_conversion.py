@@ -107,6 +107,7 @@ def test_text_that_is_not_the_decimal_is_rejected(nesting):
                 converter.convert(encode({"v": nest(text, bare)}))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("nesting", NESTINGS)
 @pytest.mark.parametrize("given", [REQUEST_BODY, JSON_ROW, QUERY_ROW])
 def test_avro_json_keeps_its_meaning(nesting, given):

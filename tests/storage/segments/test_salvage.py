@@ -155,6 +155,7 @@ def test_a_full_disk_postpones_the_repair():
     assert log.disk.tree() == before
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", FORMS)
 def test_an_unreadable_sector_is_repaired_like_other_damage(form, monkeypatch):
     log, pread = log_in_form(form), type(Log().disk).pread
@@ -180,6 +181,7 @@ def packed_log_of_four_segments(**options):
     return log_in_form("packed", segment_blocks=30, **options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("segment_ids", [[1], [2], [1, 2]])
 def test_a_packed_segment_needs_no_peer_to_replace_its_trailer(segment_ids):
     log = packed_log_of_four_segments()

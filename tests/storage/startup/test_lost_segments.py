@@ -102,6 +102,7 @@ def test_without_a_copy_the_other_records_can_be_read_and_found_by_retention(los
         assert log.store.find_bytes(uid, newest.position).bytes_before == newest.position
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("form", FORMS)
 def test_an_erasure_reaches_the_rest_of_a_truncated_file_which_can_still_be_repaired(form):
     log = checkpointed_log(form)

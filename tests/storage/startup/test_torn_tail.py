@@ -102,6 +102,7 @@ def test_a_flipped_bit_before_the_watermark_is_rejected_and_nothing_is_changed()
     assert "restored backup" in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_file_truncated_before_the_watermark_is_rejected() -> None:
     files, _, marked, _ = unmarked_tail()
     log = files.tree()[SEGMENT % 1]

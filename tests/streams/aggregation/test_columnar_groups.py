@@ -59,6 +59,7 @@ def test_other_values_can_follow_small_integers(group_by: list[str], later: list
     assert in_columns == one_by_one
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("column", ["count", "k", "sum_n", "avg_n", "max_n"])
 @pytest.mark.parametrize("descending", [False, True])
 def test_the_top_groups_include_ties_and_nulls(column: str, *, descending: bool) -> None:

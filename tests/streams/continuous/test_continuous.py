@@ -72,6 +72,7 @@ def test_windows_match_a_batch_query_and_are_emitted_once(window: Any, values: l
     assert len(still_open) <= len(world.state) <= len(still_open) + len(recent)
 
 
+@pytest.mark.slow
 @drawn(60)
 @given(values=st.lists(records, max_size=40), steps=cuts)
 def test_unwindowed_groups_reflect_the_last_record(values: list[Any], steps: Any) -> None:

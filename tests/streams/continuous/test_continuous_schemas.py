@@ -55,6 +55,7 @@ async def test_matching_rows_are_written() -> None:
         assert [row["count"] for row in await records(client, "counts")] == [1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("schema", "path", "reason"),
     [

@@ -150,6 +150,7 @@ async def test_erasure_reaches_every_member(tmp_path: Path) -> None:
         assert len({(state.applied_index, state.state_hash, state.kv.state_hash) for state in states}) == 1
 
 
+@pytest.mark.slow
 async def test_a_pending_erasure_is_applied_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node stops between the erasure and the state scan, and restores the unmodified query from its checkpoint."""
     with monkeypatch.context() as patched:

@@ -45,6 +45,7 @@ async def reads_one_more_record(client):
     assert (status["state"], status["records_in"], status["lag"]) == ("running", before + 1, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", QUERIES)
 async def test_a_skip_is_stored_before_the_response(kind, tmp_path):
     settings = {"storage__log": "aof", "storage__data_dir": tmp_path}

@@ -205,6 +205,7 @@ ODD = [
 ]  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("keys", [[], ["k"], ["a.b"], ["k", 'q"uote']])
 @pytest.mark.parametrize("ops", [("sum", "avg", "count"), ("sum", "min", "first", "last", "distinct", "p50")])
 def test_batches_give_the_same_result_as_single_records(keys: list[str], ops: tuple[str, ...]) -> None:

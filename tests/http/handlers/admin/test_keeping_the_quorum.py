@@ -215,6 +215,7 @@ async def test_a_cluster_grows_from_one_node_and_replaces_a_dead_member(tmp_path
         assert cluster.leader.node.driver.consensus.voters == (FIRST, "node-2", "node-4")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("own", "given", "scheme"), [("https", "", "https"), ("http", "", "http"), ("https", "http://", "http")])
 async def test_added_members_inherit_the_scheme_of_the_node_that_adds_them(own, given, scheme, tmp_path, virtual_time):
     async with growing(tmp_path) as cluster:

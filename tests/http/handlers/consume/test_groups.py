@@ -178,6 +178,7 @@ async def test_groups_with_colliding_hashes_are_distinct() -> None:
         assert (await resume(client, "grp68486"))[0] == 4
 
 
+@pytest.mark.slow
 async def test_no_offset_is_lost_with_many_groups() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")

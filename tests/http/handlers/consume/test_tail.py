@@ -134,6 +134,7 @@ async def test_records_deleted_by_retention_are_reported_also_on_resume(mock_clo
         assert (await t.subscribe(last_event_id=skipped["id"].encode())).offsets == [7, 8, 9]
 
 
+@pytest.mark.slow
 async def test_a_slow_subscriber_buffers_one_chunk_and_catches_up_later(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         slow = await t.subscribe(stalled=True)
@@ -202,6 +203,7 @@ async def test_a_single_subscriber_gets_records_without_delay(mock_clock: trio.t
         assert subscriber.offsets == [0, 1]
 
 
+@pytest.mark.slow
 async def test_subscribers_that_start_at_different_offsets_all_receive_everything(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         readers = []

@@ -403,6 +403,7 @@ async def test_an_oversized_value_is_rejected_before_its_body_is_read() -> None:
             await client.ask("PUT", "/kv/app/k", b"x" * 101)
 
 
+@pytest.mark.slow
 async def test_a_full_store_accepts_only_deletes_and_reads() -> None:
     async with running(kv__map_bytes=16 << 20, kv__max_overlay_bytes=64 << 20) as client:
         written = 0

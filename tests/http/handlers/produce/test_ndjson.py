@@ -92,6 +92,7 @@ def test_a_batch_is_never_truncated(line: bytes) -> None:
     assert (caught.value.code, caught.value.details["max_records"]) == (ErrorCode.PAYLOAD_TOO_LARGE, 10)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("body", [b"a\n" * 4_000_000, b'"\n' * 4_000_000, b"{}\n" * 2_700_000])
 def test_an_oversized_batch_is_rejected_before_it_is_split(
     body: bytes, memory_peak: Callable[[int], AbstractContextManager[None]]

@@ -129,6 +129,7 @@ async def test_an_invalid_priority_stores_nothing() -> None:
         assert (await client.get("/schedules"))["schedules"] == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["partitions", "rocket", "missing"])
 async def test_other_topics_ignore_the_parameter_with_a_warning(kind: str) -> None:
     async with running() as client:

@@ -24,6 +24,7 @@ async def begin(cluster: Cluster) -> str:
     return str(epoch)
 
 
+@pytest.mark.slow
 async def test_followers_store_nothing_and_redirect_to_the_leader() -> None:
     async with three_nodes() as cluster:
         epoch = await begin(cluster)

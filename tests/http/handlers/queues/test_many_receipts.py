@@ -59,6 +59,7 @@ async def test_a_retry_gets_all_its_receipts_back_without_a_lookup_for_each(monk
     assert response["refused"] == [{"receipt": receipt, "reason": "finished"} for receipt in sorted(receipts)]
 
 
+@pytest.mark.slow
 async def test_a_nack_that_overlaps_its_retry_gives_every_dead_letter_its_reason():
     async with running() as client:
         body = {"receipts": await shuffled_receipts(client, max_attempts=1, dead_letter="d"), "reason": "failed"}

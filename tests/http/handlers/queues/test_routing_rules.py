@@ -106,6 +106,7 @@ async def test_a_waiting_worker_wakes_however_a_slot_becomes_free(order, has_new
         assert await woken_by(client, lambda: ENDINGS[ending](client, held[:1]))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ORDERS)
 async def test_an_expired_lease_frees_its_slot(order):
     # BullMQ 3289 and Bull 1110, where a limited worker stalls
@@ -445,6 +446,7 @@ async def test_the_state_machine_refuses_what_would_break_the_priorities(command
 
 
 # -- filters ----------------------------------------------------------------------------------------------------------
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ORDERS)
 async def test_the_committed_offset_advances_although_nothing_matches(order):
     # Eventuous 554 and 559; NATS Server 2873 and 5383, where unmatched records are kept

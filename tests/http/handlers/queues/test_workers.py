@@ -55,6 +55,7 @@ async def test_a_hung_job_shows_its_worker_and_running_time(clocks, order):
         assert holders((await client.get(f"{QUEUE}/jobs"))["jobs"]) == [("host-2", 0), (None, None)]
 
 
+@pytest.mark.sampled
 @ORDERS
 async def test_a_new_leader_learns_the_names_of_busy_workers_from_their_renewals(clocks, order, tmp_path):
     async def names():
