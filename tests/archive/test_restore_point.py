@@ -97,6 +97,7 @@ def test_newer_entries_without_a_snapshot_are_not_dropped_silently() -> None:
     assert find_restore_point(Histories(world.archived), None, str(old)).history.name == old
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("entries", [0, 30])
 @pytest.mark.parametrize("clock_ms", [HOUR, -HOUR, 2 * KEEP_MS])
 def test_an_unrelated_history_neither_hides_nor_prunes_the_real_one(entries: int, clock_ms: int) -> None:

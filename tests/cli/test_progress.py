@@ -26,6 +26,7 @@ def test_figures(monkeypatch, capsys, what, count, size, line, summary):
     assert capsys.readouterr().err.split("\r")[1::2] == [line, summary + "\n"]
 
 
+@pytest.mark.slow
 def test_produce_counts_stored_records_and_shows_warnings(cli, node):
     assert "1 record to" in cli("produce", "summary", "--json", stdin=b'{"value":"a"}\n  \n').err
     assert "does not delay" in cli("produce", "summary", "a", "-H", "ayder-delay-ms=5").err

@@ -67,6 +67,7 @@ def test_the_whole_group_gets_one_sigterm_and_then_sigkill(cause, tmp_path, monk
     assert first_sent_at[signal.SIGKILL] - first_sent_at[signal.SIGTERM] >= 0.5
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("second", "window_s"), [(signal.SIGTERM, 0), (signal.SIGINT, 3600)])
 def test_a_worker_is_stopped_only_by_the_second_request(monkeypatch, second, window_s):
     monkeypatch.setattr("ayder.client.workers.stop_signals.SAME_STOP_S", 3600)

@@ -10,6 +10,7 @@ import pytest
 from ayder.client import AsyncClient, Client, Message
 
 
+@pytest.mark.slow
 def test_every_way_to_send_accepts_a_delay(ayder):
     topic = ayder.topic("delayed")
     topic.send("seconds", delay=3600, headers={"kept": "yes"}, partition=0)

@@ -27,6 +27,7 @@ def test_erased_records_and_keys_are_gone(ayder: Client) -> None:
     assert ayder.erase("ann", "*").id > erasure.id
 
 
+@pytest.mark.slow
 def test_invalid_erasure_requests_raise(ayder: Client) -> None:
     with pytest.raises(Invalid):
         ayder.erase("ann")

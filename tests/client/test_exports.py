@@ -47,6 +47,7 @@ def test_a_truncated_export_is_fetched_again_and_the_marker_is_removed():
     assert len(paths) == 2 and all("raw=1&end_marker=1" in path for path in paths)
 
 
+@pytest.mark.slow
 def test_an_export_that_is_always_truncated_is_an_error():
     with client_of([b"1\n"], timeout=0.3) as (client, _), pytest.raises(Unavailable):
         client.api("GET", EXPORT)

@@ -11,6 +11,7 @@ from ayder.client import AsyncClient, Client
 from tests.client.fake_cluster import FakeCluster, answer
 
 
+@pytest.mark.slow
 def test_all_names_are_listed(ayder: Client) -> None:
     ayder.topic("named-1").send("a", partition=0)
     ayder.topic("named-2").create()

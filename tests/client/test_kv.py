@@ -8,6 +8,7 @@ import pytest
 from ayder.client import Client, Conflict, LockLost
 
 
+@pytest.mark.slow
 def test_a_namespace_is_like_a_dictionary(ayder: Client) -> None:
     keys = ayder.kv("dictionary")
     keys["theme"] = "dark"
@@ -38,6 +39,7 @@ def test_compare_and_swap_requires_the_current_version(ayder: Client) -> None:
     assert keys.get("n") is None
 
 
+@pytest.mark.slow
 def test_a_key_expires(ayder: Client) -> None:
     keys = ayder.kv("short")
     keys.put("k", "v", ttl=600)
@@ -61,6 +63,7 @@ def test_many_keys_come_in_pages(ayder: Client) -> None:
     assert [one.key for one in keys.items("key-")] == names
 
 
+@pytest.mark.slow
 def test_changes_are_watched_as_they_happen(ayder: Client) -> None:
     keys = ayder.kv("watched")
     since = keys.put("seen", "1")
@@ -77,6 +80,7 @@ def test_changes_are_watched_as_they_happen(ayder: Client) -> None:
     later.join()
 
 
+@pytest.mark.slow
 def test_one_block_at_a_time_holds_a_lock(ayder: Client) -> None:
     keys, inside, seen = ayder.kv("locks"), [], []
 
@@ -108,6 +112,7 @@ def test_a_lock_is_renewed_while_it_is_held(ayder: Client) -> None:
         assert next_lock.token > lock.token
 
 
+@pytest.mark.slow
 def test_a_lost_lock_is_reported(ayder: Client) -> None:
     keys = ayder.kv("lost")
     with pytest.raises(LockLost), keys.lock("stolen", ttl=1) as lock:  # noqa: PT012

@@ -26,6 +26,7 @@ def stored(topic):
     return [record.text for record in topic.read()]
 
 
+@pytest.mark.slow
 def test_records_are_stored_before_inside_and_after_a_block(topic):
     producer = topic.producer(linger=600)
     producer.send("before")

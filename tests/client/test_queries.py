@@ -13,6 +13,7 @@ from ayder.streams.spec import MAX_PAGE_MS, MAX_SCAN_MS
 GROUPS = {"source": {"topic": "sales"}, "aggregate": {"group_by": ["n"]}}
 
 
+@pytest.mark.slow
 async def test_queries(ayder: Client, ayder_node: Node, caplog: pytest.LogCaptureFixture) -> None:
     ayder.api("POST", "/broker/topics/sales/produce-ndjson", "".join(f'{{"n":{n}}}\n' for n in range(300)))
     assert ayder.query("select sum(n) as total from sales")["aggregates"][0]["total"] == sum(range(300))

@@ -7,6 +7,7 @@ import pytest
 from ayder.client import AyderError, Client, Conflict, Invalid
 
 
+@pytest.mark.slow
 def test_redrive_selects_by_reason_filter_and_limit(ayder: Client) -> None:
     ayder.topic("redriven").send_batch([{"n": number} for number in range(6)], partition=0)
     queue = ayder.queue("redriven", "g")

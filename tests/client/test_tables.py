@@ -39,6 +39,7 @@ def test_a_copy_follows_the_table_and_starts_again_after_an_erasure(ayder: Clien
     assert take(3) == [("reset", ""), ("put", "cyd"), ("listed", "")]
 
 
+@pytest.mark.slow
 def test_waiting_for_an_incomplete_erasure_raises(ayder: Client):
     status = {"id": 7, "done": False, "members": {"n": True}, "incomplete": "rows could not be checked"}
     with pytest.raises(Incomplete, match="could not be checked"):

@@ -15,6 +15,7 @@ def topic(ayder):
     return ayder.topic(uuid.uuid4().hex)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("existing", "wanted", "difference"),
     [

@@ -10,6 +10,7 @@ import pytest
 from ayder.client import Client, Invalid, Message, NotFound
 
 
+@pytest.mark.slow
 def test_what_was_sent_is_read(ayder: Client) -> None:
     topic = ayder.topic("sent")
     first = topic.send({"item": "tea", "n": 3}, key="alice")
@@ -61,6 +62,7 @@ def test_a_key_that_is_a_number_is_rejected(ayder: Client, key: Any) -> None:
         Message("v", key).line()
 
 
+@pytest.mark.slow
 def test_start_positions(ayder: Client) -> None:
     topic = ayder.topic("starts")
     topic.create(partitions=4)
@@ -84,6 +86,7 @@ def test_start_positions(ayder: Client) -> None:
         topic.read(datetime(2026, 1, 1))
 
 
+@pytest.mark.slow
 def test_more_than_a_page_keeps_the_order_of_each_partition(ayder: Client) -> None:
     topic = ayder.topic("pages")
     topic.create(partitions=2)
@@ -94,6 +97,7 @@ def test_more_than_a_page_keeps_the_order_of_each_partition(ayder: Client) -> No
         assert [int(one.value) for one in records if one.partition == partition] == list(range(partition, 9000, 2))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_following_waits_for_new_records(ayder: Client, partitions: int) -> None:
     topic = ayder.topic(f"followed-{partitions}")

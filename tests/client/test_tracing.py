@@ -60,6 +60,7 @@ class Capitals(TextMapPropagator):
         return trace.set_span_in_context(trace.NonRecordingSpan(span), context)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", [*SENDS, "producer"])
 def test_a_handler_continues_the_trace_with_any_propagator(ayder, spans, monkeypatch, way):
     monkeypatch.setattr(propagate, "_HTTP_TEXT_FORMAT", Capitals())
@@ -81,6 +82,7 @@ def test_no_propagator_affects_deduplication(ayder, spans, monkeypatch, way):
     assert len(list(ayder.topic(name).read())) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", [*SENDS, "producer"])
 def test_a_job_continues_the_trace_of_its_record(ayder, spans, way):
     name = f"traced-{way}"

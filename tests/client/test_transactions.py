@@ -9,6 +9,7 @@ from ayder.client import AsyncClient, Client, Conflict
 from ayder.client.testing import Node
 
 
+@pytest.mark.slow
 def test_all_operations_are_applied(ayder: Client) -> None:
     ayder.topic("invoices").create()
     ayder.topic("carts").send({"n": 1}, partition=0)

@@ -19,6 +19,7 @@ def _no_provider(monkeypatch):
     monkeypatch.setattr(tracing, "_api", cache(tracing._Api))
 
 
+@pytest.mark.slow
 def test_no_span_is_started(ayder, monkeypatch):
     monkeypatch.delattr(tracing, "_start")
     topic = ayder.topic("untraced")

@@ -105,6 +105,7 @@ def test_valid_cluster_sizes(count: int) -> None:
     assert len(load_config(of_cluster(nodes), {}, None).cluster.nodes) == count
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("second", "expected"),
     [

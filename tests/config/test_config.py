@@ -91,6 +91,7 @@ def test_all_errors_are_reported_together_with_path_and_source() -> None:
     assert any(line.startswith("auth.tokens[0].scopes: invalid scope") for line in found)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("toml", "expected"),
     [
@@ -170,6 +171,7 @@ def test_kubernetes_service_variables_are_ignored() -> None:
     assert load_config({}, links, None) == load_config({}, {}, None)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from([f"{s}.{a.name}" for s, a in settings()]), st.text(max_size=30), max_size=4))
 def test_no_text_crashes_the_loader(flags: dict[str, str]) -> None:
     try:
@@ -209,6 +211,7 @@ def test_insecure_dev_accepts_the_dev_token_anywhere_and_warns() -> None:
     assert "insecure_dev" in config.warnings[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("host", "expected"),
     [

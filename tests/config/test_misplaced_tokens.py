@@ -13,6 +13,7 @@ TOKEN = "Zx7-secret"
 DIGEST = token_hash(TOKEN)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("toml", "expected"),
     [

@@ -51,6 +51,7 @@ def test_an_explicit_decimal_format_overrides_detection() -> None:
     assert prices(text, "json") == [Decimal("1.250"), "1,250", Decimal("7.25"), "7,25"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cell", ["007", "192.168.100.200", "01.03.2026", "7e10", "1E5", "+49", "12 345", "12,50 €", "1.", "٣"])
 def test_cells_that_only_resemble_numbers_stay_strings(cell: str) -> None:
     assert prices(f"price;n\n{cell};1,5\n") == [cell]

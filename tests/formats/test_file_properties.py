@@ -98,6 +98,7 @@ def test_blank_lines_are_skipped_and_a_comment_is_reported_with_its_line(layout:
             list(input_batches(file.fileno(), 100, None, line_check=LineCheck(print, is_declared=True)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "body",
     [

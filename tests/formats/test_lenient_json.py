@@ -13,6 +13,7 @@ from ayder.formats.lenient_json import as_utf8, describe_json_error, describe_va
 from tests.support.drawn import drawn
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("text", ['{"a":"ü😀"}', '\r\n [\r\n {"a":1}]', "{}"])
 def test_json_in_every_encoding(text: str, encoding: str) -> None:
@@ -56,6 +57,7 @@ def test_valid_json_is_returned_as_the_same_object() -> None:
         assert readable(data) is data
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("data", "expected"),
     [

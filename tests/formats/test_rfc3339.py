@@ -12,6 +12,7 @@ NOON = 1_767_268_800_000
 """2026-01-01T12:00:00Z"""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

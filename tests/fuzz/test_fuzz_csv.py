@@ -37,6 +37,7 @@ def test_any_input_becomes_json_objects_or_a_value_error(data, decimals):
     assert all(list(one) == list(objects[0]) for one in objects)
 
 
+@pytest.mark.slow
 @drawn(50)
 @given(
     st.lists(st.tuples(TEXTS, st.integers(), st.decimals(-9999, 9999, places=2)), min_size=1, max_size=4),

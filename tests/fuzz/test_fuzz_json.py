@@ -41,6 +41,7 @@ def test_only_the_documented_errors_are_raised(data):
             assert [json.loads(one.decode("latin-1")) for one in elements] == json.loads(data.decode("latin-1"))
 
 
+@pytest.mark.slow
 @drawn(40)
 @given(st.lists(JSON_VALUES, max_size=3), INDENTS, st.sampled_from(["", "\n", "\r\n"]))
 def test_documents_are_split_into_the_values_that_were_written(values, indent, between):
@@ -53,6 +54,7 @@ def test_documents_are_split_into_the_values_that_were_written(values, indent, b
         assert [json.loads(one) for one in found] == objects
 
 
+@pytest.mark.slow
 @drawn(40)
 @given(
     JSON_VALUES,

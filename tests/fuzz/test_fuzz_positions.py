@@ -77,6 +77,7 @@ def test_receipts_round_trip_in_any_order(receipts):
     assert receipts_of(read_receipts(receipts)) == receipts
 
 
+@pytest.mark.slow
 @drawn(80)
 @given(st.lists(damaged(st.just("0123456789abcdef" * 2), st.text("0fFg \n\t_+é\u0663", max_size=3)), min_size=1, max_size=3))
 def test_exactly_32_hexadecimal_digits_are_a_receipt(receipts):

@@ -117,6 +117,7 @@ def test_accept_is_ordered_by_weight_and_excludes_refused_types() -> None:
     assert accepted(b"") == [b""]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("accept", "wanted"),
     [

@@ -111,6 +111,7 @@ async def test_a_stream_is_not_woken_by_unrelated_writes(target: str) -> None:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_continuous_query_is_not_woken_by_unrelated_records(mock_clock: trio.testing.MockClock) -> None:
     def its_steps(steps: Counter[str]) -> int:
         return sum(count for name, count in steps.items() if "streams.continuous" in name)

@@ -103,6 +103,7 @@ commands = st.one_of(
 slots = st.lists(commands | st.lists(st.binary(max_size=9), min_size=1, max_size=4), max_size=8)
 
 
+@pytest.mark.slow
 @drawn(80)
 @given(slots)
 def test_a_block_round_trips(parts: list[Command | list[bytes]]) -> None:

@@ -106,6 +106,7 @@ def cut(ends: memoryview, blob: memoryview, start: int, gap: int) -> list[bytes]
     return found
 
 
+@pytest.mark.slow
 @drawn(60)
 @given(values, producers)
 def test_bare_values(given_values: list[bytes], producer: bytes) -> None:

@@ -105,6 +105,7 @@ async def test_the_warning_names_the_voters_that_lack_the_next_entry():
         assert only(await scrape(followers[0]), METRIC) == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("idle_s", [0, 2], ids=["in an append", "in maintenance"])
 async def test_a_standalone_node_reports_a_hung_disk(idle_s):
     async with running(**TIMERS) as client:

@@ -16,6 +16,7 @@ def offsets(reports, sent_ms, *, delay_ms=0, wall_ms=0, log_ms=0):
     return reports.latest.wall_ms - read_at_ms, reports.latest.log_time_ms - read_at_ms
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("interval_ms", [100, 10_000])
 @pytest.mark.parametrize("skew_ms", [0, -HOUR_MS, HOUR_MS])
 def test_stalls_do_not_change_the_estimates(interval_ms, skew_ms):

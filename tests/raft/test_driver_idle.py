@@ -137,6 +137,7 @@ async def test_a_follower_campaigns_on_time_when_the_leader_goes_silent(seconds:
         assert ELECTION * TICK_S - TICK_S <= asked - last <= ELECTION * TICK_S + TICK_S
 
 
+@pytest.mark.slow
 async def test_an_idle_leader_wakes_only_for_heartbeats_and_does_not_wake_its_streams(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         await rig.become_leader()
@@ -175,6 +176,7 @@ async def test_an_isolated_leader_steps_down_on_time(mock_clock: MockClock) -> N
         assert rig.driver.consensus.role is not Role.LEADER
 
 
+@pytest.mark.slow
 async def test_a_sleeping_follower_wakes_up_when_it_becomes_leader(mock_clock: MockClock) -> None:
     """Leadership is transferred to the node in the middle of a long sleep, and heartbeats must start immediately."""
     async with running(mock_clock) as rig:

@@ -85,6 +85,7 @@ WRONG: dict[str, Callable[[], Message]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("reason", list(WRONG))
 async def test_an_invalid_message_is_rejected_and_logged_and_changes_nothing(
     tmp_path: Path, reason: str, caplog: pytest.LogCaptureFixture

@@ -237,12 +237,14 @@ def test_the_invariants_can_fail() -> None:
 names = st.sampled_from("abcdefg")
 
 
+@pytest.mark.slow
 @given(st.sets(names, min_size=1), st.dictionaries(names, st.integers(0, 9)))
 def test_the_committed_prefix_is_held_in_full_by_some_majority(voters: set[str], match_index: dict[str, int]) -> None:
     groups = combinations(sorted(voters), len(voters) // 2 + 1)
     assert committed_index(voters, match_index) == max(min(match_index.get(v, 0) for v in group) for group in groups)
 
 
+@pytest.mark.slow
 @given(st.sets(names, min_size=1), st.sets(names))
 def test_a_vote_is_won_by_a_majority_of_the_voters_alone(voters: set[str], granted: set[str]) -> None:
     winners = [set(group) for size in range(1, 8) for group in combinations(voters, size) if 2 * size > len(voters)]

@@ -35,6 +35,7 @@ def kinds(sent: list[Any]) -> list[str]:
 
 
 # -- 5.1 Raft basics ---------------------------------------------------------------------------------------------------
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "message",
     [

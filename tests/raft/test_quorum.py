@@ -27,6 +27,7 @@ def test_two_majorities_share_a_voter(size: int) -> None:
     assert min(len(chosen) for chosen in winners) == majority(size)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 7), st.lists(st.integers(0, 5), min_size=7, max_size=7))
 def test_the_committed_index_is_the_highest_that_some_majority_holds(size: int, matches: list[int]) -> None:
     voters = NAMES[:size]
@@ -54,6 +55,7 @@ def test_a_joint_decision_needs_both_halves(incoming: set[str], outgoing: set[st
     assert not vote_won(incoming, above) or (outgoing and not vote_won(outgoing, above))
 
 
+@pytest.mark.slow
 @given(st.sets(st.sampled_from(NAMES), min_size=1), st.sets(st.sampled_from(NAMES)), st.sets(st.sampled_from(NAMES)))
 def test_an_election_is_won_lost_or_pending_depending_on_the_outstanding_votes(
     incoming: set[str], outgoing: set[str], granted: set[str]

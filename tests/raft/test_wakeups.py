@@ -170,6 +170,7 @@ def test_a_leader_with_work_or_silent_followers_skips_no_ticks() -> None:
     assert ticks.plan(now, 1, may_skip=True) == pytest.approx(now + TICK_S)
 
 
+@pytest.mark.slow
 def test_every_follower_with_a_pending_append_is_woken() -> None:
     """At every step of a randomly driven leader, a follower that is not woken has no append to get."""
     rng = random.Random(1)
@@ -225,6 +226,7 @@ def test_a_log_is_maintained_at_each_tick_for_a_second_then_once_a_second() -> N
     assert care.take(105.0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("interval", [0.05, 0.1, 0.2, 0.25, 5.0])
 def test_periodic_tasks_wake_up_together(interval: float) -> None:
     rng = random.Random(7)

@@ -48,6 +48,7 @@ CASES = {
 }  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("groups", "mounts", "files", "memory", "cpus"), CASES.values(), ids=CASES)
 def test_limits(tmp_path: Path, groups, mounts, files, memory, cpus) -> None:
     tree = {f"sys/fs/cgroup/{name}": text + "\n" for name, text in files.items()}

@@ -50,6 +50,7 @@ async def test_a_query_skips_erased_records(client: Client, decode: dict[str, An
     assert status["undecodable"] == 0 and [row["n"] for row in await records(client, "out")] == [2]
 
 
+@pytest.mark.slow
 async def test_joins_skip_erased_records(client: Client) -> None:
     for topic in "lr":
         await store(client, topic, ann=b'{"k":"a","n":1,"at":0}', bob=b'{"k":"b","n":2,"at":0}')
@@ -63,6 +64,7 @@ async def test_joins_skip_erased_records(client: Client) -> None:
     assert status["undecodable"] == 0 and [row["key"] for row in await records(client, "joined")] == ["b"]
 
 
+@pytest.mark.slow
 async def test_copies_keep_their_key_and_are_erased_with_it(client: Client) -> None:
     for key in ("ann", "bob", "k" * 1024):
         await client.post(f"/broker/topics/t/produce?key={key}", {"u": key[:3]})

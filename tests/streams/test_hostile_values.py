@@ -182,6 +182,7 @@ def test_json_with_too_many_values_is_undecodable(value: Any, fits: bool) -> Non
             JsonCodec(Decode()).decode(text)
 
 
+@pytest.mark.slow
 def test_many_contains_conditions_do_not_search_a_long_string() -> None:
     """Hundreds of them would take most of a second for one record of a mebibyte."""
     conditions = [{"field": "v", "op": "contains", "value": "a" * at + "b"} for at in range(1, 200)]

@@ -38,6 +38,7 @@ def framed(number: int, indexes: bytes, name: bytes) -> bytes:
     return struct.pack(">BI", 0, number) + indexes + b"\x0a" + bytes([len(name)]) + name
 
 
+@pytest.mark.slow
 async def test_message_indexes_refer_to_the_writers_schema() -> None:
     """City is the second message in the writer's schema but the first in the reader's."""
     async with running() as client:

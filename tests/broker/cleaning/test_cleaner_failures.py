@@ -69,6 +69,7 @@ async def test_collection_skips_a_failing_segment_and_retries_it_without_another
         await until(lambda: not with_secret(tmp_path))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["holds_erased", "erase_records"])
 async def test_an_erasure_skips_a_damaged_segment_and_searches_no_other_segment_twice(tmp_path, monkeypatch, method):
     monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.01)

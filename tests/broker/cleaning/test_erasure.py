@@ -41,6 +41,7 @@ def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasure, "_RETRY_S", 0.1)
 
 
+@pytest.mark.slow
 async def test_an_erased_record_is_gone_at_once_and_then_from_every_file(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await fill(client)
@@ -81,6 +82,7 @@ async def test_an_erased_key_is_removed_from_the_kv_store_its_history_and_its_ex
         assert (await client.get(f"/broker/erase/{begun['id']}"))["done"]
 
 
+@pytest.mark.slow
 async def test_an_export_made_after_the_erasure_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its history still contains the key, and it has the same log index as the export that replaces it."""
     rewrite_files = KvFlusher.rewrite_files
@@ -98,6 +100,7 @@ async def test_an_export_made_after_the_erasure_is_replaced(tmp_path: Path, monk
         assert holding(tmp_path, KEY, VALUE) == []
 
 
+@pytest.mark.slow
 async def test_no_snapshot_is_installed_while_the_kv_store_is_rewritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rewrite_files, installed_meanwhile = KvFlusher.rewrite_files, list[bool]()
 
@@ -212,6 +215,7 @@ async def test_a_member_counts_a_snapshot_before_its_first_byte_is_written(tmp_p
         assert counted and all(counted)
 
 
+@pytest.mark.slow
 async def test_a_backup_taken_before_the_rewrite_is_cleaned_after_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

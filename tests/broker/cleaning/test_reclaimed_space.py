@@ -64,6 +64,7 @@ async def test_a_deletion_frees_disk_space_automatically(tmp_path: Path, delete:
         assert log_bytes(client) <= 3 * RECORD_BYTES
 
 
+@pytest.mark.slow
 async def test_a_reclaim_request_frees_disk_space_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:

@@ -319,6 +319,7 @@ async def test_the_record_of_redrives_outlives_its_queue(clocks):
         assert await redriven() == 0
 
 
+@pytest.mark.slow
 async def test_sqs_queues_do_not_expire(clocks):
     async with running(topics__group_idle_ms=IDLE_MS) as client:
         sqs = Sqs(client)

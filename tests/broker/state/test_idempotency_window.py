@@ -46,6 +46,7 @@ def test_keys_expire_by_count_and_age_and_survive_a_checkpoint_at_any_point(
             assert kept(window) == model
 
 
+@pytest.mark.slow
 @given(steps, st.integers(1, 20))
 def test_shared_generations_never_change(steps: list[tuple[int, int]], entries: int) -> None:
     window = IdempotencyWindow(entries, 30)

@@ -154,6 +154,7 @@ def test_below_level_2_the_window_is_a_strict_count():
     assert log.state.capture().startswith(b"AYSTATE\x05")
 
 
+@pytest.mark.slow
 def test_existing_topics_and_their_keys_get_the_minimum_unless_their_window_was_chosen():
     log = Log()
     for topic in (1, 2):

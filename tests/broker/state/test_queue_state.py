@@ -69,6 +69,7 @@ def test_a_batch_is_returned_as_a_whole_in_a_queue_ordered_by_partition(kind):
     assert [record.attempts for record in machine.model.records.values()] == ([1, 1, 0] if kind == QueueOpKind.NACK else [0] * 3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [1, 2, 6])
 @pytest.mark.parametrize("kind", [QueueOpKind.ACK, QueueOpKind.NACK, QueueOpKind.RELEASE, QueueOpKind.EXTEND])
 def test_an_outcome_does_not_change_a_checkpoint_that_is_being_encoded(kind, count):

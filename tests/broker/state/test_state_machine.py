@@ -398,6 +398,7 @@ def test_keys_of_every_length_hash_as_in_release_0_2() -> None:
     assert sum(murmur2(bytes(range(255, 255 - length, -1))) for length in range(130)) == 276_352_709_259
 
 
+@pytest.mark.slow
 def test_the_native_hash_chooses_the_same_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("murmurhash2", reason="the extra `speed` is not installed")
     rng = random.Random(0)

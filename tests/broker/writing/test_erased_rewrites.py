@@ -91,6 +91,7 @@ async def test_retries_get_the_same_responses_and_reach_no_file(tmp_path, monkey
         assert holding(tmp_path, KEY, VALUE) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("query", ["", "&idempotency_key=new"])
 async def test_a_conditional_put_that_is_repeated_after_the_erasure_leaves_no_value(tmp_path, query):
     async with living(tmp_path) as client:
@@ -119,6 +120,7 @@ async def test_a_put_that_expects_a_current_or_future_version_of_an_erased_key_k
         assert client.node.kv.get("app", b"k").value == VALUE and b"second" in log_after(client, 0)
 
 
+@pytest.mark.slow
 async def test_a_deduplicated_sqs_message_reaches_no_file(tmp_path, monkeypatch):
     Clocks(wall_ms=int(time.time() * 1000)).use(monkeypatch)
     async with living(tmp_path) as client:
@@ -200,6 +202,7 @@ async def test_a_new_leader_logs_no_retry_and_still_waits_for_every_copy(tmp_pat
             assert (await leader.call("POST", target + "&ack=all", VALUE)).status == 504
 
 
+@pytest.mark.slow
 async def test_lookups_end_once_the_keys_from_before_the_erasure_are_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(retries, "_LOOKUPS_PER_CHECK", 2)
     lookups, find = [], IdempotencyWindow.find
@@ -277,6 +280,7 @@ def test_a_copy_is_not_compared_with_the_erasures_that_precede_its_original():
     assert Run(without_erased(run, [Copy(0, 7, 5), Copy(1, 8, 20)], erasures)).values(0, 2) == [VALUE, b""]
 
 
+@pytest.mark.slow
 async def test_an_erasure_covers_a_dead_letter_topic_that_is_created_while_it_starts(tmp_path):
     async with living(tmp_path) as client:
         receipts = await last_attempts(client)
@@ -292,6 +296,7 @@ async def test_an_erasure_covers_a_dead_letter_topic_that_is_created_while_it_st
         assert await values(client, "t.dead") == ["stays", ""]
 
 
+@pytest.mark.slow
 async def test_queries_stay_suspended_until_an_erasure_that_timed_out_is_applied(tmp_path):
     async with living(tmp_path) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})

@@ -188,6 +188,7 @@ def test_redelivered_records_are_detected() -> None:
     assert job.request(1) is None
 
 
+@pytest.mark.slow
 def test_a_lost_record_fails_the_run(cli: Cli, node: str, monkeypatch: pytest.MonkeyPatch) -> None:
     request = ProduceJob.request
     monkeypatch.setattr(ProduceJob, "request", lambda self, slot: (self.acknowledged.add(10**9), request(self, slot))[1])

@@ -10,6 +10,7 @@ FILES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("decimal", FILES)
 def test_long_numbers_and_a_code_in_the_last_row(cli, node, decimal):
     result = cli("produce", f"cli.{decimal}", "-p", "0", "--csv", "--decimal", decimal, "-q", stdin=FILES[decimal].encode())

@@ -10,6 +10,7 @@ from ayder.client import Client
 from tests.support.server import Server
 
 
+@pytest.mark.slow
 def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
     schema = {"type": "record", "name": "Fare", "fields": [{"name": "cents", "type": "long"}]}
     with Client(node, token="dev") as client:

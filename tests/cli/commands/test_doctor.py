@@ -112,6 +112,7 @@ def test_the_advice_for_a_member_that_is_behind_depends_on_the_reason(reason: st
     assert found.mend.startswith(advice)
 
 
+@pytest.mark.slow
 def test_checking_a_running_node(node: str, cli: Cli) -> None:
     result = cli("doctor")
     assert result.code == 0, result
@@ -125,6 +126,7 @@ def test_checking_a_running_node(node: str, cli: Cli) -> None:
         )
 
 
+@pytest.mark.slow
 def test_checking_a_machine_changes_nothing(tmp_path: Path, cli: Cli) -> None:
     settings, data = tmp_path / "ayder.toml", tmp_path / "data"
     settings.write_text('[http]\nhost = "0.0.0.0"\n[auth]\ninsecure_dev = true\n')
@@ -139,6 +141,7 @@ def test_checking_a_machine_changes_nothing(tmp_path: Path, cli: Cli) -> None:
     assert not (tmp_path / "absent").exists()
 
 
+@pytest.mark.slow
 def test_only_the_given_node_is_contacted(cli: Cli) -> None:
     """A redirect to the leader is not followed."""
     asked: list[str] = []

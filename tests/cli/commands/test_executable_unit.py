@@ -46,6 +46,7 @@ def test_data_that_is_linked_into_tmp_stays_visible(unit_for, monkeypatch):
     assert set(unit_for("--data", "/srv/link/data").splitlines()) & ALL == SHARED
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 def test_systemd_accepts_the_unit(unit_for, tmp_path):
     file = tmp_path / "ayder.service"

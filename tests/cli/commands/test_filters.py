@@ -6,6 +6,7 @@ from ayder.cli.exit_codes import USAGE_ERROR
 from ayder.client import Client, Message
 
 
+@pytest.mark.slow
 def test_only_matching_records_are_printed(cli, node):
     events = [("eu.ann", "order.made"), ("us.bob", "order.made"), ("eu.ann", "refund"), (b"eu.\xff", "order.sent")]
     with Client(node, token="dev") as client:

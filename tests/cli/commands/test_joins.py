@@ -61,6 +61,7 @@ def test_other_queries_are_not_taken_for_joins(text: str) -> None:
     assert not is_join(text)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("node")
 def test_rows_are_keyed_by_topic(cli: Cli) -> None:
     cli("produce", "bought", "-p", "0", '{"who":1,"total":2.50}', '{"who":2,"total":3}')

@@ -116,6 +116,7 @@ async def test_a_signal_stops_all_children_and_each_receives_it_once(stage: Stag
         assert stat.S_IMODE(os.stat(node.log_path).st_mode) == 0o600
 
 
+@pytest.mark.slow
 async def test_a_stopped_child_stays_down_and_the_others_keep_running(stage: Stage) -> None:
     nodes = [stage.player(1), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say)
@@ -160,6 +161,7 @@ async def test_the_cluster_exits_with_its_last_child_and_shows_why(stage: Stage)
     assert stage.printed == ["node-1 exited with status 3; no node is left", "  plays a node", "  its last words"]
 
 
+@pytest.mark.slow
 async def test_a_child_that_fails_after_running_for_a_while_is_restarted(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node exits when its disk loses data, and needs a restart to repair itself."""
     monkeypatch.setattr(local_cluster, "MIN_UPTIME_S", 0.0)
@@ -171,6 +173,7 @@ async def test_a_child_that_fails_after_running_for_a_while_is_restarted(stage: 
     assert stage.printed.count("node-2 stopped") == 1
 
 
+@pytest.mark.slow
 async def test_a_child_that_fails_to_stop_is_a_failure(stage: Stage) -> None:
     nodes = [stage.player(1), stage.player(2, "fails")]
     cluster = LocalCluster(nodes, stage.say)
@@ -181,6 +184,7 @@ async def test_a_child_that_fails_to_stop_is_a_failure(stage: Stage) -> None:
     assert "node-1 stopped" in stage.printed
 
 
+@pytest.mark.slow
 async def test_a_child_that_does_not_stop_is_killed(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [stage.player(1, "stubborn"), stage.player(2)]
     wait_and_kill = LocalCluster._kill_late
@@ -225,6 +229,7 @@ async def test_a_port_in_use_is_reported_before_anything_starts(stage: Stage, pe
     assert stage.printed == []
 
 
+@pytest.mark.slow
 async def test_cancelling_leaves_no_child_running(stage: Stage) -> None:
     nodes = [stage.player(1), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say)
@@ -236,6 +241,7 @@ async def test_cancelling_leaves_no_child_running(stage: Stage) -> None:
     assert [process.returncode for process in cluster.processes.values()] == [0, 0]
 
 
+@pytest.mark.slow
 async def test_the_announcement_does_not_wait_for_a_child_that_exited(stage: Stage) -> None:
     nodes = [stage.player(1, "ends"), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say, ["that is all"])
@@ -298,6 +304,7 @@ def test_the_flags_of_a_member_are_a_valid_configuration_whatever_the_environmen
 # ---- the command ----
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
@@ -317,6 +324,7 @@ def test_invalid_options_start_nothing(
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.slow
 def test_the_command_prints_urls_token_and_example_requests(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -15,6 +15,7 @@ SCORES = b"""{"player":"Zo\xc3\xab","score":7.5,"at":"2026-03-02"}
 """
 
 
+@pytest.mark.slow
 def test_groups_are_sorted_by_an_aggregate(cli: Cli) -> None:
     assert cli("produce", "scores", "-p", "0", stdin=SCORES).code == 0
     best = "scores group by player select max(score) as best order by best"

@@ -48,6 +48,7 @@ def test_a_growing_input_with_failures_at_any_request(seed, cli, monkeypatch):
     assert stored(cli, topic) == sorted(LINES)
 
 
+@pytest.mark.slow
 def test_a_changed_or_shorter_input_stores_nothing(cli):
     assert load(cli, "once.changed", b"".join(LINES), "-K", ":").code == 0
     for lines in ([b"new:row\n", *LINES], LINES[::-1], LINES[1:], [*LINES[:-1], LINES[-1][:-1] + b"0\n"]):
@@ -89,6 +90,7 @@ def test_a_rejected_line_may_be_corrected(cli):
     assert cli("consume", "once.fixed").lines == ["a"] * 8 + ["b"]
 
 
+@pytest.mark.slow
 def test_a_deleted_topic_is_loaded_again(cli):
     for _ in range(2):
         cli("topic", "rm", "once.deleted")
@@ -134,6 +136,7 @@ def test_a_csv_row_that_changes_a_column_type_is_explained(cli):
     assert cli("consume", "once.types").lines == ['{"id":1,"n":1}']
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("flags", [("--linger", "1ms"), ("--batch", "2")], ids=["linger", "batch"])
 def test_records_from_a_slow_pipe_are_sent_early_and_a_rerun_skips_them(flags, cli, monkeypatch):
     topic, ask, (reading, writing) = f"once.slow{flags[0]}", Node.json, os.pipe()

@@ -7,6 +7,7 @@ from tests.cli.conftest import Cli
 pytestmark = pytest.mark.usefixtures("node")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("topic", "arguments", "stdin", "records"),
     [

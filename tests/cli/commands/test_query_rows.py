@@ -18,6 +18,7 @@ def test_rows_and_groups_are_limited(cli: Cli) -> None:
     assert "no record has a value in m\n" in cli("query", "limited group by n, m").err
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("node")
 def test_groups_are_sorted_the_way_filters_compare(cli: Cli) -> None:
     """Numbers, including numeric strings, sort by value. Other strings follow, and missing values come last."""

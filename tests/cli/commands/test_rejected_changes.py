@@ -9,6 +9,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.usefixtures("node")
 
 
+@pytest.mark.slow
 def test_a_rejected_trim_or_set_changes_nothing(cli):
     cli("topic", "new", "uneven", "-p", "2")
     cli("produce", "uneven", "-p", "0", "a", "b", "c")
@@ -24,6 +25,7 @@ def test_a_rejected_trim_or_set_changes_nothing(cli):
     assert "2 records deleted" in cli("topic", "trim", "uneven", "--before", "2", "-p", "0").err
 
 
+@pytest.mark.slow
 def test_resume_and_doctor_suggest_skipping_lost_records(cli):
 
     cli("produce", "lossy-in", "-p", "0", '{"n":1}')

@@ -4,6 +4,8 @@ import itertools
 import json
 from types import SimpleNamespace
 
+import pytest
+
 from ayder.cli.commands.admin import status, top
 
 
@@ -24,6 +26,7 @@ def test_writes_between_two_requests_are_not_lag(monkeypatch, capsys):
     assert [line.split()[4] for line in capsys.readouterr().out.splitlines()[1:]] == ["0", "0", "1,500"]
 
 
+@pytest.mark.slow
 def test_a_new_leaders_counters_are_not_traffic(monkeypatch, capsys):
     leaders = iter("abb")
 

@@ -8,6 +8,7 @@ from ayder.client import AsyncClient, Client, Invalid
 from ayder.formats.rfc3339 import parse_time
 
 
+@pytest.mark.slow
 def test_put_list_show_and_delete(cli, node):
     put = ("schedule", "put", "report", "reports", "\udcff", "--cron", "0 6 1 1 *", "--time-zone", "Asia/Tokyo", "-H", "a=b")
     assert "was created" in cli(*put).err

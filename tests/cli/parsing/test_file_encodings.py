@@ -13,6 +13,7 @@ from tests.cli.conftest import Cli
 pytestmark = pytest.mark.usefixtures("node")
 
 
+@pytest.mark.slow
 def test_csv_rows_become_records(cli: Cli) -> None:
     table = b"item;price\r\ntea;12,50\r\nsofa;1.250,00\r\n"
     assert cli("produce", "table", "-p", "0", "--csv", "--batch", "1", stdin=table).err == "2 records to table\n"

@@ -34,6 +34,7 @@ def test_batches_are_split_by_count(tmp_path: Path) -> None:
     assert lines_of(tmp_path / "in", b"\n\n", 2) == []
 
 
+@pytest.mark.slow
 def test_batches_are_split_by_size(tmp_path: Path) -> None:
     line = b"x" * 3_000_000
     assert [len(one.lines) for one in lines_of(tmp_path / "in", (line + b"\n") * 3, 10)] == [1, 1, 1]
@@ -203,6 +204,7 @@ ODD = [
 ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(st.sampled_from(ODD), st.binary(min_size=1, max_size=8)), min_size=1, max_size=6))
 def test_a_node_stores_each_line_verbatim(lines: list[bytes]) -> None:
     assert stored(*encode(Batch(lines, 1), RecordForm())) == [(b"", line) for line in lines]

@@ -60,6 +60,7 @@ def test_a_loop_that_has_never_reached_a_node_exits_after_its_timeout(words, cli
     assert cli(*words).code == 4
 
 
+@pytest.mark.slow
 def test_decoding_outlasts_an_outage_only_when_following(cli, node, fail):
     with Client(node, token="dev") as client:
         client.topic("outage-decoded").send({"a": 1})
@@ -76,6 +77,7 @@ def test_a_job_that_was_cancelled_is_not_reported_as_unchanged(cli, lose_respons
     assert cli("queue", "cancel", "lost-cancel", "g", "0:0").code == 3
 
 
+@pytest.mark.slow
 def test_a_redrive_never_exceeds_its_count(cli, node, lose_response):
     cli("produce", "lost-redrive", "-p", "0", "a", "b")
     cli("queue", "set", "lost-redrive", "g", "--attempts", "1", "--dead-letter", "lost-redrive.dead")

@@ -66,6 +66,7 @@ def test_a_task_waits_for_records_while_others_send(run: Runner) -> None:
     run(main)
 
 
+@pytest.mark.sampled
 def test_one_task_at_a_time_holds_a_lock(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         inside: list[int] = []
@@ -85,6 +86,7 @@ def test_one_task_at_a_time_holds_a_lock(run: Runner) -> None:
     run(main)
 
 
+@pytest.mark.sampled
 def test_a_block_is_cancelled_when_its_lock_is_lost(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         with pytest.raises(LockLost):  # noqa: PT012
@@ -96,6 +98,7 @@ def test_a_block_is_cancelled_when_its_lock_is_lost(run: Runner) -> None:
     run(main)
 
 
+@pytest.mark.sampled
 def test_a_cancelled_block_releases_its_lock(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         with anyio.move_on_after(0.3) as scope:

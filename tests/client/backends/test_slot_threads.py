@@ -162,6 +162,7 @@ def wait_for_renewal(job):
     wait_for(lambda: job.renewal.renewed_at > before, "the lease was not renewed", 60)
 
 
+@pytest.mark.slow
 def test_one_slot_can_use_sqlite_although_leases_are_renewed(ayder, monkeypatch):
     renew_every(monkeypatch, 0.005)
     queue, connections = queue_of(ayder, "abcd"), []
@@ -178,6 +179,7 @@ def test_one_slot_can_use_sqlite_although_leases_are_renewed(ayder, monkeypatch)
     assert dead(queue) == {}
 
 
+@pytest.mark.slow
 def test_leases_are_renewed_while_every_slot_computes(ayder, monkeypatch):
     renew_every(monkeypatch, 0.005)
     queue, threads = queue_of(ayder, "abcdef"), set()
@@ -201,6 +203,7 @@ def test_each_job_gets_a_copy_of_the_callers_context(ayder):
     assert list(seen) == ["caller"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_process_that_leaves_the_handler_reports_nothing(ayder):
     queue, states = queue_of(ayder, "a"), []

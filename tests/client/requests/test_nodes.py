@@ -8,6 +8,7 @@ import pytest
 from ayder.client.requests.nodes import Nodes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("switch_at", range(10))
 def test_a_node_is_chosen_even_if_another_thread_backs_off_meanwhile(switch_at):
     nodes = Nodes(["http://a:1", "http://b:1"], lambda: 0)

@@ -245,6 +245,7 @@ def displace(client, topic):
     trim(client, topic, client.topic(topic).info()["partitions"][0]["high_watermark"] - 7)
 
 
+@pytest.mark.slow
 def test_a_topic_whose_records_are_all_displaced_before_the_first_page_is_not_empty(ayder, monkeypatch):
     displace(ayder, "sql_displaced")
     copy_pages = topic_copy.TopicCopy._copy_pages
@@ -257,6 +258,7 @@ def test_a_topic_whose_records_are_all_displaced_before_the_first_page_is_not_em
     assert rows(ayder, "select count(*), min(_offset) from sql_displaced") == [(7, 7)]
 
 
+@pytest.mark.slow
 def test_the_oldest_records_may_be_deleted_while_they_are_decoded(ayder, monkeypatch):
     ayder.topic("sql_full").send_batch([b'\xef\xbb\xbf{"n":%d}' % n for n in range(5)], partition=0)
     export = topic_copy.TopicCopy._export
@@ -333,12 +335,14 @@ def test_limits_and_time_ranges_skip_records(ayder, monkeypatch):
         assert run(f"select {query} limit 1")[1] == 200
 
 
+@pytest.mark.slow
 def test_arrow_stream(ayder):
     ayder.topic("sql_arrow").send_batch([Message({"n": n}, key="k") for n in range(3)], partition=0)
     assert ayder.arrow("sql_arrow").read_all().to_pydict() == {"n": [0, 1, 2]}
     assert ayder.arrow("sql_arrow", metadata=True).read_all().column_names == ["n", "_key", "_partition", "_offset", "_timestamp"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main())], ids=["trio", "asyncio"])
 def test_async_client(ayder, ayder_node, run):
     ayder.topic("sql_async").send({"n": 3}, idempotency_key="once", partition=0)
@@ -350,6 +354,7 @@ def test_async_client(ayder, ayder_node, run):
     assert [table.to_pylist() for table in run(main)] == [[{"n": 3}]] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_begun", [True, False], ids=["running", "about to run"])
 async def test_cancellation_stops_duckdb(ayder_node, monkeypatch, has_begun):
     reached, interrupted = threading.Event(), threading.Event()
@@ -430,6 +435,7 @@ sys.exit(main(["sql", "select 1"]))
     assert done.stderr.startswith("ayder: SQL needs the `sql` extra: pip install 'ayder[sql]'")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("value", ['{"n":10}', "text"])
 def test_redriven_copies_are_omitted(ayder, value):
     name = f"sql_redriven{len(value)}"

@@ -287,6 +287,7 @@ def test_an_inexact_value_of_a_reference_topic_is_not_passed_on(pipe, ayder):
     assert pipe.run("select n * rate as cost from SRC join SRC_rates using (n)").rows == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "value", "loss"),
     [

@@ -138,6 +138,7 @@ def test_a_typed_task_whose_decorator_supplies_an_argument_takes_keywords(tasks)
         days.enqueue("2030-01-01")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "declare",
     [

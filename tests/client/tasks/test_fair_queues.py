@@ -26,6 +26,7 @@ def note(tasks, partitions):
     return tasks.task(name="note")(lambda *_: partitions.append(current_job().record.partition))
 
 
+@pytest.mark.slow
 def test_a_tenant_does_not_wait_for_the_backlog_of_another(tasks, note, partitions):
     tasks.deploy()
     for _ in range(10):
@@ -35,6 +36,7 @@ def test_a_tenant_does_not_wait_for_the_backlog_of_another(tasks, note, partitio
     assert sorted(partitions[:2]) == [0, ACME]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [{}, {"unique": "a"}, {"debounce": "a"}, {"key": "ann", "delay": 0}], ids=str)
 def test_only_the_tenant_chooses_the_partition_and_no_send_creates_the_topic(tasks, note, partitions, options):
     task = note.using(tenant="acme", **options)
@@ -47,6 +49,7 @@ def test_only_the_tenant_chooses_the_partition_and_no_send_creates_the_topic(tas
     assert tasks.result(result.id).state() == "succeeded"
 
 
+@pytest.mark.slow
 def test_steps_and_failure_handlers_inherit_the_tenant_even_through_a_plain_queue(tasks, note, partitions):
     inner = tasks.workflow(name="inner", queue="plain", retry_on=(), on_failure=note)(lambda: note.enqueue().get() / 0)
     outer = tasks.workflow(name="outer")(lambda: inner.enqueue().get())

@@ -132,6 +132,7 @@ def test_on_failure_runs_in_every_mode(tasks, handler, failures, finish, kind, a
     assert [failure[1] for failure in failures] == ["work"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("lost_request", [b"/extend", b"/produce", b"/dead-letter"])
 def test_on_failure_runs_once_if_its_worker_is_lost(tasks, handler, failures, requests, lost_request, caplog):
     receipts = []

@@ -15,6 +15,7 @@ from tests.client.tasks.workers import drain
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("act", "options", "ending"),
     [

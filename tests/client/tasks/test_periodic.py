@@ -54,6 +54,7 @@ def test_a_real_schedule_runs_once_after_an_outage_of_the_workers(tasks):
     assert [round(datetime.fromisoformat(time).timestamp() * 1000) for time in runs] == [newest_ms]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_only_the_newest_of_each_backlog_runs(tasks, periodic, concurrency):
     for backlog in (range(1, 9), [9], [10, 11], [3, 4]):  # the last follows a clock that was set back
@@ -62,6 +63,7 @@ def test_only_the_newest_of_each_backlog_runs(tasks, periodic, concurrency):
     assert periodic.runs == [8, 9, 11, 4]
 
 
+@pytest.mark.slow
 def test_the_task_runs_in_a_queue_that_is_always_behind(tasks, periodic):
     @tasks.task
     def busy(time):

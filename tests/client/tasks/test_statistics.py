@@ -114,6 +114,7 @@ def test_workers_that_come_and_go_leave_one_key(store, keys):
     assert read(store).tasks["charge"].outcomes == {"succeeded": 12}
 
 
+@pytest.mark.slow
 def test_writes_follow_time_and_not_jobs(store, keys):
     recorder = recorder_of(store)
     revision = keys.put("start", "")

@@ -64,6 +64,7 @@ def test_a_job_that_acknowledges_itself_loses_its_claim(tasks, note):
     assert claims(tasks) == []
 
 
+@pytest.mark.slow
 def test_a_repeated_acknowledgement_still_frees_the_name_and_wakes_the_workflow(tasks, note, requests):
     note.using(unique="a").enqueue(1)
     result = tasks.workflow(lambda: note.enqueue(2).get()).enqueue()
@@ -109,6 +110,7 @@ def test_a_debounced_name_that_keeps_changing_does_not_starve_a_sender(tasks, no
     assert calls == [2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("code", "state"), [("kv_full", "finished"), ("storage_full", "finished"), ("no_quorum", "leased")])
 def test_only_a_lack_of_space_drops_a_result(tasks, note, requests, caplog, code, state):
     result = note.enqueue(1)

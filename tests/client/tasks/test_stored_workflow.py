@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from ayder.client.tasks import TaskFailed
 from tests.client.tasks.workers import drain
 
@@ -27,6 +29,7 @@ def declare(tasks, calls):
     return flow
 
 
+@pytest.mark.slow
 def test_version_1_continues(tasks):
     calls = []
     declare(tasks, calls)

@@ -52,6 +52,7 @@ def failure_of(result):
 
 
 # -- the format and results --
+@pytest.mark.slow
 def test_a_job_is_plain_json_and_its_result_can_be_read_by_id(tasks, echo, topic):
     result = echo.using(key="ann", priority=3).enqueue(value={"é": [1, None, "\udc80"]})
     (record,) = topic.read()
@@ -155,6 +156,7 @@ def test_a_result_that_cannot_be_stored_makes_the_job_dead_at_once(tasks, echo, 
 
 
 # -- failures --
+@pytest.mark.slow
 def test_each_task_has_its_own_backoff_and_attempts_and_can_be_redriven(tasks, echo):
     errors = [ConnectionError("third"), ExceptionGroup("second", [ConnectionError()]), ConnectionError("first")]
 
@@ -260,6 +262,7 @@ def test_a_malformed_record_is_dead_at_once(tasks, topic, calls):
         assert cause in reason
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("message", [{"task": "os.getpid"}, {"task": "echo", "kwargs": {"new": 1}}], ids=["name", "arguments"])
 @pytest.mark.parametrize(
     ("age", "delay", "postponement"),
@@ -357,6 +360,7 @@ def test_a_worker_without_tasks_names_the_likely_cause(tasks):
         drain(tasks)
 
 
+@pytest.mark.slow
 def test_deploy_follows_the_code_but_a_worker_reverts_nothing(tasks, caplog, calls):
     def schedules():
         names = [name for name in tasks.client.schedules() if name.startswith(f"{tasks.name}.")]
@@ -407,6 +411,7 @@ def test_if_one_queue_stops_all_do(tasks, echo):
 
 
 # -- erasure --
+@pytest.mark.slow
 def test_erase_reaches_results_failures_and_running_jobs(tasks, echo, calls, monkeypatch):
     started, may_finish = threading.Event(), threading.Event()
 
@@ -447,6 +452,7 @@ def test_erase_reaches_results_failures_and_running_jobs(tasks, echo, calls, mon
 
 
 # -- async code --
+@pytest.mark.slow
 def test_async_tasks_share_a_loop_and_are_cancelled_at_their_timeout(tasks, echo, caplog):
     cancelled = threading.Event()
 
@@ -470,6 +476,7 @@ def test_async_tasks_share_a_loop_and_are_cancelled_at_their_timeout(tasks, echo
     assert "cannot be stopped" not in caplog.text
 
 
+@pytest.mark.slow
 def test_an_async_task_that_outlasts_its_cancellation_is_reported(tasks, caplog, monkeypatch):
     monkeypatch.setattr("ayder.client.tasks.calls.CLEANUP_TIMEOUT_S", 0.01)
     may_end = threading.Event()
@@ -527,6 +534,7 @@ def test_a_worker_in_an_event_loop_skips_unknown_and_replaced_jobs(tasks, echo, 
     assert "failed in attempt" not in caplog.text
 
 
+@pytest.mark.slow
 def test_with_keep_result_0_a_replaced_job_stores_nothing(tasks):
     task = tasks.task(keep_result=0)(lambda: None).using(debounce="a")
     tasks.deploy()
@@ -535,6 +543,7 @@ def test_with_keep_result_0_a_replaced_job_stores_nothing(tasks):
     assert [result.state() for result in results] == ["finished", "finished"]
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_unique_job_does_not_write_the_result_that_they_share(tasks, echo, topic):
     echo.using(unique="a", delay=1000).enqueue(1)
     (record,) = topic.read()

@@ -61,6 +61,7 @@ def test_a_workflow_sleeps_for_as_long_as_its_step_is_delayed(tasks):
     assert deliver(tasks) == pytest.approx(2 * HOUR, abs=300)
 
 
+@pytest.mark.slow
 def test_a_redriven_workflow_does_not_count_on_being_woken(tasks):
     """A step wakes the job that sent it, which is the dead one."""
     with worker_clock_ahead(-HOUR):

@@ -37,6 +37,7 @@ def app(tasks, monkeypatch):
     return app
 
 
+@pytest.mark.slow
 def test_the_function_is_not_called_while_a_step_is_unfinished(tasks, app, caplog):
     app.pair.enqueue()
     drain(tasks)
@@ -44,6 +45,7 @@ def test_the_function_is_not_called_while_a_step_is_unfinished(tasks, app, caplo
     assert "failed in attempt" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_copy_of_the_record_does_not_start_an_ended_workflow_again(tasks, app):
     app.pair.enqueue()
     topic = tasks.client.topic(tasks.queue().topic)
@@ -61,6 +63,7 @@ def test_a_workflow_that_is_cancelled_just_after_its_delivery_runs_no_step(tasks
     assert app.ran == []
 
 
+@pytest.mark.slow
 def test_a_step_whose_place_was_not_stored_is_awaited(tasks, app, requests, caplog):
     result = app.pair.enqueue()
     requests.fail(HEAD_WRITE, OutcomeUnknown("no response"), skip=1, times=1)
@@ -78,6 +81,7 @@ def test_a_step_that_succeeds_just_after_the_results_were_listed_has_its_value(t
     assert result.get(0) == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_redriven_workflow_waits_for_every_step_that_it_repeats(tasks, app):
     app.is_broken = True
     result = app.pair.enqueue()
@@ -89,6 +93,7 @@ def test_a_redriven_workflow_waits_for_every_step_that_it_repeats(tasks, app):
     assert result.get(0) == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_conflict_with_another_worker_cancels_no_step(tasks, app, requests):
     def rewrite_head():
         stored = tasks.client.kv(f"{tasks.name}.results")

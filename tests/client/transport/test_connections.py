@@ -109,6 +109,7 @@ def test_a_call_in_a_cancelled_scope_sends_nothing(server, backend: str) -> None
     assert server.bodies == [b"first", b"next"]
 
 
+@pytest.mark.sampled
 @BACKENDS
 @pytest.mark.parametrize("is_long_poll", [True, False])
 def test_only_long_polls_are_exempt_from_the_request_limit(

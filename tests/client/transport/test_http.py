@@ -124,6 +124,7 @@ def test_ctrl_c_during_parsing_is_not_turned_into_a_retry(monkeypatch: pytest.Mo
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nh\r\n1\r\ni\r\n0\r\n\r\n"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "response", "status", "body", "is_reusable"),
     [
@@ -174,6 +175,7 @@ def test_the_host_header_omits_the_default_port_and_can_be_replaced() -> None:
     assert request.lower().count(b"host:") == request.count(b"Host: b\r\n") == 1
 
 
+@pytest.mark.sampled
 def test_a_timeout_is_distinguished_from_a_broken_connection(ask: Ask) -> None:
     with Server(None) as server, pytest.raises(Broken) as caught:
         ask(server.port, body=b"END", silence_s=0.3)
@@ -185,6 +187,7 @@ def test_a_refused_connection_raises_unreachable(ask: Ask) -> None:
         ask(free_ports(1)[0])
 
 
+@pytest.mark.sampled
 def test_an_incomplete_response_raises_broken(ask: Ask) -> None:
     with Server(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\nConnection: close\r\n\r\nhi") as server:
         server._answers.append(b"")

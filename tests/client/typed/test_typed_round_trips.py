@@ -182,6 +182,7 @@ class AliasedDataclass:
     the_field: int = pydantic.Field(0, serialization_alias="theField")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("inner", [model_of(the_field=stored_as("theField")), AliasedDataclass])
 @pytest.mark.parametrize("make", [as_dataclass, as_attrs, as_aliased_model])
 def test_aliases_are_read_at_any_depth(make, inner):

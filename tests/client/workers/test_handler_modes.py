@@ -214,6 +214,7 @@ def test_a_child_is_killed_on_time_while_its_renewal_hangs(ayder, tmp_path, outa
     may_fail.set()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("loop", ["run", "jobs"])
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_a_task_that_is_cancelled_for_its_lease_is_not_acknowledged(ayder, ayder_node, outage, backend, loop):
@@ -271,6 +272,7 @@ def test_a_draining_worker_keeps_its_slots(ayder, ayder_node, tmp_path, start_wo
     assert (dead(queue), list(queue.list_jobs()), queue.get_job((0, 3)).state) == ({}, [], "finished")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ["none", "key", "partition"])
 def test_a_draining_worker_ends_with_its_last_job(ayder, monkeypatch, order):
     """Each job sends the next to another partition. Unless they own partitions, the idle slots end without a timed poll."""

@@ -26,6 +26,7 @@ def assert_outcome(queue, *, is_released):
     assert attempts == ([1] if is_released else [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("error", "is_released"), [(KeyboardInterrupt(), True), (SystemExit(), True), (SystemExit(143), True), (SystemExit(1), False)]
 )

@@ -45,6 +45,7 @@ def test_a_job_takes_one_request_and_starts_after_the_previous_ack(ayder, traffi
     assert not traffic.requests["ack"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
 def test_the_idle_slots_of_a_draining_worker_pause_between_polls(ayder, ayder_node, traffic, monkeypatch, backend):
     monkeypatch.setattr("ayder.client.workers.receiver.IDLE_POLL_S", 3600)
@@ -162,6 +163,7 @@ def test_partitions_are_processed_in_parallel_and_in_order(ayder, traffic, worke
         assert {entry["worker"] for entry in queue.info()["recent_workers"]} == {"named-0", "named-1", "named-2"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("host", "shown"), [("web-1.example", "web-1.example"), ("_Zoë's PC", "Zo--s-PC"), ("", "host"), ("h" * 200, "h" * 64)]
 )

@@ -46,6 +46,7 @@ def run_async(node, queue, backend, handler, **options):
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.slow
 def test_an_exception_is_logged_and_the_worker_continues(queue, caplog):
     queue.run(lambda job: {"a": 1, "c": 1}[job.text], follow=False, batch=3)
     assert (dead(queue), remaining(queue)) == ({"b": "KeyError: 'b'"}, "")
@@ -77,6 +78,7 @@ def test_a_thread_is_reused_until_it_hangs(queue):
     assert dead(queue) == {"a": "TimeoutError: the handler did not return within 0.5 s"}
 
 
+@pytest.mark.sampled
 @BACKENDS
 def test_a_task_that_times_out_ends_before_the_next_job_starts(ayder_node, queue, backend):
     events = []
@@ -113,6 +115,7 @@ def test_a_base_exception_stops_the_worker(ayder_node, queue, backend, error, le
     assert remaining(queue) == left
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
 def test_a_signal_lets_the_running_job_finish(ayder_node, queue, backend, number):
@@ -212,6 +215,7 @@ def test_cancelling_the_worker_releases_its_jobs(ayder_node, queue, backend):
     assert remaining(queue) == "abc"
 
 
+@pytest.mark.slow
 def test_the_idle_timeout_runs_only_while_no_job_does(ayder, queue, monkeypatch):
     queue.run(lambda job: None, follow=False)
     ayder.topic(queue.topic).send("slow")
@@ -307,6 +311,7 @@ def test_jobs_are_released_through_a_failover(ayder_cluster):
         assert remaining(queue) == "bc"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cause", ["timeout", "grace", "cancel", "lease"])
 def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, monkeypatch, cause):
     for limit in (
@@ -345,6 +350,7 @@ def test_an_asyncio_handler_can_await_its_cleanup(ayder, ayder_node, monkeypatch
     assert states == ["dead" if cause == "lease" else "leased"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("first_cause", ["cancel", "grace", "timeout"])
 def test_further_cancellations_of_run_do_not_interrupt_a_cleanup(ayder, ayder_node, monkeypatch, first_cause):
     monkeypatch.setattr("ayder.client.backends.async_backend.CLEANUP_TIMEOUT_S", 60)
@@ -434,6 +440,7 @@ def test_a_cleanup_that_hangs_is_cancelled_too(ayder_node, queue, monkeypatch):
     assert len(dead(queue)) == 3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
 def test_the_applications_handler_gets_the_signal_once_the_job_has_finished(ayder, ayder_node, backend, number):
@@ -449,6 +456,7 @@ def test_the_applications_handler_gets_the_signal_once_the_job_has_finished(ayde
     assert calls == [(number, "finished")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("script", "check", "left"),
     [
@@ -511,6 +519,7 @@ def test_the_wait_to_replace_a_thread_doubles_until_a_job_succeeds():
     assert [time_out(), time_out()] == [1, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("ending", "started"), [("return", "abc"), ("stop", "ab")])
 def test_a_slot_takes_no_job_while_too_many_threads_hang(ayder, queue, monkeypatch, caplog, ending, started):
     monkeypatch.setattr("ayder.client.workers.worker_pool.FIRST_WAIT_S", 60)
@@ -532,6 +541,7 @@ def test_a_slot_takes_no_job_while_too_many_threads_hang(ayder, queue, monkeypat
     assert "".join(texts) == started
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("message", ["short", "é" * 2000, "\udcff" * 2000], ids=["short", "long", "surrogates"])
 @pytest.mark.parametrize("depth", [0, 100])
 def test_a_reason_keeps_the_frame_that_raised(ayder, message, depth, caplog):

@@ -248,6 +248,7 @@ def test_a_child_continues_the_trace(ayder):
     assert dead(queue)["traced"] == "a" * 32
 
 
+@pytest.mark.slow
 def test_a_lambda_and_an_async_client_are_rejected(ayder_node):
     with pytest.raises(TypeError, match="importable"):
         Client(ayder_node.url).queue("t", "g").run(lambda job: None, processes=True)

@@ -130,6 +130,7 @@ def test_no_job_loses_an_attempt(ayder, ayder_node, monkeypatch, order, backend,
             return
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:a record of topic")
 def test_a_job_is_released_if_its_loop_ends_before_its_block(ayder):
     ayder.topic("unstarted").send_batch(VALUES, partition=0)

@@ -60,6 +60,7 @@ def test_acknowledgements_travel_with_receive_requests(queue: Queue, endpoints: 
     assert unfinished(queue) == 0
 
 
+@pytest.mark.slow
 def test_a_slow_handler_does_not_delay_earlier_acknowledgements(queue: Queue) -> None:
     with queue.worker() as worker:
         for job in worker.jobs(follow=False, batch=6):

@@ -112,6 +112,7 @@ def test_a_missing_scope_is_named_as_it_would_be_configured() -> None:
         assert caught.value.code is ErrorCode.FORBIDDEN and caught.value.details == {"scope": scope}
 
 
+@pytest.mark.slow
 def test_the_scope_cache_is_bounded() -> None:
     principal = Principal("p", ("produce:a*",))
     for number in range(20_000):
@@ -132,6 +133,7 @@ async def test_an_invalid_token_cannot_discover_which_resources_exist() -> None:
                 assert reply.headers[b"www-authenticate"].startswith(b"Bearer ")
 
 
+@pytest.mark.slow
 async def test_public_paths_need_no_token_with_or_without_a_query() -> None:
     async with running() as client:
         nobody = client.holding("")

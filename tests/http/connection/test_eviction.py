@@ -142,6 +142,7 @@ async def test_a_client_at_the_limit_of_its_own_address_replaces_no_other(virtua
             assert all([await is_served(stream) for stream in idle])
 
 
+@pytest.mark.slow
 async def test_only_the_evicted_connection_is_checked_for_unread_input(virtual_time, monkeypatch):
     peeked, has_input = [], SocketTransport.has_input
     monkeypatch.setattr(SocketTransport, "has_input", lambda transport: peeked.append(transport) or has_input(transport))
@@ -153,6 +154,7 @@ async def test_only_the_evicted_connection_is_checked_for_unread_input(virtual_t
         assert len(peeked) == 1
 
 
+@pytest.mark.sampled
 @with_any_frontends
 async def test_a_client_cannot_evict_the_only_connection_of_another_address(virtual_time, frontends):
     async with limited(frontends, 1, "max_connections") as connect:

@@ -98,6 +98,7 @@ async def test_the_body_timeout_applies_to_skipped_bodies(client: Client, autoju
     assert await seconds_until_ended(client, 5 + SLACK) >= 5
 
 
+@pytest.mark.slow
 async def test_an_idle_connection_is_closed_without_a_response(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(GET)
     assert await seconds_until_ended(client, 30 + SLACK) >= 30
@@ -105,11 +106,13 @@ async def test_an_idle_connection_is_closed_without_a_response(client: Client, a
     assert not client.server.connections
 
 
+@pytest.mark.slow
 async def test_a_client_that_sends_nothing_is_disconnected(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     assert await seconds_until_ended(client, 30 + SLACK) >= 30
     assert client.transport.output == b""
 
 
+@pytest.mark.slow
 async def test_a_connection_with_a_pending_response_is_not_idle(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"POST /later HTTP/1.1\r\nHost: a\r\n\r\n")
     await trio.sleep(100)

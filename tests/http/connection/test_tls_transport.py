@@ -125,6 +125,7 @@ async def test_an_error_response_reaches_a_client_that_is_still_uploading(versio
         assert not server.connections
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("ending", ["close_notify", "FIN"])
 async def test_a_client_that_half_closes_gets_its_response(version, ending, mock_clock):
@@ -271,6 +272,7 @@ async def test_a_stopping_server_does_not_wait_long_for_a_silent_client(files, m
             assert trio.current_time() <= 1 + TICK_SECONDS
 
 
+@pytest.mark.sampled
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl command")
 @pytest.mark.usefixtures("with_and_without_a_frontend")
 async def test_requests_are_served_across_key_updates(files):

@@ -115,6 +115,7 @@ async def test_a_pipelined_write_is_submitted_before_the_previous_one_is_committ
         assert [json.loads(response.body)["offset"] for response in await read_some(stream, 3)] == [4, 5, 6]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rejected", [0, 1, 2])
 async def test_no_write_overtakes_one_whose_block_is_rejected(virtual_time, monkeypatch, rejected):
     held, receive = [], Merger.receive

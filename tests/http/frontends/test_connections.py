@@ -22,6 +22,7 @@ def test_only_errors_that_stored_nothing_are_resubmitted():
     assert {code.outcome for code in wire.RESUBMITTED} == {Outcome.NOT_APPLIED}
 
 
+@pytest.mark.slow
 async def test_a_quota_holds_across_frontends(merged):
     async with running(2, tokens(app='scopes = ["*"]\ndaily = 100')) as node:
         responses = []
@@ -66,6 +67,7 @@ async def test_a_long_poll_and_its_connection_end_when_the_client_disconnects(fr
         assert len((await node.client.post("/broker/queue/t/g/receive"))["messages"]) == 1
 
 
+@pytest.mark.slow
 async def test_a_client_that_closes_its_sending_side_gets_its_responses(merged):
     async with running() as node, await node.connect() as stream:
         await warm_up(stream)
@@ -166,6 +168,7 @@ async def test_a_frontend_that_exits_is_counted():
             await until(lambda: len(node.started) == 2)
 
 
+@pytest.mark.slow
 async def test_draining_finishes_requests_and_large_responses():
     async with running() as node, await node.connect() as producer, await node.connect() as reader:
         await warm_up(producer)

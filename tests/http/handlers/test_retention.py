@@ -60,6 +60,7 @@ async def test_record_keys_count_towards_freed_bytes() -> None:
         assert await bounds(client) == (1, 2, 5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("offset", [3, 1 << 31, (1 << 63) - 1])
 async def test_an_offset_beyond_the_end_is_409_and_deletes_nothing(offset: int) -> None:
     async with running() as client:

@@ -64,6 +64,7 @@ async def test_consecutive_requests_take_the_partitions_in_turn(frontends, stora
                 assert sorted(used) == list(range(PARTITIONS)), (kind, others)
 
 
+@pytest.mark.slow
 async def test_coalesced_records_with_keys_take_no_turn(virtual_time):
     async with running(0) as node, await node.connect() as stream:
         await node.client.post("/broker/topics", {"name": "t", "partitions": PARTITIONS})

@@ -34,6 +34,7 @@ PETS = ["null", record("Cat", lives="int"), record("zoo.Dog", tricks={"type": "a
 PROTO = 'syntax = "proto3"; message First { int32 a = 1; } message Order { int64 id = 1; string first_name = 2; }'
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("schema", "text", "expected"),
     [
@@ -74,6 +75,7 @@ def test_a_decoded_value_can_be_encoded_again(schema, value):
     assert AvroCodec(text).decode(encode_avro(text, json.dumps(value).encode())) == value
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("schema", "text", "problem"),
     [
@@ -97,6 +99,7 @@ def test_a_mismatch_is_explained(schema, text, problem):
         encode_avro(json.dumps(schema), text.encode())
 
 
+@pytest.mark.slow
 async def test_every_encoding_and_framing_is_accepted_by_its_topic_and_decoded():
     async with running() as client:
         avro = json.dumps(record("Order", id="long", first_name="string"))

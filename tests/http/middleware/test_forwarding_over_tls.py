@@ -51,6 +51,7 @@ async def ask(settings: dict[str, str]) -> int:
     return response.status
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("setting", ["cluster.tls_ca", "http.tls_certificate"])
 async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path) -> None:
     file = tmp_path / "trusted.pem"
@@ -59,6 +60,7 @@ async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path) -> None:
     assert await ask({setting: str(file), **dict.fromkeys(others, str(file))}) == 200
 
 
+@pytest.mark.slow
 async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
     with pytest.raises((AyderError, ExceptionGroup)) as raised:
         await ask({})

@@ -60,6 +60,7 @@ async def test_a_silent_leader_causes_no_warning(autojump_clock, nursery, caplog
     assert not caplog.records
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("outcome", "cause"),
     [

@@ -31,6 +31,7 @@ async def test_a_topic_that_the_token_cannot_access_is_not_suggested() -> None:
         assert refused["message"] == "there is no topic 'orders'"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "says"),
     [

@@ -68,6 +68,7 @@ async def test_oversized_collections_are_rejected_before_they_are_built(target, 
             await client.call("POST", target, body, headers={b"content-type": b"application/vnd.ayder.records+ndjson"}, ok=status)
 
 
+@pytest.mark.slow
 async def test_a_large_acknowledgement_works():
     async with running() as client:
         await client.produce("t", b"x")
@@ -76,6 +77,7 @@ async def test_a_large_acknowledgement_works():
         assert (await client.post("/broker/queue/t/g/ack", body))["acked"] == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 async def test_a_cursor_counts_once_for_each_partition(storage):
     async with running(topics__max_batch_records=100) as client:

@@ -22,6 +22,7 @@ LONG = sorted(name for name in PARAMETERS if len(name) >= 5)
 
 
 # -- typo detection ---------------------------------------------------------------------------------------------
+@pytest.mark.slow
 @given(st.sampled_from(LONG), st.data())
 def test_a_single_typo_is_recognised_at_any_position(right: bytes, data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(right) - 1))

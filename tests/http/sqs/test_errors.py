@@ -79,6 +79,7 @@ async def test_a_forbidden_character_in_json_fails_only_its_entry(sqs, character
     assert await sqs.bodies("q") == ["😀\ufffd\\ud800"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("character", [b"\0", b"\xff", b"\xed\xa0\x80", b"\xef\xbf\xbe"])
 async def test_a_forbidden_character_in_a_form_fails_only_its_entry(sqs, character):
     await sqs.create("q")

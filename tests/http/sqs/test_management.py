@@ -1,5 +1,6 @@
 """Creating, listing, configuring, tagging, purging and deleting SQS queues."""
 
+import pytest
 import trio
 
 from ayder.http.sqs import management
@@ -151,6 +152,7 @@ async def test_a_purge_forgets_deduplication_ids(sqs):
     assert await sqs.bodies("q.fifo") == ["kept"]
 
 
+@pytest.mark.slow
 async def test_attributes_tags_and_deduplication_survive_a_restart(tmp_path):
     disk, ids = {"storage__log": "aof", "storage__data_dir": tmp_path}, {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
     async with running(**disk) as client:
@@ -171,6 +173,7 @@ async def test_a_fifo_queue_whose_order_was_turned_off_rejects_receives(sqs):
     assert await sqs.bodies("q.fifo") == []
 
 
+@pytest.mark.slow
 async def test_the_metadata_of_natively_deleted_topics_does_not_accumulate(sqs, monkeypatch):
     monkeypatch.setattr("ayder.http.sqs.catalog._SEARCHED_KEYS", 4)
     kept = [await sqs.create(f"a{number}") for number in range(5)]

@@ -251,6 +251,7 @@ async def test_a_dead_letter_keeps_its_id_and_attributes(sqs, clocks):
     assert await sqs.ok("ListDeadLetterSourceQueues", "dead") == {"queueUrls": [url]}
 
 
+@pytest.mark.slow
 async def test_erased_messages_are_neither_counted_nor_delivered(tmp_path):
     async with running(storage__log="aof", storage__data_dir=tmp_path) as client:
         sqs = Sqs(client)

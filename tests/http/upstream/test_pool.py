@@ -43,6 +43,7 @@ async def server_that_sends(*replies):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("replies", "body", "kept"),
     [

@@ -70,6 +70,7 @@ async def test_the_status_and_retry_after_count(autojump_clock, post, response, 
         assert [(head.status_code, dict(head.headers)[b"retry-after"]) for head in heads] == [(503, b"7")] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("closes", [False, True])
 @pytest.mark.parametrize(
     "response", [b"HTTP/1.1 20", b"HTTP/1.1 2000 OK\r\n\r\n", b"HTTP/1.1 100 Continue\r\n\r\n", b"x\r\nHTTP/1.1 200 OK\r\n\r\n"]

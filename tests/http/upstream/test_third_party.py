@@ -42,6 +42,7 @@ async def scripted(*scripts):
     assert not remaining, "a connection was expected"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "rest",
     [

@@ -55,6 +55,7 @@ async def test_streams_and_long_polls_do_not_share_an_allowance():
         assert statuses(crowd) == [200] * 6 + [None] * 6 + [200]
 
 
+@pytest.mark.slow
 async def test_a_long_poll_that_need_not_wait_is_served_beyond_the_allowance():
     async with node_with_crowd(**LIMITS) as (node, crowd):
         await add_each(crowd, "KV poll by key", 6)

@@ -14,6 +14,7 @@ from tests.http.tails import tails
 from tests.support.in_process import running
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("target", [f"{TOPIC}?key=ann", f"{PARTITION}?header=type:a", "/kv/n/ann?watch=1"])
 async def test_only_a_stream_with_start_event_gets_position_events(mock_clock, target):
     async with tails(mock_clock) as t:
@@ -25,6 +26,7 @@ async def test_only_a_stream_with_start_event_gets_position_events(mock_clock, t
         assert asking.events[-1] == {"id": plain.events[-1]["id"], "event": "position", "data": "{}"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", [PARTITION, TOPIC])
 async def test_a_keyed_stream_scans_in_the_steps_of_a_page_and_builds_no_index(mock_clock, monkeypatch, path):
     async with tails(mock_clock) as t:

@@ -149,6 +149,7 @@ async def test_a_revoked_stream_gets_no_record_while_it_awaits_its_turn(monkeypa
             assert b'"unauthorized"' in data
 
 
+@pytest.mark.slow
 async def test_no_heartbeat_passes_a_record_that_is_being_sent_to_a_group(monkeypatch):
     """All streams are offered a heartbeat after each send."""
     async with node_with_crowd() as (node, crowd):

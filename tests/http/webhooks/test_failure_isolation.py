@@ -13,6 +13,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.contained_failures
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["__init__", "run", "_step"])
 async def test_a_failing_hook_does_not_stop_the_others(tmp_path, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     original = getattr(Delivery, method)

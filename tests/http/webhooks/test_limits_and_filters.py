@@ -39,6 +39,7 @@ async def test_a_hook_has_no_more_requests_than_the_queue_allows(tmp_path, out):
         await until(lambda: node.outbound()["pending"] == 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("status", [200, 503])
 async def test_each_request_takes_one_token_even_as_a_probe(tmp_path, monkeypatch, out, status):
     clocks = Clocks().use(monkeypatch)
@@ -60,6 +61,7 @@ async def test_each_request_takes_one_token_even_as_a_probe(tmp_path, monkeypatc
         assert node.outbound()["state"] == ("active" if status == 200 else "down")
 
 
+@pytest.mark.slow
 async def test_a_filter_is_stored_again_for_a_recreated_topic_or_queue(tmp_path, out):
     async def send_and_drain(number):
         await keyed(node.client, ("us.bob", "unwanted"), ("eu.ann", str(number)))
@@ -76,6 +78,7 @@ async def test_a_filter_is_stored_again_for_a_recreated_topic_or_queue(tmp_path,
         assert (await node.client.get(QUEUE))["filter"] == {"key_prefix": "eu."}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("earlier_filter", [None, {}, {"key_prefix": "us."}])
 async def test_a_hook_sends_nothing_until_its_filter_is_stored(tmp_path, monkeypatch, out, earlier_filter):
     async def refuse(*_arguments):

@@ -73,6 +73,7 @@ def read_key(path: Path, scheme: str) -> bytes:
     return read_hooks(config.webhooks).inbound["a"].keys[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("text", [SECRET, SECRET + "\r\n", SECRET.removeprefix("whsec_").rstrip("=") + "\n\n"])
 def test_secret_files_may_be_saved_by_any_editor(tmp_path, encoding, text):

@@ -163,6 +163,7 @@ def test_the_reserve_allows_several_starts_on_a_full_disk(disk: Disk) -> None:
     assert disk.facts()["used_bytes"] - used >= 128 << 10, "there is room, so it is reserved again"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("size", [100, 900_000])
 def test_one_failed_sync_poisons_the_store(disk: Disk, size: int) -> None:
     """The next sync succeeds, and yet the pages are not on the disk."""
@@ -174,6 +175,7 @@ def test_one_failed_sync_poisons_the_store(disk: Disk, size: int) -> None:
     store.close()
 
 
+@pytest.mark.slow
 def test_a_store_without_a_lock_file_is_not_opened_on_a_full_disk(disk: Disk) -> None:
     """LMDB would map the file and write to it, and the process would be killed by SIGBUS."""
     store = lmdb_at(disk.path)

@@ -28,6 +28,7 @@ def core(name: NodeId, state: str) -> Consensus:
     return Consensus(node_id=name, voters=NAMES, election_ticks=10, start=start, **arguments)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("states", "expected"),
     [

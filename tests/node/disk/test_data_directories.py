@@ -84,6 +84,7 @@ async def test_a_standalone_directory_cannot_bootstrap_a_cluster_and_the_error_e
             pass  # nothing was changed, so it still runs standalone
 
 
+@pytest.mark.slow
 async def test_a_standalone_directory_stays_standalone(tmp_path: Path) -> None:
     for life in range(2):
         async with living(tmp_path) as client:

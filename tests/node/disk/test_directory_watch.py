@@ -19,6 +19,7 @@ from tests.support.lives import living
 from tests.support.waiting import until
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_a_node_stops_when_its_directory_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_replaced: bool
@@ -74,6 +75,7 @@ async def test_a_scrub_through_an_open_descriptor_does_not_clear_a_missing_file(
             assert (list(node.broker.known_damage.files), node.broker.known_damage.found) == ([path.name], 1)
 
 
+@pytest.mark.slow
 async def test_a_lack_of_descriptors_is_not_taken_for_a_loss(tmp_path, monkeypatch):
     real_open = os.open
 
@@ -90,6 +92,7 @@ async def test_a_lack_of_descriptors_is_not_taken_for_a_loss(tmp_path, monkeypat
         assert client.node.warnings == []
 
 
+@pytest.mark.slow
 async def test_an_idle_node_stops_and_puts_its_deleted_segment_back(tmp_path):
     with pytest.RaisesGroup(OpenFileLost, flatten_subgroups=True):
         async with living(tmp_path) as client:

@@ -80,6 +80,7 @@ async def test_one_hanging_file_affects_only_its_own_records(tmp_path, virtual_t
         await read(client, MIDDLE, 200)
 
 
+@pytest.mark.slow
 async def test_metrics_respond_if_their_own_read_is_the_first_to_hang(tmp_path, virtual_time):
     async with node_with_cold_segments(tmp_path) as client:
         with hanging(list(tmp_path.glob("log/seg-*.log")), "pread", virtual_time) as blocked:

@@ -18,6 +18,7 @@ def errors(caplog):
     return [(record.getMessage(), getattr(record, "reason", "")) for record in caplog.records if record.levelno >= logging.ERROR]
 
 
+@pytest.mark.slow
 async def test_a_stop_during_a_snapshot_upload(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     async with archiving(tmp_path / "a") as client:
@@ -43,6 +44,7 @@ async def test_the_first_start_after_a_restore(tmp_path, caplog):
     assert errors(caplog) == []
 
 
+@pytest.mark.slow
 async def test_a_damaged_kv_store_is_still_an_error(tmp_path, caplog):
     async with living(tmp_path) as client:
         await client.call("PUT", "/kv/app/k", b"v", ok=200)

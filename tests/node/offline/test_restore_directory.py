@@ -105,6 +105,7 @@ async def test_the_last_node_of_three_bootstraps_a_new_cluster(tmp_path, monkeyp
         assert len({client.node.broker.state.state_hash for client in cluster.clients.values()}) == 1
 
 
+@pytest.mark.slow
 async def test_a_directory_without_a_checkpoint_is_restored_once_its_node_has_stopped(tmp_path):
     async with living(tmp_path / "a") as client:
         await client.produce("t", b"kept")

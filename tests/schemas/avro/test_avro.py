@@ -73,6 +73,7 @@ LOGICAL = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "base", "plain"), LOGICAL, ids=lambda one: str(one)[:40])
 def test_logical_types_look_the_same_in_both_encodings_and_within_unions(kind: Any, base: Any, plain: Any) -> None:
     for field_type in (kind, ["null", kind], {"type": "array", "items": kind}):

@@ -96,6 +96,7 @@ def test_every_spelling_is_stored_as_the_same_value(nesting, encoding):
             assert not converter.warnings, name
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("nesting", NESTINGS)
 def test_text_that_is_not_the_decimal_is_rejected(nesting):
     nest_type, nest = NESTINGS[nesting]
@@ -157,6 +158,7 @@ def test_bytes_are_base64_unless_the_whole_value_is_avro_json():
     assert converter.warnings[0].startswith("$.v.blob: ")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("given", [REQUEST_BODY, JSON_ROW, QUERY_ROW])
 @pytest.mark.parametrize("other", [7, Decimal("12.5"), "12.50", "100"])
 def test_another_plain_decimal_shows_that_a_short_string_is_not_bytes(given, other):

@@ -99,6 +99,7 @@ async def test_unframed_json_is_plain_in_a_topic_without_a_schema(topic, kind, s
         assert (await client.post("/broker/query", explicit))["rows"] == [decoded]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("last", ["json", "binary"])
 async def test_binary_and_framed_values_keep_their_schema_after_it_is_removed(last):
     async with running() as client:
@@ -252,6 +253,7 @@ async def warnings_of(client, name, schema):
     return warnings
 
 
+@pytest.mark.slow
 async def test_a_decimals_default_that_is_written_as_text_gets_a_warning():
     line = {"type": "record", "name": "Line", "fields": [{"name": "price", "type": PRICE}]}
     cases = [

@@ -304,6 +304,7 @@ async def test_mismatches_are_counted() -> None:
 
 
 # -- state --------------------------------------------------------------------------------------------------------
+@pytest.mark.slow
 async def test_validation_survives_a_restart(tmp_path: Path) -> None:
     disk = partial(running, storage__log="aof", storage__data_dir=tmp_path)
     async with disk() as client:
@@ -391,6 +392,7 @@ async def test_a_query_decodes_by_name() -> None:
             assert await rows(client, ok=400, **({"type": "avro"} | wrong)), wrong
 
 
+@pytest.mark.slow
 async def test_the_id_in_a_payload_chooses_the_writers_schema() -> None:
     async with running() as client:
         await put(client, "order", V1)

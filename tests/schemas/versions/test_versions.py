@@ -62,6 +62,7 @@ async def test_random_histories_read_the_same_on_every_path(seed):
         assert sorted(int(row["key"]) for row in joined["rows"]) == [row["qty"] for row in expected]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 async def test_records_keep_the_version_that_their_topic_required(storage):
     async with running() as client:

@@ -30,6 +30,7 @@ def test_a_second_lock_is_rejected_with_the_holders_pid(tmp_path: Path) -> None:
         DirectoryLock(tmp_path / "made").close()
 
 
+@pytest.mark.slow
 def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

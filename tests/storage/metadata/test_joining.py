@@ -57,6 +57,7 @@ class Dying(RealFiles):
         super().rename(old, new)
 
 
+@pytest.mark.slow
 def test_a_crash_while_adopting_the_cluster_id_leaves_an_empty_log_that_can_retry(tmp_path: Path) -> None:
     steps = 0
     while True:

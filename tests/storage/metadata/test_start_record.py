@@ -51,6 +51,7 @@ def test_the_maximum_number_of_peers_fits_a_slot_and_no_more_are_written() -> No
     assert found is not None and found[1].peers == many.peers[:64]
 
 
+@pytest.mark.slow
 def test_each_start_has_a_distinct_number_despite_power_failures() -> None:
     for seed in range(60):
         choose, files, last = random.Random(seed), VolatileFiles(), 0

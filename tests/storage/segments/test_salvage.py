@@ -74,6 +74,7 @@ def test_only_the_damaged_run_or_chunk_is_lost(form):
     assert log.store.lost_records(2, log.starts | {uid: stop}) == []
 
 
+@pytest.mark.slow
 def test_a_chunk_is_pieced_together_from_peers_that_are_damaged_in_other_records_of_it():
     log, peers, uid = log_in_form("packed"), [log_in_form("plain"), log_in_form("plain")], UIDS[0]
     entry = damage_record(log, uid, offset_in_second_segment(log, uid))
@@ -209,6 +210,7 @@ def test_a_segment_whose_end_is_destroyed_is_repaired_from_a_peer(form, length):
     log.check()
 
 
+@pytest.mark.slow
 def test_an_unreadable_last_sector_does_not_prevent_a_start(monkeypatch):
     log, pread = packed_log_of_four_segments(), type(Log().disk).pread
     bad = content(log, 2)
@@ -224,6 +226,7 @@ def test_an_unreadable_last_sector_does_not_prevent_a_start(monkeypatch):
     log.check()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_a_merged_segment_that_lost_its_trailer_holds_no_record_twice(is_interrupted, monkeypatch):
     log = packed_log_of_four_segments()

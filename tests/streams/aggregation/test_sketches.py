@@ -50,6 +50,7 @@ def test_few_values_are_counted_exactly_and_as_distinct_counts_them():
     assert measured("approx_distinct", equal).dump() == measured("approx_distinct", range(-500, 500)).dump()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("percent", [50, 95, 99])
 def test_percentiles_are_within_the_stated_error(percent):
     chance = random.Random(percent)

@@ -107,6 +107,7 @@ async def test_only_the_leader_runs_queries_and_followers_report_progress() -> N
             assert (local["records_in"], local["state"], local["inputs"][0]["next_offset"]) == (1, "running", 1)
 
 
+@pytest.mark.slow
 async def test_a_paused_query_stays_paused_under_the_next_leader() -> None:
     async with three_nodes() as cluster:
         leader: Client = cluster.leader

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, table, until_read
@@ -30,6 +31,7 @@ async def test_windows_are_in_the_table_while_open_and_emitted_once_when_closed(
         assert sorted(counts) == [("user=a", 2, 0), ("user=a", 2, 100), ("user=b", 1, 0)]
 
 
+@pytest.mark.slow
 async def test_rows_pass_a_filter_in_order_with_their_key() -> None:
     async with running() as client:
         body = {

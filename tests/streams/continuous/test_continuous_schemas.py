@@ -94,6 +94,7 @@ async def test_older_rules_reject_an_output_topic_with_binary_or_framed_values()
             assert error["path"] == "$" and "plain JSON" in error["reason"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["avro", "proto"])
 async def test_rows_follow_the_encoding_and_framing_of_the_output_topic(kind: str) -> None:
     schema = {"avro": OPTIONAL_ITEM, "proto": 'syntax = "proto3"; message M { int32 id = 1; string item = 2; }'}[kind]
@@ -140,6 +141,7 @@ async def test_join_row_fields_are_checked_against_the_schema() -> None:
         assert len(await records(client, "pairs")) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "schema",
     [

@@ -148,6 +148,7 @@ async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advi
         assert emails(client) == ["bob@"]
 
 
+@pytest.mark.slow
 async def test_a_query_that_is_deleted_just_after_an_erasure_first_removes_the_row(tmp_path):
     async with living(tmp_path) as client:
         keys = await produce_users(client, [3])

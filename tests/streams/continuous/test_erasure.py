@@ -44,6 +44,7 @@ async def clicks(client: Client, *users: str, at: int) -> None:
         await produce_keyed(client, "clicks", user, {"user": user, "at": at, "home": WHERE if user == ANN else "-"})
 
 
+@pytest.mark.slow
 async def test_erasure_deletes_only_the_groups_and_rows_of_the_erased_key(client: Client, tmp_path: Path) -> None:
     await clicks(client, ANN, "bob", at=10)
     await put(client, "c", COUNT)
@@ -63,6 +64,7 @@ async def test_erasure_deletes_only_the_groups_and_rows_of_the_erased_key(client
     assert (await table(client, "counts"))[f"user={ANN}@300"]["count"] == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("state", ["paused", "failed"])
 async def test_erasure_applies_to_a_query_that_is_not_running(client: Client, tmp_path: Path, state: str) -> None:
     await clicks(client, ANN, "bob", at=10)
@@ -102,6 +104,7 @@ async def test_join_events_are_erased_by_record_key_and_by_join_key(client: Clie
     )
 
 
+@pytest.mark.slow
 async def test_pairing_resumes_at_the_right_partner_after_an_erasure(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The record has more partners than fit in a step. Some, including ones already paired, are erased between steps."""
     monkeypatch.setattr("ayder.streams.continuous.join.MAX_STEP_CHANGES", 4)

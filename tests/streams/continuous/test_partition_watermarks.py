@@ -107,6 +107,7 @@ async def fill(client, topic, **fields):
         await produce(client, topic, *({"at": at, "k": at, **fields} for at in range(partition, 900, 3)), partition=partition)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rules", [2, 3])
 async def test_windows_count_records_that_were_written_partition_by_partition(rules):
     body = ALL_PARTITIONS | {"idle_ms": 50, "rules": rules}

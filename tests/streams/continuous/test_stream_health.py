@@ -63,6 +63,7 @@ async def test_dropped_records_are_reported_for_a_while(rules, value, text):
         assert await report(client) == ([], [0, 0], [])
 
 
+@pytest.mark.slow
 async def test_the_warning_about_dropped_records_survives_a_restart(tmp_path):
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await produce(client, "clicks", {"at": 500}, {"at": 1})

@@ -106,6 +106,7 @@ async def test_every_page_size_and_limit_gives_duckdbs_rows(seed, kind, encoding
         assert ids_in(limited) == unlimited[:7] and not limited["truncated"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["left", "full"])
 async def test_pages_that_end_at_the_time_limit_make_progress(monkeypatch, kind):
     random = Random(7)
@@ -116,6 +117,7 @@ async def test_pages_that_end_at_the_time_limit_make_progress(monkeypatch, kind)
         assert sorted(await all_pages(client, join_body(kind, 150)), key=repr) == in_duckdb(left, right, kind, 150)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("passes_ends", [True, False])
 async def test_records_that_are_written_between_pages_do_not_shift_a_full_join(monkeypatch, passes_ends):
     if passes_ends:  # as if each page came from another node

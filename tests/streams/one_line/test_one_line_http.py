@@ -51,6 +51,7 @@ async def test_unquoted_words() -> None:
             assert [warning and warning in one for one in found.get("warnings", [])] == ([True] if warning else []), condition
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "texts",
     [

@@ -11,6 +11,7 @@ from ayder.streams.one_line.query import parse_query
 SOURCE = {"topic": "orders", "partitions": "all"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("text", "rest"),
     [
@@ -99,6 +100,7 @@ def test_sql_clause_order_is_accepted(sql: str, text: str) -> None:
     assert parse_query(sql) == parse_query(text)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("text", "says"),
     [

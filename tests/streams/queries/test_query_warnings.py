@@ -161,6 +161,7 @@ async def test_records_with_a_lone_surrogate_or_byte_order_mark_are_read() -> No
         assert reply["rows"] == [{"t": "\ufffd!", "n": 1}, {"n": 2}, {"n": 3}]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("read", "body", "path", "expected"),
     [

@@ -140,6 +140,7 @@ async def test_filters_and_day_windows_use_the_same_time_zone() -> None:
         assert [row["value"]["count"] for row in trial["table"]] == [3]
 
 
+@pytest.mark.slow
 async def test_local_times_are_joined_with_zoned_times() -> None:
     window = {"size_ms": 1000, "left_time_field": "at", "right_time_field": "at", "time_zone": "Europe/Berlin"}
     body = {"left": SOURCE, "right": SOURCE | {"topic": "u"}, "on": {"left_key": "n", "right_key": "n"}, "window": window}
@@ -163,6 +164,7 @@ async def test_tickets_without_an_address() -> None:
         assert '"op":"missing"' in body["warnings"][0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("condition", "path"),
     [

@@ -36,6 +36,7 @@ async def ask(client: Client, aggregate: Any = TOTAL, source: Any = None, *, ok:
     return await client.post("/broker/query", {"source": {"topic": "t", **(source or {})}, "aggregate": aggregate, **more}, ok=ok)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_the_top_groups_of_a_whole_topic(monkeypatch: pytest.MonkeyPatch, *, is_long: bool) -> None:
     if is_long:
@@ -228,6 +229,7 @@ def test_batches_give_the_same_result_as_single_records(keys: list[str], ops: tu
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 async def test_records_deleted_during_a_scan_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     scan = queries._scan
 

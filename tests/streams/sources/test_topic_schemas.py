@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 from tests.schemas.orders import PROTO, V1, V2
 from tests.schemas.orders import put as register
 from tests.streams.stream_requests import put, records, until_read
@@ -56,6 +58,7 @@ async def test_framed_avro_joins_protobuf() -> None:
         assert (await ask(client, "ship where id < max_id select id"))["rows"] == [{"id": 1}]
 
 
+@pytest.mark.slow
 async def test_only_a_new_continuous_query_takes_the_schema() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "pay"})

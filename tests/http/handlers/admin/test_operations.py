@@ -97,6 +97,7 @@ async def test_log_cleaning_loses_no_retained_record(path: str, body: object) ->
         assert (await client.get("/broker/topics/t"))["partition_count"] == 8
 
 
+@pytest.mark.slow
 async def test_log_cleaning_reclaims_the_space_freed_by_retention(monkeypatch: pytest.MonkeyPatch) -> None:
     # as with retention, the node's background task must not get there first
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 3600.0)
@@ -112,6 +113,7 @@ async def test_log_cleaning_reclaims_the_space_freed_by_retention(monkeypatch: p
         assert [message["offset"] for message in page["messages"]] == list(range(55, 60))
 
 
+@pytest.mark.slow
 async def test_a_full_disk_while_recording_a_dropped_segment_keeps_the_segment_and_the_node_running(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -27,6 +27,7 @@ async def export(client, query="", *, after_first_chunk=None, chunks=None):
     return [json.loads(line) for line in b"".join(chunks).splitlines()]
 
 
+@pytest.mark.slow
 async def test_export_covers_all_partitions_up_to_a_fixed_end_in_small_chunks():
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})

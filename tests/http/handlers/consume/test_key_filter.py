@@ -22,6 +22,7 @@ def resume(page):
     return f"cursor={page['next_cursor']}" if "next_cursor" in page else f"offset={page['next_offset']}"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", PATHS)
 async def test_pages_hold_only_the_key_and_continue_without_gaps(path):
     async with running() as client:

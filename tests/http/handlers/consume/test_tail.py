@@ -95,6 +95,7 @@ async def test_an_idle_stream_gets_heartbeats(mock_clock: trio.testing.MockClock
         assert subscriber.offsets == [0]
 
 
+@pytest.mark.slow
 async def test_records_suppress_heartbeats(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
@@ -160,6 +161,7 @@ async def test_a_slow_subscriber_gets_an_event_for_the_records_it_missed(mock_cl
         assert '{"from":0,"log_start_offset":8}' in [event.get("data") for event in slow.events]
 
 
+@pytest.mark.slow
 async def test_caught_up_subscribers_share_every_encoding(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +178,7 @@ async def test_caught_up_subscribers_share_every_encoding(
         assert all(reader.sent[1] is readers[0].sent[1] for reader in readers)
 
 
+@pytest.mark.slow
 async def test_records_that_arrive_close_together_are_sent_together(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         readers = [await t.subscribe() for _ in range(100)]
@@ -257,6 +260,7 @@ async def test_partitions_do_not_wake_each_other(mock_clock: trio.testing.MockCl
         assert (zero.offsets, one.offsets) == ([], [0]) and len(zero.sent) == 1
 
 
+@pytest.mark.slow
 async def test_the_encoding_cache_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ayder.http.fan_out.pacing, "CACHE_BYTES", 20_000)
     async with tails(mock_clock) as t:
@@ -292,6 +296,7 @@ async def test_old_records_are_read_from_the_disk_once_for_all(mock_clock: trio.
         assert fetcher.cold_reads <= 3
 
 
+@pytest.mark.slow
 async def test_a_damaged_record_ends_the_stream_with_its_error(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()

@@ -251,6 +251,7 @@ async def test_a_commit_takes_either_a_cursor_or_a_partition() -> None:
 
 
 # -- long polls -------------------------------------------------------------------------------------------------
+@pytest.mark.slow
 async def test_a_long_poll_wakes_for_any_partition_and_times_out_on_schedule() -> None:
     async with running() as client:
         await filled(client, 1, 1, 1)

@@ -240,6 +240,7 @@ async def test_errors_name_the_invalid_parameter(method: str, query: str, parame
 
 
 # -- expiry -------------------------------------------------------------------------------------------------------
+@pytest.mark.slow
 async def test_a_key_expires_by_log_time_only(clocks: Clocks) -> None:
     async with running() as client:
         await put(client, "k", b"v", "?ttl_ms=100")
@@ -464,6 +465,7 @@ async def test_keys_with_colliding_hashes_are_distinct() -> None:
         assert await pages(client, "limit=1000") == left
 
 
+@pytest.mark.slow
 async def test_exactly_one_of_many_concurrent_conditional_writes_wins() -> None:
     async with running() as client:
         for round_ in range(20):

@@ -63,6 +63,7 @@ async def test_a_bad_line_rejects_the_whole_batch(line: bytes, topic: str) -> No
         assert client.node.broker.applied_index == before
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "headers",
     [

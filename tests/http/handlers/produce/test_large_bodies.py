@@ -73,6 +73,7 @@ async def test_a_large_typed_batch_and_its_page(storage: str, calls: Counter[tup
         assert not calls
 
 
+@pytest.mark.slow
 async def test_a_large_page_has_the_same_records_in_every_format() -> None:
     async with running() as client:
         values = [b"%d " % number + b"x" * 40_000 for number in range(150)]

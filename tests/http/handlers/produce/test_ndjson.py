@@ -179,6 +179,7 @@ def test_an_error_reports_its_line_number(line: bytes) -> None:
     assert caught.value.message.startswith("line 2: ")
 
 
+@pytest.mark.slow
 @drawn(60)
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.text(), lambda inner: st.lists(inner, max_size=3)))
 def test_json_is_kept_byte_for_byte(value: object) -> None:

@@ -117,6 +117,7 @@ async def test_a_record_is_stored_at_its_priority_or_else_at_0(kind: str) -> Non
             assert await counts(client) == {expected: len(extras)}, (way, placement)
 
 
+@pytest.mark.slow
 async def test_an_invalid_priority_stores_nothing() -> None:
     invalid = [*({"priority": value} for value in INVALID), {"priority": 1, "partition": 1}, {"priority": 0, "partition": 0}]
     async with running() as client:
@@ -142,6 +143,7 @@ async def test_other_topics_ignore_the_parameter_with_a_warning(kind: str) -> No
             assert await counts(client) == {1: 1}, (way, value)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["partitions", "rocket", "missing"])
 async def test_other_topics_reject_the_field(kind: str) -> None:
     async with running() as client:
@@ -168,6 +170,7 @@ async def test_a_line_overrides_the_parameter_and_one_invalid_line_rejects_the_b
     assert {record["value"]: record["partition"] for record in records} == {"a": 2, "b": 0, "c": 1}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["priorities", "priorities and a schema"])
 async def test_a_retry_is_stored_once(kind: str) -> None:
     async with running() as client:
@@ -235,6 +238,7 @@ async def test_a_follower_forwards_the_priority_and_relays_the_warning() -> None
 
 
 # -- creating the topic --
+@pytest.mark.slow
 async def test_a_topic_with_priorities_says_so_and_others_do_not() -> None:
     async with running() as client:
         created = await client.post("/broker/topics", {"name": "t", "priorities": 16})

@@ -255,6 +255,7 @@ async def test_a_duplicate_batch_reports_what_the_original_stored() -> None:
         assert len(await values(client)) == 3
 
 
+@pytest.mark.slow
 async def test_a_batch_is_limited_to_ten_thousand_lines() -> None:
     """More than a thousand lines and 64 KB in one request."""
     async with running() as client:
@@ -308,6 +309,7 @@ async def test_partition_minus_one_means_no_partition() -> None:
 
 
 # -- timeouts and capacity --------------------------------------------------------------------------------------
+@pytest.mark.slow
 async def test_a_full_disk_rejects_writes_as_not_applied_and_later_recovers() -> None:
     async with running() as client:
         await with_topic(client)
@@ -338,6 +340,7 @@ async def test_the_request_timeout_also_covers_topic_creation() -> None:
         assert waits == [1234, 2345, None]
 
 
+@pytest.mark.slow
 async def test_overload_is_rejected_before_anything_is_stored() -> None:
     async with running(raft__max_queued_bytes=9 << 20) as client:
         await with_topic(client)

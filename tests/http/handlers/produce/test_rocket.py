@@ -272,6 +272,7 @@ async def test_rk2_a_recreated_topic_has_a_new_epoch() -> None:
         assert (await client.post(f"/broker/topics/s/produce?epoch={old}", b"v", ok=409))["error"] == "epoch_changed"
 
 
+@pytest.mark.slow
 async def test_rk2_two_nodes_never_generate_the_same_epoch() -> None:
     names = set()
     for _ in range(3):

@@ -33,6 +33,7 @@ async def test_the_rest_of_the_group_is_kept_and_a_worker_starts_again():
         assert (await client.get(QUEUE))["dead_letter"] is None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("offset", ["none", "at the start", "being committed"])
 async def test_no_offset_is_left(offset):
     async with running() as client:

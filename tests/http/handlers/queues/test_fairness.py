@@ -91,6 +91,7 @@ async def test_partition_order_takes_precedence(clocks):
         assert values(await receive(client, "worker=w&limit=100")) == ["R"] * 12
 
 
+@pytest.mark.slow
 async def test_a_job_that_is_released_forever_starves_no_retry(clocks):
     async with running() as client:
         await prepare(client, clocks)

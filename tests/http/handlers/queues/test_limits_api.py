@@ -220,6 +220,7 @@ async def test_a_filter_needs_all_its_conditions(limit):
         assert [job["offset"] for job in held] == [1, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
 @pytest.mark.parametrize("order", ["key", "partition"])
 async def test_a_topic_with_priorities_refuses_an_order(method, order):

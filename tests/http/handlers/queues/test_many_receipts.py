@@ -70,6 +70,7 @@ async def test_a_nack_that_overlaps_its_retry_gives_every_dead_letter_its_reason
     assert [letter["headers"]["ayder-dead-reason"] for letter in letters] == ["failed"] * COUNT
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ["none", "key"])
 async def test_dead_letters_keep_their_reason_when_other_records_are_acknowledged_during_the_move(monkeypatch, order):
     async with running() as client:

@@ -34,6 +34,7 @@ async def redrive_all(client, between=None, **body):
     raise AssertionError("the redrive does not end")
 
 
+@pytest.mark.slow
 async def test_a_redrive_ends_although_its_records_fail_again():
     async with running() as client:
         await create(client)
@@ -109,6 +110,7 @@ async def test_order_and_timestamps_survive_added_partitions(clocks, order, seed
         assert all(one["partition"] == partition_for_key(one["key"].encode(), counts["t"]) for one in again)
 
 
+@pytest.mark.slow
 async def test_records_return_in_order_to_the_partition_that_their_producer_chose():
     async with running() as client:
         await create(client, 4, order="partition")
@@ -118,6 +120,7 @@ async def test_records_return_in_order_to_the_partition_that_their_producer_chos
         assert [(one["partition"], one["value"]) for one in await finish_all(client, "ack")] == [(0, key) for key in "abcdefgh"]
 
 
+@pytest.mark.slow
 async def test_dead_letters_of_a_deleted_topic_follow_their_keys_in_its_successor():
     async with running() as client:
         await create(client, 2, order="key")
@@ -196,6 +199,7 @@ async def test_other_consumer_groups_skip_redriven_copies(path):
             assert not page.keys() & {"skipped", "skipped_to"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", ["/broker/consume/t/{group}/0?", "/broker/topics/t/records?group={group}&"])
 async def test_skipped_copies_do_not_count_as_lag(path):
     async def lag(group):
@@ -235,6 +239,7 @@ async def test_a_key_search_finds_a_redriven_record_once():
         assert (await client.get("/broker/topics/t/0/records?key=k"))["count"] == 1
 
 
+@pytest.mark.slow
 async def test_a_forwarded_copy_reaches_every_reader():
     async with running(topics__default_partitions=1) as client:
         await create(client)

@@ -116,6 +116,7 @@ async def test_an_expired_lease_frees_its_slot(order):
         assert (job["value"], job["attempt"]) == ("0", 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ORDERS)
 async def test_an_expired_lease_can_be_acknowledged_but_not_extended(order, monkeypatch):
     clocks = Clocks().use(monkeypatch)
@@ -224,6 +225,7 @@ async def test_a_limited_response_looks_past_records_that_are_not_due(order, lim
         assert delivered == ([("last", 1)] if last == "due" else [])
 
 
+@pytest.mark.slow
 async def test_a_job_that_was_only_looked_at_does_not_block_its_key():
     async with filtered("key", key_prefix="eu.") as client:
         await set_limits(client, concurrency=1)
@@ -432,6 +434,7 @@ async def test_a_dead_letter_of_a_deleted_topic_is_redriven_at_the_lowest_priori
         assert [job["partition"] for job in await receive(client)] == [0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "command", [GrowTopic(1, 4), PutQueue(1, "g", QueueSettings("key")), PutQueue(1, "h", QueueSettings("partition"))]
 )
@@ -458,6 +461,7 @@ async def test_the_committed_offset_advances_although_nothing_matches(order):
         assert (await client.get("/broker/groups/g"))["lag"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ORDERS)
 async def test_skipping_never_commits_past_an_unfinished_job(order):
     # KurrentDB 4975 and 4023

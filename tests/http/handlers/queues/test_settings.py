@@ -82,6 +82,7 @@ async def test_a_delay_header_is_understood_or_rejected(clocks):
         assert values(await receive(client)) == ["later"] * 4
 
 
+@pytest.mark.slow
 async def test_a_delay_longer_than_retention_is_reported():
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1, "retention": {"ttl_ms": 20_000}})
@@ -103,6 +104,7 @@ async def test_a_delay_longer_than_retention_is_reported():
         assert await problems(client) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("ending", ["nack", "transaction", "expiry"])
 async def test_a_deleted_dead_letter_topic_is_created_again(clocks, ending):
     async with running() as client:
@@ -143,6 +145,7 @@ async def test_a_stuck_queue_is_reported_until_it_is_deleted():
         assert (await client.get("/ready"))["warnings"] == []
 
 
+@pytest.mark.slow
 async def test_a_full_queue_is_reported(monkeypatch):
     monkeypatch.setattr(limits, "MAX_WAITING", 1000)
     async with running(topics__max_in_flight=1000) as client:

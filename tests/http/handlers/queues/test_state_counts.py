@@ -15,6 +15,7 @@ def record(delay_ms, key="k", partition=0):
     return {"value": "x", "key": key, "partition": partition, "headers": {"ayder-deliver-after-ms": str(delay_ms)}}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("order", ["none", "key"])
 async def test_counts_equal_the_listed_jobs(order):
     choose, seen = random.Random(1), set()

@@ -19,6 +19,7 @@ async def erase(client):
     await client.post("/broker/erase", {"keys": ["ann"], "topics": ["t"]})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("restart", [False, True])
 async def test_erased_delayed_records_do_not_block_their_key(restart, tmp_path, monkeypatch):
     async def check(client):
@@ -57,6 +58,7 @@ async def test_the_backoff_of_an_erased_record_blocks_nothing(order, erase_first
         assert values(await receive(client, "worker=w")) == ["new"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("order", "due"), [("none", [0, 1, 3]), ("key", [0, 3]), ("partition", [0, 1])])
 async def test_released_records_are_due(order, due):
     async with running() as client:

@@ -33,6 +33,7 @@ async def attempts(client):
     return info["acked_attempts"], info["failed_attempts"]
 
 
+@pytest.mark.sampled
 @ORDERS
 async def test_a_hung_job_shows_its_worker_and_running_time(clocks, order):
     async with running() as client:
