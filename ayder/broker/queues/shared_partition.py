@@ -42,7 +42,7 @@ _KEYED_ROW_GROUPS: Final = 1
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
 _ANY_TIME: Final = -sys.maxsize
-"""The ``until_ms`` of a heap entry for records whose due times are unknown."""
+"""The ``until_ms`` of a heap entry for records whose due times are unknown. It is earlier than every due time."""
 _LEASE: Final = int(QueueOpKind.LEASE)
 _PARK: Final = int(QueueOpKind.PARK)
 _SKIP: Final = int(QueueOpKind.SKIP)
@@ -105,11 +105,6 @@ class CrossPartitionOrder:
 
 def _end(ends: Sequence[int], number: int) -> int:
     return ends[number] if number < len(ends) else 0
-
-
-def _up_to(now_ms: int) -> range:
-    """Return the due times of the records that are due at ``now_ms``."""
-    return range(-sys.maxsize, now_ms + 1)
 
 
 @attrs.define(eq=False, repr=False, slots=False)
@@ -324,7 +319,7 @@ class SharedPartition:
             if not ready:
                 return None
             first, count = ready.popleft()
-            for begin, length, other_ms in self._runs(first, count, _up_to(now_ms)):
+            for begin, length, other_ms in self._runs(first, count, _ANY_TIME, now_ms):
                 # ``other_ms`` is set if the lease was extended in the meantime.
                 if other_ms is None and (taken := self._select(begin, begin + length, limit)):
                     if taken.stop < first + count:
@@ -353,8 +348,7 @@ class SharedPartition:
             _, first, count, until_ms = heappop(heap)
             self.examined += 1
             applies_to_all = until_ms == _ANY_TIME
-            due_times = _up_to(now_ms) if applies_to_all else range(until_ms, until_ms + 1)
-            for begin, length, other_ms in self._runs(first, count, due_times):
+            for begin, length, other_ms in self._runs(first, count, until_ms, now_ms if applies_to_all else until_ms):
                 added = self._make_ready(begin, length, kind) if other_ms is None else 0
                 ready += added
                 self.examined += length - added
@@ -409,23 +403,26 @@ class SharedPartition:
     def _comes_first(self, key: int, offset: int) -> bool:
         return self._heads.get(key) == offset and not self._is_blocked_elsewhere(key, offset)
 
-    def _runs(self, start: int, count: int, due_times: range) -> Iterator[tuple[int, int, int | None]]:
+    def _runs(self, start: int, count: int, earliest_ms: int, latest_ms: int) -> Iterator[tuple[int, int, int | None]]:
         """Group a range's in-flight records by consecutive offsets and equal due times.
 
-        Yield (first offset, count, due log time) for each group. All ``due_times`` count as equal, and are yielded as ``None``.
+        Yield (first offset, count, due log time) for each group. The times from ``earliest_ms`` to ``latest_ms`` count as equal,
+        and are yielded as ``None``.
         """
         for number, begin, end in list(self.records.pieces(start, count)):
             rows = self.records.row_groups[number]
-            offsets, until = rows.offsets[begin:end], rows.until[begin:end]
-            if min(until) in due_times and max(until) in due_times and offsets[-1] - offsets[0] == len(offsets) - 1:
-                yield offsets[0], len(offsets), None
+            offsets, until = rows.offsets, rows.until
+            is_consecutive = offsets[end - 1] - offsets[begin] == end - begin - 1
+            are_late_enough = earliest_ms == _ANY_TIME or min(until[begin:end]) >= earliest_ms
+            if is_consecutive and are_late_enough and max(until[begin:end]) <= latest_ms:
+                yield offsets[begin], end - begin, None
                 continue
-            at = 0
-            while at < len(offsets):
-                first, other_ms = at, None if until[at] in due_times else until[at]
-                times = due_times if other_ms is None else (other_ms,)
+            at = begin
+            while at < end:
+                first, other_ms = at, None if earliest_ms <= until[at] <= latest_ms else until[at]
+                low, high = (earliest_ms, latest_ms) if other_ms is None else (other_ms, other_ms)
                 at += 1
-                while at < len(offsets) and offsets[at] == offsets[at - 1] + 1 and until[at] in times:
+                while at < end and offsets[at] == offsets[at - 1] + 1 and low <= until[at] <= high:
                     at += 1
                 yield offsets[first], at - first, other_ms
 
