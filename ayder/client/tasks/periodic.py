@@ -22,6 +22,10 @@ def is_from_schedule(store: Store, record: Record, task: str) -> bool:
     return record.headers.get("ayder-schedule") == store.schedule_prefix + task
 
 
+def is_redriven(record: Record) -> bool:
+    return "ayder-only-for" in record.headers
+
+
 def is_superseded(store: Store, record: Record, message: TaskMessage) -> bool:
     """Return whether a unique job is an occurrence of a periodic task that a later one will run for."""
     schedule_name = store.schedule_prefix + message.task
@@ -55,7 +59,7 @@ def is_superseded(store: Store, record: Record, message: TaskMessage) -> bool:
 def _scheduled_ms(record: Record, schedule_name: str) -> int | None:
     """Return the time of an occurrence, or ``None`` if the record is not from this schedule or has been redriven."""
     headers = record.headers
-    if headers.get("ayder-schedule") != schedule_name or "ayder-only-for" in headers:
+    if headers.get("ayder-schedule") != schedule_name or is_redriven(record):
         return None
     try:
         return round(datetime.fromisoformat(headers["ayder-scheduled-at"]).timestamp() * 1000)

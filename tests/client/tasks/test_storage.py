@@ -157,6 +157,19 @@ def test_a_step_waits_for_space_no_longer_than_its_workflow_lasts(tasks, note, r
     assert tasks.queue().get_job((0, 0)).state == "leased"
 
 
+def test_a_step_that_waits_for_space_in_a_stopping_worker_uses_no_attempt(tasks, requests, monkeypatch):
+    monkeypatch.setattr("ayder.client.tasks.worker.TaskPool._is_grace_over", lambda _pool: True)
+    attempts = []
+    step = tasks.task(name="step", max_attempts=1)(lambda: attempts.append(current_job().attempt))
+    workflow = tasks.workflow(lambda: step.enqueue().get())
+    tasks.deploy()
+    result = workflow.enqueue()
+    requests.fail(b'"ack"', FULL, times=1)
+    drain(tasks, lease=600)
+    assert attempts == [1, 1]
+    assert result.state() == "succeeded"
+
+
 def test_erasing_in_an_application_that_is_not_deployed_is_an_error(tasks):
     with pytest.raises(NotFound, match="nothing was erased"):
         tasks.erase("ann")
