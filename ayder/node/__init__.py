@@ -7,5 +7,5 @@ Read ``node.py`` first: ``open_node`` opens the data directory, connects the bro
 * ``monitoring/`` has metrics and logs.
 * ``offline/`` restores and verifies data without a running node.
 
-The modules beside ``node.py`` give a running node its clocks, backups, archive and feature level.
+The modules next to ``node.py`` give a running node its clocks, backups, archive and feature level.
 """

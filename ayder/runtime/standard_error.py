@@ -1,4 +1,4 @@
-"""Keeps output that nobody reads, or that cannot be written, from blocking or stopping the process.
+"""Keeps output that is not read, or that cannot be written, from blocking or stopping the process.
 
 A write to a pipe, socket or terminal blocks once its reader stops. ``install`` therefore replaces ``sys.stderr`` with a stream
 whose lines are buffered, and written by a thread. The descriptor itself cannot be made non-blocking, because other processes

@@ -3,7 +3,7 @@
 Read ``decoding.py`` first, which defines the codec interface. ``codecs.py`` builds the codec that a request asks for, and
 ``registry.py`` stores versioned schemas in the KV store.
 
-* ``avro/`` and ``protobuf/`` each implement one format. The small modules beside them are what both share.
+* ``avro/`` and ``protobuf/`` each implement one format. The other modules are what both share.
 * ``versions/`` compares the versions of a schema.
 * ``topics/`` validates, converts and decodes the values of a topic that has a schema.
 

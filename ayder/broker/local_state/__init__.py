@@ -1,4 +1,4 @@
-"""What a node keeps in memory beside the replicated state: the run cache, waiting readers, counters and recent activity.
+"""A node's in-memory state that is not replicated: the run cache, waiting readers, counters and recent activity.
 
 ``broker/broker.py`` owns these objects and updates them as entries are applied, so read it first. They may differ between nodes,
 and are in no checkpoint.

@@ -536,7 +536,7 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
 
 
 def _refusals_unless_unexpired(records: InFlightRecords, op: QueueOp, now_ms: int) -> list[str]:
-    """Return the refusal of each record in the operation's range, counting an expired lease as given back."""
+    """Return the refusal of each record in the operation's range, counting an expired lease as released."""
     reasons = enumerate(records.refusals(op.first, op.count, op.lease), op.first)
     return [GIVEN_BACK if not reason and records.is_free(offset, now_ms) else reason for offset, reason in reasons]
 

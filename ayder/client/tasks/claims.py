@@ -1,7 +1,7 @@
 """Claims, the KV keys that say which job has a unique or debounced name.
 
-**Unique: the first unfinished job wins.** The claim holds a job's id, and is free once that job is finished or dead. Nobody has
-to release it, so no crash, cancellation or purge can leave a name stuck. A worker runs a job only after claiming the name for
+**Unique: the first unfinished job wins.** The claim holds a job's id, and is free once that job is finished or dead. It needs
+no release, so no crash, cancellation or purge can leave a name stuck. A worker runs a job only after claiming the name for
 it, which keeps runs from overlapping. The sender claims too, but only so that duplicates do not pile up in the queue.
 The worker deletes the claim of a job that has ended, but only to free its space.
 

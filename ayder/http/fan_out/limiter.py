@@ -76,7 +76,7 @@ class StreamLimiter:
 
     @contextmanager
     def long_poll(self) -> Iterator[None]:
-        """Count a long poll while it waits. Raises ``AyderError`` (overloaded) if there is no room for it."""
+        """Count a long poll while it waits. Raises ``AyderError`` (overloaded) if the limit is reached."""
         if refusal := self.long_poll_refusal():
             raise refusal
         self.long_polls += 1

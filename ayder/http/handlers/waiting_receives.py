@@ -9,7 +9,7 @@ from ayder.http.context import Context
 
 
 async def receive_or_wait(context: Context, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch:
-    """Like ``QueueCoordinator.receive``. If there is no room to wait and no record is due, raise ``AyderError`` (overloaded)."""
+    """Like ``QueueCoordinator.receive``. If too many requests wait and no record is due, raise ``AyderError`` (overloaded)."""
     refusal = context.stream_limiter.long_poll_refusal()
     if wait_ms and refusal is None:
         with context.stream_limiter.long_poll():

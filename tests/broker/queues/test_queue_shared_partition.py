@@ -69,7 +69,7 @@ def test_a_ready_record_that_its_late_worker_postpones_is_selected_once(late, of
     assert sorted(one for first, count in ranges for one in range(first, first + count)) == [1, 2, 3, 4]
 
 
-def failing_for_ever(count, deliveries, seed):
+def failing_records(count, deliveries, seed):
     """Redeliver ``count`` records that never succeed. Yield each offset, and the time at which each record became due."""
     rng = random.Random(seed)
     ledger = InFlightRecords(0)
@@ -93,13 +93,13 @@ def failing_for_ever(count, deliveries, seed):
 
 @pytest.mark.parametrize("seed", range(3))
 def test_redeliveries_go_in_the_order_in_which_they_became_due(seed):
-    for offset, due_at in failing_for_ever(20, 300, seed):
+    for offset, due_at in failing_records(20, 300, seed):
         assert due_at[offset] == min(due_at.values())
 
 
 def test_rebuilding_the_heaps_delays_a_redelivery_by_at_most_a_round(monkeypatch):
     monkeypatch.setattr(shared_partition, "_HEAP_SLACK", -60)  # the limit is then 20 entries
-    delivered = [offset for offset, _ in failing_for_ever(20, 300, seed=0)]
+    delivered = [offset for offset, _ in failing_records(20, 300, seed=0)]
     assert all(len(set(delivered[start : start + 45])) == 20 for start in range(255))
 
 
