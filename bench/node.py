@@ -27,8 +27,8 @@ from tests.support.server import Launch, Server, by_serve, hypercorn_environment
 
 REPOSITORY = Path(__file__).parents[1]
 AUTH = {"Authorization": "Bearer dev"}
-PREVIOUS_VERSION = "0.7.0"
-PREVIOUS_RELEASE = "e284ad7d"
+PREVIOUS_VERSION = "0.8.0"
+PREVIOUS_RELEASE = "783ef022"
 START_S = 120.0
 _ports = iter(range(random.SystemRandom().randrange(10_000, 30_000), 32_768))
 SOURCE = "ayder/http/coalescing/_sockets.c"
