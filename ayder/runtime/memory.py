@@ -1,0 +1,26 @@
+"""Measures how much of its memory limit a node uses.
+
+Only memory that the kernel cannot reclaim is counted. The pages of mapped files, such as the KV store's, are part of a process's
+resident size, but the kernel drops them before it kills the process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import attrs
+
+from ayder.runtime import platform
+
+
+@attrs.define(eq=False)
+class MemoryMeter:
+    """A node's memory limit and its current use, which includes that of its frontend processes."""
+
+    limit_bytes: int
+    own_bytes: Callable[[], int] = platform.anonymous_bytes
+    frontend_bytes: Callable[[], int] = lambda: 0
+
+    def used_bytes(self) -> int:
+        """Return the memory in use, or 0 on a system without ``/proc``. This reads one small file."""
+        return self.own_bytes() + self.frontend_bytes()
