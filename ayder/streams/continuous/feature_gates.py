@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.model.commands import LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6
+from ayder.model.commands import LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7
 from ayder.streams.rules import FIRST, Rules
 
 STREAMS_LEVEL: Final = 2
@@ -29,6 +29,7 @@ def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
         LEVEL_4: features_of_level_4,
         LEVEL_5: features_of_level_5,
         LEVEL_6: features_of_level_6,
+        LEVEL_7: features_of_level_7,
     }
     return {level: features for level, find in finders.items() if (features := set(find(definition)))}
 
@@ -70,6 +71,15 @@ def features_of_level_5(definition: dict[str, Any]) -> Iterator[str]:
 def features_of_level_6(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.6.0 rejects."""
     yield from _rules_needing(LEVEL_6, definition)
+
+
+def features_of_level_7(definition: dict[str, Any]) -> Iterator[str]:
+    """Yield the keywords in a valid specification that release 0.8.0 rejects, possibly repeated."""
+    yield from _rules_needing(LEVEL_7, definition)
+    yield from definition.get("into", {}).keys() & {"changes", "decoded"}
+    for measure in definition.get("aggregate", {}).get("measures", ()):
+        if measure["op"] == "list":
+            yield "list"
 
 
 def _rules_needing(level: int, definition: dict[str, Any]) -> Iterator[str]:
