@@ -4,16 +4,20 @@ A dead letter is *pending* until it is redriven, discarded, finished by a queue 
 retention.
 
 Several queues may share a dead-letter topic, and only a dead letter's headers say whose it is. The leader therefore reads each
-dead letter once, when first asked, and remembers its position (20 bytes). Whether it is pending is looked up in the replicated
-state on every call, so the index needs no updates when that changes.
+dead letter once, when first asked, and remembers its position, its time and its original (26 bytes). Whether it is pending is
+looked up in the replicated state on every call, so the index needs no updates when that changes.
+
+To find the dead letters of one job, the offsets of each original partition are divided into *buckets* of a fixed size. A lookup
+searches one bucket, however many dead letters there are.
 """
 
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
-from collections import defaultdict
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import attrs
@@ -31,6 +35,7 @@ _PAGE_RECORDS: Final = 250
 _PAGE_BYTES: Final = 1 << 20
 _MAX_READ_FOR_COUNT: Final = 50_000
 """Number of dead letters that one count reads. The next count continues from there."""
+_BUCKET_OFFSETS: Final = 1024
 _STEP: Final = 2048
 """Number of dead letters whose state is looked up without yielding to the event loop."""
 
@@ -42,22 +47,61 @@ class Position(NamedTuple):
     offset: int
 
 
+class TimedPosition(NamedTuple):
+    """When and where a dead letter was written. Tuples sort from the oldest to the newest, in the same way on every node."""
+
+    log_time_ms: int
+    position: Position
+
+
+class _Bucket(NamedTuple):
+    """The dead letters whose originals are in one range of ``_BUCKET_OFFSETS`` offsets."""
+
+    offsets: array[int]
+    originals: array[int]
+    """The offset of each original, relative to the start of the range."""
+
+
 @attrs.define(eq=False)
 class _Letters:
     """One queue's dead letters in one partition of the dead-letter topic, in columns."""
 
     offsets: array[int] = attrs.Factory(lambda: array("Q"))
-    original_partitions: array[int] = attrs.Factory(lambda: array("I"))
-    original_offsets: array[int] = attrs.Factory(lambda: array("Q"))
+    log_times: array[int] = attrs.Factory(lambda: array("q"))
+    buckets: OrderedDict[tuple[int, int], _Bucket] = attrs.Factory(OrderedDict)
+    """By original partition and bucket number, in the order of their newest dead letters."""
 
-    def copies_of(self, originals: Collection[Position]) -> Iterator[tuple[int, Position]]:
-        """Yield (offset of the dead letter, position of its original) for each dead letter made from one of ``originals``."""
-        for original_offset in {original.offset for original in originals}.intersection(self.original_offsets):
-            at = -1
-            for _ in range(self.original_offsets.count(original_offset)):
-                at = self.original_offsets.index(original_offset, at + 1)
-                if (original := Position(self.original_partitions[at], original_offset)) in originals:
-                    yield self.offsets[at], original
+    def add(self, offset: int, log_time_ms: int, original: Position) -> None:
+        self.offsets.append(offset)
+        self.log_times.append(log_time_ms)
+
+        number, relative = divmod(original.offset, _BUCKET_OFFSETS)
+        bucket = self.buckets.pop((original.partition, number), None) or _Bucket(array("Q"), array("H"))
+        bucket.offsets.append(offset)
+        bucket.originals.append(relative)
+        self.buckets[original.partition, number] = bucket
+
+    def trim(self, log_start: int) -> None:
+        deleted = bisect_left(self.offsets, log_start)
+        del self.offsets[:deleted], self.log_times[:deleted]
+        while self.buckets and next(iter(self.buckets.values())).offsets[-1] < log_start:
+            self.buckets.popitem(last=False)
+
+    def copies_of(self, original: Position) -> list[int]:
+        """Return the offsets of the dead letters made from one record. It has several if its group was rewound."""
+        number, relative = divmod(original.offset, _BUCKET_OFFSETS)
+        bucket = self.buckets.get((original.partition, number))
+        if bucket is None:
+            return []
+
+        copies, at = [], -1
+        for _ in range(bucket.originals.count(relative)):
+            at = bucket.originals.index(relative, at + 1)
+            copies.append(bucket.offsets[at])
+        return [offset for offset in copies if offset >= self.offsets[0]]  # ``trim`` removes only whole buckets
+
+    def timed(self, partition: int, offset: int) -> TimedPosition:
+        return TimedPosition(self.log_times[bisect_left(self.offsets, offset)], Position(partition, offset))
 
 
 @attrs.define(eq=False)
@@ -72,10 +116,8 @@ class _PartitionIndex:
         for letter in leased_records(page, 0):
             origin = letter.origin
             if letter.offset >= self.read_to and TOPIC in origin and GROUP in origin:  # two requests may read the same page
-                letters = self.by_queue[origin[TOPIC], origin[GROUP]]
-                letters.offsets.append(letter.offset)
-                letters.original_partitions.append(letter.number(PARTITION) & 0xFFFFFFFF)
-                letters.original_offsets.append(letter.number(OFFSET))
+                original = Position(letter.number(PARTITION), letter.number(OFFSET))
+                self.by_queue[origin[TOPIC], origin[GROUP]].add(letter.offset, letter.log_time_ms, original)
         self.read_to = max(self.read_to, page.next_offset)
 
     def trim(self, log_start: int) -> None:
@@ -83,8 +125,7 @@ class _PartitionIndex:
             return
         self.log_start, self.read_to = log_start, max(self.read_to, log_start)
         for name, letters in list(self.by_queue.items()):
-            deleted = bisect_left(letters.offsets, log_start)
-            del letters.offsets[:deleted], letters.original_partitions[:deleted], letters.original_offsets[:deleted]
+            letters.trim(log_start)
             if not letters.offsets:
                 del self.by_queue[name]
 
@@ -139,6 +180,18 @@ class DeadLetterIndex:
                 await time_slice.next_if_over()
         return positions
 
+    async def newest(self, queue: Queue, topic: Topic, dead: Topic, start: TimedPosition, limit: int) -> list[TimedPosition]:
+        """Return up to ``limit`` pending dead letters, from ``start`` towards the oldest. Raises ``AyderError``."""
+        newest, time_slice = list[TimedPosition](), TimeSlice()
+        for number, index in enumerate(await self._read(dead) or ()):
+            letters = index.by_queue.get((topic.name, queue.group))
+            if letters is None:
+                continue
+            for batch in self._pending_backwards(queue, dead, number, letters, start, limit):
+                newest = sorted(newest + batch, reverse=True)[:limit]
+                await time_slice.next_if_over()
+        return newest
+
     async def locate(
         self, queue: Queue, topic: Topic, dead: Topic, originals: Collection[Position], *, include_acknowledged: bool
     ) -> dict[Position, Position]:
@@ -150,12 +203,14 @@ class DeadLetterIndex:
         located, time_slice = {}, TimeSlice()
         for number, index in enumerate(await self._read(dead) or ()):
             letters, uid = index.by_queue.get((topic.name, queue.group)), dead.partitions[number].uid
-            if letters is not None:
-                readers = self._readers(queue, dead, include_acknowledged=include_acknowledged)
-                for offset, original in letters.copies_of(originals):
+            if letters is None:
+                continue
+            readers = self._readers(queue, dead, include_acknowledged=include_acknowledged)
+            for original in originals:
+                for offset in letters.copies_of(original):
                     if all(reader.in_flight[uid].unfinished_among([offset]) for reader in readers):
                         located[Position(number, offset)] = original
-            await time_slice.next_if_over()
+                await time_slice.next_if_over()
         return located
 
     def _readers(self, queue: Queue, dead: Topic, *, include_acknowledged: bool = False) -> list[Queue]:
@@ -181,6 +236,29 @@ class DeadLetterIndex:
             for records in readers:
                 offsets = records.unfinished_among(offsets)
             yield offsets
+
+    def _pending_backwards(
+        self, queue: Queue, dead: Topic, number: int, letters: _Letters, start: TimedPosition, limit: int
+    ) -> Iterator[list[TimedPosition]]:
+        """Like ``_pending``, for the newest ``limit`` of one partition's pending dead letters that are not after ``start``."""
+        partition = dead.partitions[number]
+        timed = partial(letters.timed, number)
+        end = bisect_right(letters.offsets, start, key=timed)
+        while limit:
+            readers = [reader.in_flight[partition.uid] for reader in self._readers(queue, dead)]
+            floor = max([partition.log_start_offset, *(records.floor for records in readers)])
+            begin = max(bisect_left(letters.offsets, floor), end - _STEP)
+            offsets: Sequence[int] = letters.offsets[begin:end]
+            if not offsets:
+                return
+
+            first = offsets[0]
+            for records in readers:
+                offsets = records.unfinished_among(offsets)
+            batch = list(map(timed, offsets[-limit:]))
+            limit -= len(batch)
+            yield batch
+            end = bisect_left(letters.offsets, first)  # ``begin`` is outdated if the columns were trimmed meanwhile
 
     async def _read(self, dead: Topic, budget: float = float("inf")) -> list[_PartitionIndex] | None:
         """Index the topic's new records, and return the index of each partition, or ``None`` after ``budget`` records."""

@@ -7,6 +7,8 @@
 * ``dead``: it was moved to the dead-letter topic, and is still *pending* there: not redriven, discarded or processed.
 * ``finished``: none of the above. Such jobs are not listed, and can only be looked up one by one.
 
+Dead jobs can also be listed from the newest to the oldest.
+
 A request has a *budget* of records to examine, so a page may be short or empty although the list continues.
 
 In-flight records are in memory, and a row group that cannot hold a match is skipped. Records after the frontier must be read from
@@ -26,7 +28,7 @@ from typing import Final
 import attrs
 
 from ayder.broker.queues import dead_letters
-from ayder.broker.queues.dead_letter_index import DeadLetterIndex, Position
+from ayder.broker.queues.dead_letter_index import DeadLetterIndex, Position, TimedPosition
 from ayder.broker.queues.dead_letters import LeasedRecord
 from ayder.broker.queues.failure_reasons import last_reason
 from ayder.broker.queues.leased_batch import deliveries, page_bytes
@@ -239,10 +241,29 @@ async def dead_jobs(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topi
     if dead is None:
         return [], None
     positions = await index.page(queue, topic, dead, start, limit + 1)
-    jobs = list[ListedJob]()
-    for number, same in groupby(positions[:limit], key=lambda position: position.partition):
-        jobs += (await look_up(fetcher, dead.partitions[number], [position.offset for position in same], _dead_job)).values()
+    jobs = await _read_dead_jobs(fetcher, dead, positions[:limit])
     return jobs, positions[limit] if len(positions) > limit else None
+
+
+async def newest_dead_jobs(
+    fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic: Topic, start: TimedPosition, limit: int
+) -> tuple[list[ListedJob], TimedPosition | None]:
+    """Like ``dead_jobs``, but from ``start`` towards the oldest dead letter of any partition."""
+    dead = index.topic_of(queue)
+    if dead is None:
+        return [], None
+    newest = await index.newest(queue, topic, dead, start, limit + 1)
+    jobs = await _read_dead_jobs(fetcher, dead, [letter.position for letter in newest[:limit]])
+    return jobs, newest[limit] if len(newest) > limit else None
+
+
+async def _read_dead_jobs(fetcher: Fetcher, dead: Topic, positions: Sequence[Position]) -> list[ListedJob]:
+    """Read the dead letters at ``positions``, and return those that still exist in the same order."""
+    jobs = dict[Position, ListedJob]()
+    for number, same in groupby(sorted(positions), key=lambda position: position.partition):
+        read = await look_up(fetcher, dead.partitions[number], [position.offset for position in same], _dead_job)
+        jobs.update({Position(number, offset): job for offset, job in read.items()})
+    return [jobs[position] for position in positions if position in jobs]
 
 
 async def dead_job(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic: Topic, position: Position) -> ListedJob | None:

@@ -13,6 +13,7 @@ acknowledged is left out.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby
@@ -23,6 +24,7 @@ import attrs
 import trio
 
 from ayder.broker.queues.coordinator import QueueCoordinator
+from ayder.broker.queues.dead_letter_index import Position
 from ayder.broker.queues.dead_letters import (
     GROUP,
     OFFSET,
@@ -78,6 +80,11 @@ class RedriveOptions:
     """Also select those that a queue on the dead-letter topic has finished."""
     discard_with: Callable[[Queue, Sequence[LeasedRecord]], Awaitable[None]] | None = None
     """Replaces the last step of a discard. It gets the progress queue and the leased dead letters, and may leave some pending."""
+    listed: Sequence[Position] | None = None
+    """The sorted positions of the only dead letters that can be selected, if they are known.
+
+    The others are then read only if the progress queue has yet to advance over them, which happens once for each.
+    """
 
 
 _PLAIN: Final = RedriveOptions()
@@ -189,23 +196,53 @@ class _Redrive:
 
     async def _read_ahead(self) -> bool:
         """Find the next dead letter to move in every partition. Return ``False`` if this request has read enough."""
-        for number, selected in enumerate(self._selected):
-            while not selected and self._read_to[number] < self._ends[number]:
+        for number in range(len(self._selected)):
+            while self._needs_page(number):
                 if self._skipped >= _MAX_SKIPPED:
                     return False
                 await self._read_page(number)
                 await self._time_slice.next_if_over()
         return True
 
+    def _needs_page(self, number: int) -> bool:
+        selected = self._selected[number]
+        if self._read_to[number] >= self._ends[number]:
+            return False
+        if not selected:
+            return True
+        # Scattered dead letters are read one by one, but should still be moved in batches.
+        frontier = self._progress.in_flight[self._dead.partitions[number].uid].frontier
+        is_listed = self._options.listed is not None
+        return is_listed and len(selected) < self._page_records and self._next_candidates(number).start < frontier
+
+    def _next_candidates(self, number: int) -> range:
+        """Return the next consecutive offsets of a partition that may be selected."""
+        start, end = self._read_to[number], self._ends[number]
+        listed = self._options.listed
+        if listed is None:
+            return range(start, end)
+
+        at = bisect_left(listed, (number, start))
+        if at == len(listed) or listed[at] >= (number, end):
+            return range(end, end)
+        start = stop = listed[at].offset
+        while at < len(listed) and listed[at] == (number, stop):
+            at += 1
+            stop += 1
+        return range(start, stop)
+
     async def _read_page(self, number: int) -> None:
         partition, end = self._dead.partitions[number], self._ends[number]
         records = self._progress.in_flight[partition.uid]
-        start = self._read_to[number]
-        start = records.unfinished_from(start) if start < records.frontier else records.frontier
-        if start >= end:
+        candidates = self._next_candidates(number)
+        if candidates.start < records.frontier:
+            start, count = records.unfinished_from(candidates.start), len(candidates)
+        else:
+            start, count = records.frontier, self._page_records
+        if not candidates or start >= end:
             self._read_to[number] = end
             return
-        page = await self._fetcher.fetch(partition, start, min(self._page_records, end - start), _BATCH_BYTES)
+        page = await self._fetcher.fetch(partition, start, min(count, self._page_records, end - start), _BATCH_BYTES)
         self._read_to[number] = min(page.next_offset, end)
         unread = list[tuple[int, bool]]()
         log_times = [time_ms for piece in page.slices for time_ms in piece.cached.log_times_of(piece.first, piece.last)]

@@ -9,14 +9,24 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from ayder.broker.queues.dead_letter_index import Position
+from ayder.broker.queues.dead_letter_index import Position, TimedPosition
 from ayder.broker.queues.dead_letters import can_dead_letter, leased_records
 from ayder.broker.queues.failure_reasons import decrypted
-from ayder.broker.queues.job_list import DEAD, FINISHED, LEASED, STATES, ListedJob, UnfinishedJobs, dead_job, dead_jobs
+from ayder.broker.queues.job_list import (
+    DEAD,
+    FINISHED,
+    LEASED,
+    STATES,
+    ListedJob,
+    UnfinishedJobs,
+    dead_job,
+    dead_jobs,
+    newest_dead_jobs,
+)
 from ayder.broker.queues.leased_batch import erased_offsets
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
@@ -44,15 +54,19 @@ from ayder.model.job_refusals import explain_refusal
 from ayder.model.queue_ops import QueueOpKind
 from ayder.model.records import partition_uid
 
+_Start = TypeVar("_Start")
+
 MAX_JOBS: Final = 1000
 _DEFAULT_LIMIT: Final = 100
 _MAX_DIGITS: Final = 19
+_AFTER_NEWEST: Final = TimedPosition(1 << 63, Position(0, 0))
 _NOT_LEASED: Final = "not_leased"
 JOB_ERRORS: Final = (*QUEUE_ERRORS, ErrorCode.WRONG_JOB_STATE)
 
 _STATE: Final = Text("state", "List only jobs in this state; by default, all but dead ones", choices=STATES)
 _LIMIT: Final = Limit(description="Maximum number of jobs", most=MAX_JOBS)
 _CURSOR: Final = Text("cursor", "The `next_cursor` of the previous page")
+_NEWEST_FIRST: Final = Flag("newest_first", "1: with `state=dead`, begin with the newest dead letter", as_integer=True)
 _DETAILS: Final = Flag("details", "1: also return the record and the stored failure", as_integer=True)
 
 
@@ -81,6 +95,7 @@ class DeadLetterBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _decode_cursor = msgspec.msgpack.Decoder(tuple[int, JobId]).decode
+_decode_newest_cursor = msgspec.msgpack.Decoder(tuple[int, TimedPosition]).decode
 
 
 def positions_of(jobs: Sequence[JobId]) -> list[Position]:
@@ -210,6 +225,9 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
     state = _STATE.read(query)
     limit = _LIMIT.read(query, _DEFAULT_LIMIT)
     cursor = _CURSOR.read(query)
+    is_newest_first = _NEWEST_FIRST.read(query)
+    if is_newest_first and state != DEAD:
+        raise invalid("newest_first", "applies only with state=dead")
 
     async def read() -> Response:
         topic, queue = queue_in_path(context, parameters)
@@ -217,17 +235,27 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
             if queue.settings.dead_letter:
                 request.principal.require_on_stored("read", queue.settings.dead_letter, "the dead-letter topic")
             listed = context.queues.dead_letters.topic_of(queue) or topic
-            start = _parse_cursor(cursor, listed)
+            if is_newest_first:
+                return await _list_newest(context, queue, topic, listed, cursor, limit)
+            start = _first_position(cursor, listed)
             jobs, following = await dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)
         else:
             listed = topic
-            jobs, following = await unfinished_jobs(context, queue, topic, state).page(_parse_cursor(cursor, listed), limit)
-        next_cursor = None if following is None else _cursor(listed, following)
+            jobs, following = await unfinished_jobs(context, queue, topic, state).page(_first_position(cursor, listed), limit)
+        next_cursor = None if following is None else _cursor(listed, JobId(*following))
         return json_response(
             api.JobList(ok=True, jobs=[_job_fields(context, queue, job) for job in jobs], next_cursor=next_cursor)
         )
 
     return linearizable(context, lambda: Work(read))
+
+
+async def _list_newest(context: Context, queue: Queue, topic: Topic, listed: Topic, cursor: str, limit: int) -> Response:
+    start = _parse_cursor(cursor, listed, _decode_newest_cursor) if cursor else _AFTER_NEWEST
+    jobs, following = await newest_dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)
+    fields = [_job_fields(context, queue, job) for job in jobs]
+    next_cursor = None if following is None else _cursor(listed, following)
+    return json_response(api.JobList(ok=True, jobs=fields, next_cursor=next_cursor, newest_first=True))
 
 
 def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -285,21 +313,26 @@ def unfinished_jobs(context: Context, queue: Queue, topic: Topic, state: str) ->
     return UnfinishedJobs(context.fetcher, queue, topic, state, broker.driver.clock_ms(), broker.state.timestamps.correction_ms)
 
 
-def _cursor(listed: Topic, position: Position) -> str:
+def _cursor(listed: Topic, position: JobId | TimedPosition) -> str:
     """Encode a position in ``listed``, which is the queue's topic or, for dead jobs, its dead-letter topic."""
-    return base64.urlsafe_b64encode(msgspec.msgpack.encode((listed.topic_id, JobId(*position)))).decode().rstrip("=")
+    return base64.urlsafe_b64encode(msgspec.msgpack.encode((listed.topic_id, position))).decode().rstrip("=")
 
 
-def _parse_cursor(text: str, listed: Topic) -> Position:
-    if not text:
+def _first_position(cursor: str, listed: Topic) -> Position:
+    if not cursor:
         return Position(0, 0)
+    job = _parse_cursor(cursor, listed, _decode_cursor)
+    return Position(job.partition, job.offset)
+
+
+def _parse_cursor(text: str, listed: Topic, decode: Callable[[bytes], tuple[int, _Start]]) -> _Start:
     try:
-        topic_id, job = _decode_cursor(base64.urlsafe_b64decode(text + "=="))
+        topic_id, start = decode(base64.urlsafe_b64decode(text + "=="))
     except (ValueError, msgspec.MsgspecError, RecursionError):
         raise invalid("cursor", "must be the next_cursor of a list of jobs") from None
     if topic_id != listed.topic_id:
         raise invalid("cursor", "belongs to another list, or to a topic that was deleted; start again without it")
-    return Position(job.partition, job.offset)
+    return start
 
 
 def _job_fields(context: Context, queue: Queue, job: ListedJob) -> api.ListedJob:
@@ -334,7 +367,7 @@ ROUTES = (
         list_jobs,
         Scope("read", 0),
         summary="List a queue's jobs by state",
-        parameters=(_STATE, _LIMIT, _CURSOR),
+        parameters=(_STATE, _LIMIT, _CURSOR, _NEWEST_FIRST),
         response=api.JobList,
         errors=(*QUEUE_READ_ERRORS, ErrorCode.STORAGE_DAMAGED),
     ),
