@@ -15,6 +15,7 @@ import hashlib
 from contextlib import suppress
 
 from ayder.client.errors import AyderError, Conflict, NotFound, Unavailable
+from ayder.client.kv_entries import get_call
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.tasks.messages import TaskMessage, decode, plain_json
@@ -88,7 +89,7 @@ class Claim:
         except Conflict:
             return self.holder(job) or job
         with suppress(AyderError):
-            if self._has_ended(job):
+            if self._store.queue(job.queue).get_job(job.position).state in ("finished", "dead"):
                 session = self._store.session
                 session.backend.run(self.delete(session.policy, self.version))
         return job
@@ -98,6 +99,15 @@ class Claim:
         call = Call("DELETE", self._path, json_of, {"cas": version}, repeatable=False, timeout=DELETE_TIMEOUT_S)
         with suppress(AyderError):  # another job has the name by now, or else the claim expires
             yield from policy.execute(call)
+
+    def delete_if_held(self, policy: RetryPolicy, job: JobId) -> Plan[None]:
+        """Like ``delete``, for a job that has ended without returning its claim's version, as after a crash."""
+        call = get_call(f"/kv/{self._store.names_namespace}", self.key)
+        call.timeout = DELETE_TIMEOUT_S
+        with suppress(AyderError):
+            entry = yield from policy.execute(call)
+            if entry is not None and entry.text == str(job):
+                yield from self.delete(policy, entry.cas)
 
     def _write(self, job: JobId, delay_s: float) -> None:
         self.version = self._claims.put(self.key, str(job), cas=self.version, ttl=RETENTION_S + delay_s)

@@ -33,4 +33,4 @@ def store_progress(store: Store, value: object) -> None:
     try:
         store.client.kv(store.results_namespace).put(PROGRESS_PREFIX + result_key, encoded, ttl=keep_s, timeout=TIMEOUT_S)
     except (Unavailable, OutcomeUnknown) as error:  # an outage or a full store must not make the task start again
-        logger.warning("the progress of %s could not be stored: %s", job.label, error)
+        logger.warning("the progress of %s could not be stored: %s", job.log_name, error)

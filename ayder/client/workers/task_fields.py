@@ -1,6 +1,8 @@
-"""The attributes that a ``Job`` has for tasks. A task's process and its worker's own communicate through them."""
+"""The attributes that a ``Job`` has for tasks."""
 
 from __future__ import annotations
+
+from functools import cached_property
 
 from ayder.client.records import Record
 
@@ -17,21 +19,18 @@ class TaskFields:
     """The ``Result.id`` of a task's job."""
     is_eager: bool = False
     """Whether the task runs in eager mode, within the call of ``enqueue``."""
-
-    result: bytes | None = None
-    """The value to store with the acknowledgement. For internal use."""
-    claim_version: int = 0
-    """The version of the claim on a unique name, once this job has it. For internal use."""
-    is_skipped: bool = False
-    """Whether the task was not called in this delivery. For internal use."""
+    tenant: str | None = None
+    """The tenant that a task's job was enqueued for, if any."""
     is_in_shared_loop: bool = False
     """Whether the task's thread has passed a coroutine to the event loop, and can therefore cancel it. For internal use."""
-    error_type: str = ""
-    """The class name of an exception that failed the attempt without leaving the handler. For internal use."""
-    TASK_OUTCOME_ATTRIBUTES = ("claim_version", "is_skipped", "error_type")
+
+    @cached_property
+    def label(self) -> str:
+        """The ``log_name``, unless the program has assigned a label of its own."""
+        return self.log_name
 
     @property
-    def label(self) -> str:
+    def log_name(self) -> str:
         """The job's name in log messages. For internal use."""
         place = f"job {self.record.partition}:{self.record.offset} of topic {self.record.topic}"
         return f"{shown(self.task_name)} ({place})" if self.task_name else place

@@ -129,7 +129,7 @@ class World:
             job.mark_started()
             error = None
             try:
-                Executor(self.tasks.store, tracebacks=False).run(job)
+                job.task_outcome = Executor(self.tasks.store, tracebacks=False).run(job)
             except (OSError, KeyError) as raised:
                 error = raised
             session.backend.run(job.end(error))

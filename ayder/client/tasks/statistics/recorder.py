@@ -87,18 +87,30 @@ class Recorder:
             with self._lock:
                 self._count_attempts()
 
+    def record_not_run(self, task: str, queue: str, cause: str, *, is_postponed: bool) -> None:
+        """Count a job that was ended or postponed without running."""
+        if task not in self._store.definitions:
+            task = stored.UNKNOWN_TASKS
+        with self._lock:
+            figures = self._figures_of(task, queue, int(self._clock() * 1000))
+            causes = figures.postponed if is_postponed else figures.skipped
+            causes[cause] += 1
+
+    def _figures_of(self, task: str, queue: str, at_ms: int) -> Figures:
+        tasks = self._hours.setdefault(at_ms - at_ms % HOUR_MS, {})
+        if task not in tasks:
+            definition = self._store.definitions.get(task)
+            tasks[task] = Figures(is_workflow=definition is not None and definition.is_workflow)
+        figures = tasks[task]
+        figures.queues.add(queue)
+        return figures
+
     def _count_attempts(self) -> None:
         for _ in range(len(self._attempts)):
             ended_at, task, queue, outcome, wait_s, duration_s, exception, is_periodic = self._attempts.popleft()
             ended_ms = int(ended_at * 1000)
             exception = exception[:MAX_EXCEPTION_LENGTH] if exception else None
-            tasks = self._hours.setdefault(ended_ms - ended_ms % HOUR_MS, {})
-            if task not in tasks:
-                definition = self._store.definitions.get(task)
-                tasks[task] = Figures(is_workflow=definition is not None and definition.is_workflow)
-            figures = tasks[task]
-
-            figures.queues.add(queue)
+            figures = self._figures_of(task, queue, ended_ms)
             figures.outcomes[outcome] += 1
             if wait_s is not None:
                 figures.wait[bucket_of(wait_s)] += 1

@@ -77,6 +77,10 @@ class Figures:
     last_failure_ms: int = 0
     last_exception: str | None = None
     is_workflow: bool = False
+    skipped: Counter[str] = field(default_factory=Counter)
+    """The jobs that were ended without running, by cause."""
+    postponed: Counter[str] = field(default_factory=Counter)
+    """The deliveries that were released without running, by cause."""
 
     def add(self, other: Figures) -> None:
         self.queues |= other.queues
@@ -84,12 +88,15 @@ class Figures:
         self.outcomes += other.outcomes
         self.duration += other.duration
         self.wait += other.wait
+        self.skipped += other.skipped
+        self.postponed += other.postponed
         self.last_success_ms = max(self.last_success_ms, other.last_success_ms)
         if other.last_failure_ms >= self.last_failure_ms:
             self.last_failure_ms = other.last_failure_ms
             self.last_exception = other.last_exception
 
     def to_json(self) -> dict[str, Any]:
+        not_run = {"skipped": self.skipped, "postponed": self.postponed}
         return {
             "queues": sorted(self.queues),
             "is_workflow": self.is_workflow,
@@ -99,6 +106,7 @@ class Figures:
             "last_success_ms": self.last_success_ms or None,
             "last_failure_ms": self.last_failure_ms or None,
             "last_exception": self.last_exception,
+            **{name: causes for name, causes in not_run.items() if causes},
         }
 
     @classmethod
@@ -112,6 +120,8 @@ class Figures:
             _number(fields["last_failure_ms"] or 0),
             _checked(str, fields["last_exception"] or "") or None,
             _checked(bool, fields["is_workflow"]),
+            _causes(fields.get("skipped", {})),
+            _causes(fields.get("postponed", {})),
         )
 
 
@@ -199,3 +209,7 @@ def _names(value: object) -> list[str]:
 
 def _histogram(counts: Mapping[str, object]) -> Counter[int]:
     return Counter({_number(int(bucket), LAST_BUCKET): _number(count) for bucket, count in counts.items()})
+
+
+def _causes(counts: Mapping[str, object]) -> Counter[str]:
+    return Counter({cause: _number(count) for cause, count in counts.items()})
