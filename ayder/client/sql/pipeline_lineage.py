@@ -13,7 +13,8 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-from ayder.client.sql.syntax import Node, nodes
+from ayder.client.sql.query_names import label_of
+from ayder.client.sql.syntax import Node, is_kv_table, nodes
 
 _MAY_RETURN_ARGUMENT: Final = re.compile(
     r"\w*(list|array|struct|map|json|union|variant)\w*|unnest|flatten|element_at|row|apply|filter|reduce|aggregate|concat"
@@ -141,8 +142,9 @@ def _reference_aliases(query: Node, source: str) -> set[str]:
     references = set[str]()
     others = set(derived)
     for node in parts:
-        is_reference = node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in derived
-        (references if is_reference else others).add(node.get("alias", "").lower())
+        is_reference = node.get("type") == "BASE_TABLE" and label_of(node) not in derived
+        alias = node.get("alias") or (node["table_name"] if is_kv_table(node) else "")
+        (references if is_reference else others).add(alias.lower())
     return references - others
 
 
@@ -158,5 +160,5 @@ def _alias_in(item: Node, table: str) -> str:
     """Return the lower-case name by which a ``FROM`` clause knows ``table``, or nothing unless it reads it directly."""
     if item["type"] == "JOIN":
         return _alias_in(item["left"], table) or _alias_in(item["right"], table)
-    is_table = item["type"] == "BASE_TABLE" and item["table_name"].lower() == table and not item["column_name_alias"]
+    is_table = item["type"] == "BASE_TABLE" and label_of(item) == table and not item["column_name_alias"]
     return (item["alias"].lower() or table) if is_table else ""

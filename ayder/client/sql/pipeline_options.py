@@ -29,6 +29,7 @@ class PipelineOptions:
     types: Mapping[str, str]
     follow: bool
     stop: threading.Event | None
+    skip_tombstones: bool = False
 
     def __post_init__(self) -> None:
         for name in (self.into, self.group):

@@ -61,7 +61,7 @@ class Batch(NamedTuple):
 class Source:
     """A topic and a group's position in it. Its attributes are valid after ``open``."""
 
-    def __init__(self, policy: RetryPolicy, topic: str, group: str) -> None:
+    def __init__(self, policy: RetryPolicy, topic: str, group: str, *, skips_tombstones: bool) -> None:
         self.committed: dict[int, int] = {}
         """The last processed offset of each partition that has one."""
         self.declared_fields: Fields = {}
@@ -71,6 +71,7 @@ class Source:
         self._policy = policy
         self._topic = topic
         self._group = group
+        self._skips_tombstones = skips_tombstones
         self._path = f"/broker/topics/{path_segment(topic)}"
         self._sampled: deque[Batch] = deque()
         """Batches that have been read for a sample, and are the next to be processed."""
@@ -227,6 +228,8 @@ class Source:
         for index, record in enumerate(records):
             if record.headers and _is_redriven_or_erased(record):
                 continue
+            if self._skips_tombstones and is_tombstone(record):
+                continue
             is_plain = not has_schema and "ayder-first-written" not in record.headers  # a dead letter has its original's schema
             if is_plain and _is_object(record.value):
                 batch.values[index] = record.value
@@ -270,8 +273,12 @@ class Source:
         return starts | {record.partition: record.offset for record in records}
 
 
+def is_tombstone(record: Record) -> bool:
+    return any(name.lower() == "ayder-tombstone" for name in record.headers)
+
+
 def is_empty_tombstone(record: Record) -> bool:
-    return not record.value and any(name.lower() == "ayder-tombstone" for name in record.headers)
+    return not record.value and is_tombstone(record)
 
 
 def _is_redriven_or_erased(record: Record) -> bool:

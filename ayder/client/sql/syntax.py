@@ -122,6 +122,22 @@ def text_of_constant(node: Node) -> str:
     return str(node["literal"].get("text", "") if "literal" in node else node["value"].get("value", ""))
 
 
+def is_kv_table(node: Node) -> bool:
+    """Return whether a node is a table of the form ``kv.NAME``."""
+    return node.get("type") == "BASE_TABLE" and node["schema_name"].lower() == "kv" and not node["catalog_name"]
+
+
+def names_after_kv(query: str) -> set[str]:
+    """Return each ``NAME`` of a ``kv.NAME`` in any statements. It may be a column, if a topic or an alias is called ``kv``."""
+    encoded = query.encode()
+    tokens = []
+    for start, _ in duckdb.tokenize(query):
+        word = _WORD.match(encoded, start)
+        tokens.append((word[2] or word[1]) if word else encoded[start : start + 1])
+    triples = zip(tokens, tokens[1:], tokens[2:], strict=False)
+    return {name.decode() for schema, dot, name in triples if schema.lower() == b"kv" and dot == b"."}
+
+
 def words(query: str) -> set[str]:
     """Return the identifiers and keywords of any statements, without their quotes. Strings and comments are omitted."""
     encoded = query.encode()

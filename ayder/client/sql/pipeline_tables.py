@@ -1,0 +1,68 @@
+"""Checks the KV tables of a pipeline as their rows arrive.
+
+A bad row must stop the pipeline, because the records that meet it are not at fault. One row is enough to turn a column of numbers
+into text, or the keys into ``BLOB``. A join on that column would then fail for every record, and dead-letter them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import duckdb
+
+from ayder.client.errors import Invalid
+from ayder.client.sql.pipeline_repairs import Reference
+from ayder.client.sql.pipeline_types import undeclared
+from ayder.client.sql.table_rows import TableRows
+
+
+class TableCheck:
+    """Follows the rows of one table. ``names`` are the lower-case words of the statement."""
+
+    def __init__(self, connection: duckdb.DuckDBPyConnection, rows: TableRows, names: Collection[str]) -> None:
+        self.needs_bind = False
+        """Whether the table has new types, or new kinds of values that SQL may change."""
+        self._connection = connection
+        self._rows = rows
+        self._names = names
+        self._may_have_binary_keys = rows.has_binary_keys
+        self.reference = self._new_reference()
+        rows.on_values = self._add
+
+    def _new_reference(self) -> Reference:
+        rows = self._rows
+        advice = f"declare the field's type, as in --type {rows.name}.{{field}}={{kind}}"
+        return Reference(f"table {rows.name}", rows.known_fields, rows.metadata, advice, rows.declared_fields)
+
+    def _add(self, values: list[bytes]) -> None:
+        rows = self._rows
+        if rows.has_binary_keys and not self._may_have_binary_keys:
+            text = f"{rows.name} has a key that is not UTF-8; delete its row, or declare the type of {rows.name}._key as BLOB"
+            raise Invalid(text, code="invalid_sql")
+
+        if rows.known_fields != self.reference.fields:
+            self._reject_mixed_fields()
+            self.reference = self._new_reference()
+            self.reference.add_table(self._connection, rows.text_table)
+            self.needs_bind = True
+        elif self.reference.add(values):
+            self.needs_bind = True
+
+    def _reject_mixed_fields(self) -> None:
+        rows = self._rows
+        fields = {"struct": rows.known_fields}
+        for path in _differences(fields, undeclared(fields, {"struct": rows.declared_fields}), ()):
+            if path[-1].lower() in self._names:
+                field = ".".join(path)
+                advice = f"correct the rows, or declare the type of {rows.name}.{field} as VARCHAR"
+                raise Invalid(f"field {field!r} of {rows.name} has values of different types; {advice}", code="invalid_sql")
+
+
+def _differences(first: Any, second: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    """Yield the paths of the scalar fields in which two types of the same shape differ."""
+    if isinstance(first, dict):
+        for name, inner in first.get("struct", {}).items():
+            yield from _differences(inner, second["struct"][name], (*path, name))
+    elif first != second:
+        yield path

@@ -1,0 +1,203 @@
+"""Stores the rows of a KV namespace in DuckDB, and presents them as the view ``kv.NAME``.
+
+The rows are kept twice: as JSON text, and with a column for each field, so that a pipeline does not parse them for each batch.
+Column types are inferred, and widen as rows arrive. Whenever they do, the columns are built again from the text.
+"""
+
+# ruff: noqa: S608 - every name is quoted
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+import duckdb
+import pyarrow as pa
+
+from ayder.client.errors import Invalid
+from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
+from ayder.client.sql.pipeline_values import Inspection, to_inspect
+from ayder.client.sql.topic_copy import any_matches, is_text
+from ayder.client.sql.topic_view import select_from
+from ayder.client.sql.value_types import LOWER_CASE_TIME, MAX_COLUMNS, TypeInference, quoted, without_repeated_fields
+
+_CHANGES: Final = "changes of table"
+_FLUSH_BYTES: Final = 32 << 20
+_ROW_OVERHEAD_BYTES: Final = 100
+_ROW_BYTES: Final = f"octet_length(_key) + strlen(json) + {_ROW_OVERHEAD_BYTES}"
+_MEMORY_SHARE: Final = 8
+"""A table may have one eighth of DuckDB's memory. Its text, its columns, replaced rows and a join each need about that much."""
+_MIN_GARBAGE_BYTES: Final = 1 << 20
+_UNITS: Final = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "PiB": 1 << 50}
+
+
+class TableRows:
+    """The rows of one namespace. The methods block, and raise ``Invalid`` or ``duckdb.Error``."""
+
+    def __init__(
+        self, connection: duckdb.DuckDBPyConnection, namespace: str, metadata: Collection[str], declared: Mapping[str, str]
+    ) -> None:
+        """``declared`` has SQL types by dotted path. Raises ``ValueError`` for an unknown one."""
+        self.namespace = namespace
+        self.name = f"kv.{namespace}"
+        self.metadata = [column for column in ("_key", "_value") if column in metadata]
+        self.declared = declared
+        self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
+        self.known_fields: Fields = {}
+        self.text_table = quoted(f"json of table {namespace}")
+        self.has_pending = False
+        """Whether the view needs a ``flush``."""
+        self.on_values: Callable[[list[bytes]], None] = lambda _: None
+        """Called with the new values, once they are stored."""
+
+        self._field_types = {path: kind for path, kind in declared.items() if path != "_key"}
+        self.declared_fields = with_declared({}, self._field_types)
+        self._connection = connection
+        self._column_table = quoted(f"columns of table {namespace}")
+        self._inference = TypeInference()
+        self._assumed: Fields = {}
+        """The columns that a statement has named while no row had a field."""
+        self._layout: tuple[Fields, bool] | None = None
+        """The ``known_fields`` and ``has_binary_keys`` for which the columns were built."""
+        self._pending: dict[str, bytes | None] = {}
+        self._pending_bytes = 0
+        self._stored_bytes = 0
+        self._garbage_bytes = 0
+        """The size of the deleted rows, which an in-memory table keeps until it is copied."""
+
+    def clear(self) -> None:
+        """Start without rows, but keep the types."""
+        self._connection.execute(f"CREATE OR REPLACE TABLE {self.text_table} (_key BLOB, json VARCHAR, _value BLOB)")
+        self._layout = None
+        self._pending = {}
+        self._pending_bytes = self._stored_bytes = self._garbage_bytes = 0
+        self.has_pending = True
+
+    def add(self, changes: Mapping[str, bytes | None]) -> None:
+        """Buffer new values by key. ``None`` deletes a row."""
+        self._pending.update(changes)
+        self._pending_bytes += sum(len(key) + len(value or b"") + _ROW_OVERHEAD_BYTES for key, value in changes.items())
+        self.has_pending = True
+        if self._pending_bytes > _FLUSH_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Apply the buffered changes to the view."""
+        deleted = [key for key, value in self._pending.items() if value is None]
+        rows = {key: value for key, value in self._pending.items() if value is not None}
+        try:
+            self._widen_types(rows)
+            values = without_repeated_fields(list(rows.values()))
+            self._store(self._changes(list(rows), values, deleted))
+        except (duckdb.OutOfMemoryException, MemoryError):
+            raise too_large(self.name, "the client has run out of memory") from None
+        self._pending = {}
+        self._pending_bytes = 0
+        self.has_pending = False
+        self.on_values(values)
+
+    def add_unknown_field(self, name: str) -> bool:
+        """If no row has had a field yet, add an untyped column, so that a statement can name it. Return whether it is new."""
+        if self._inferred_fields() or self._stored_bytes or name in self.known_fields:
+            return False
+        self._assumed[name] = "null"
+        self._widen_types({})
+        self._build_columns()
+        return True
+
+    # -- types ----------------------------------------------------------------------------------------------------
+    def _inferred_fields(self) -> Fields:
+        kind = self._inference.type
+        if not (isinstance(kind, dict) and "struct" in kind):
+            raise Invalid(f"{self.name} has more than {MAX_COLUMNS:,} different fields", code="invalid_sql")
+        fields: Fields = kind["struct"]
+        return fields
+
+    def _widen_types(self, rows: dict[str, bytes]) -> None:
+        values = list(rows.values())
+        may_mislead_decoder = any_matches(values, LOWER_CASE_TIME) or not is_text(pa.array(values, pa.binary()))
+        for index in self._inference.add(values, thorough=may_mislead_decoder):
+            advice = "for Avro or Protobuf, create the table with `--by-record-key --decode`"
+            raise self._bad_row(list(rows)[index], f"its value is not a JSON object ({advice})")
+        self.known_fields = with_declared(self._inferred_fields() or self._assumed, self._field_types)
+
+    def _for_declared_types(self, keys: list[str], values: list[bytes]) -> list[bytes]:
+        """Return the values in a form that DuckDB reads exactly. It would read one of another type as null, or round it."""
+        if not self._field_types:
+            return values
+        types = ColumnTypes(self.known_fields, None)
+        readable = list(values)
+        for index in to_inspect(types, values):
+            try:
+                types.refined(values[index])
+                readable[index] = Inspection(types.fields, values[index]).for_duckdb
+            except Misfit as misfit:
+                raise self._bad_row(keys[index], str(misfit)) from None
+        return readable
+
+    def _bad_row(self, key: str, reason: str) -> Invalid:
+        text = f"SQL cannot read the row with key {key!r} in {self.name}: {reason}; correct or delete the row"
+        return Invalid(text, code="undecodable", details={"namespace": self.namespace, "key": key})
+
+    # -- storage --------------------------------------------------------------------------------------------------
+    def _changes(self, keys: list[str], values: list[bytes], deleted: list[str]) -> pa.Table:
+        """Return rows for the text table. ``json`` is null for a deletion, and ``_value`` unless it differs from ``json``."""
+        readable = self._for_declared_types(keys, values)
+        originals = [None if value == text else value for value, text in zip(values, readable, strict=True)]
+        nulls = [None] * len(deleted)
+        all_keys = pa.array([key.encode(errors="surrogateescape") for key in keys + deleted], pa.binary())
+        if "_key" in self.metadata and not is_text(all_keys[: len(keys)]):
+            self.has_binary_keys = True
+        texts = pa.array([*readable, *nulls], pa.string())
+        return pa.table({"_key": all_keys, "json": texts, "_value": pa.array([*originals, *nulls], pa.binary())})
+
+    def _store(self, changes: pa.Table) -> None:
+        execute = self._connection.execute
+        self._connection.register(_CHANGES, changes)
+        keys = f"(SELECT _key FROM {quoted(_CHANGES)})"
+        new_rows = f"(FROM {quoted(_CHANGES)} WHERE json IS NOT NULL)"
+
+        replaced = execute(f"DELETE FROM {self.text_table} WHERE _key IN {keys} RETURNING {_ROW_BYTES}").fetchall()
+        replaced_bytes = sum(size for (size,) in replaced)
+        [(new_bytes, limit)] = execute(f"SELECT sum({_ROW_BYTES}), current_setting('memory_limit') FROM {new_rows}").fetchall()
+        self._garbage_bytes += replaced_bytes
+        self._stored_bytes += (new_bytes or 0) - replaced_bytes
+        if self._stored_bytes * _MEMORY_SHARE > _bytes_of(limit):
+            raise too_large(self.name, f"its rows exceed 1/{_MEMORY_SHARE} of DuckDB's memory_limit of {limit}")
+        execute(f"INSERT INTO {self.text_table} FROM {new_rows}")
+
+        if self._garbage_bytes > max(self._stored_bytes, _MIN_GARBAGE_BYTES):
+            execute(f"CREATE OR REPLACE TABLE {self.text_table} AS FROM {self.text_table}")
+            self._garbage_bytes = 0
+            self._layout = None
+        if self._layout == (self.known_fields, self.has_binary_keys):
+            execute(f'DELETE FROM {self._column_table} WHERE "key of row" IN {keys}')
+            execute(f"INSERT INTO {self._column_table} {self._select_columns(new_rows)}")
+        else:
+            self._build_columns()
+        self._connection.unregister(_CHANGES)
+
+    def _select_columns(self, rows: str) -> str:
+        query = select_from(rows, self.known_fields, self.metadata, ["_key"] if self.has_binary_keys else [])
+        return 'SELECT _key AS "key of row", ' + query.removeprefix("SELECT ")
+
+    def _build_columns(self) -> None:
+        execute = self._connection.execute
+        execute(f"CREATE OR REPLACE TABLE {self._column_table} AS {self._select_columns(self.text_table)}")
+        _, *columns = map(quoted, self._connection.sql(f"FROM {self._column_table}").columns)
+        for position, kind in enumerate(self.known_fields.values()):
+            if kind == "null":  # a table may store such a column as integers, which would not fit every expression
+                columns[position] = f"NULL AS {columns[position]}"
+        execute("CREATE SCHEMA IF NOT EXISTS kv")
+        execute(f"CREATE OR REPLACE VIEW kv.{quoted(self.namespace)} AS SELECT {', '.join(columns)} FROM {self._column_table}")
+        self._layout = (self.known_fields, self.has_binary_keys)
+
+
+def too_large(name: str, reason: str) -> Invalid:
+    advice = "keep fewer rows or fields in it, or give the client more memory, as with `set memory_limit = '16GB';`"
+    return Invalid(f"{name} is too large: {reason}; {advice}", code="table_too_large")
+
+
+def _bytes_of(setting: str) -> float:
+    """Parse a size as DuckDB prints it, such as ``18.8 GiB``."""
+    number, _, unit = setting.partition(" ")
+    return float(number) * _UNITS.get(unit, 1) if unit else float("inf")
