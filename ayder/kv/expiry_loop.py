@@ -14,6 +14,7 @@ import trio
 
 from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import encode_expire
+from ayder.kv.expiry import has_expired
 from ayder.kv.log_interface import Log
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.clocks import next_wake
@@ -27,6 +28,7 @@ _MAX_TICK_MS: Final = 10_000
 _TICKS_UNTIL_EXPIRY: Final = 16
 _MAX_DUE: Final = 1_000
 """Maximum number of keys that one command removes."""
+_MAX_DUE_PER_COMMIT: Final = 8 * _MAX_DUE
 _EXPIRY_TIMEOUT_MS: Final = 5_000
 
 
@@ -50,11 +52,31 @@ class ExpiryLoop:
                     logger.info("could not commit the removal of expired KV keys; retrying", extra={"reason": error.message})
 
     async def _remove_due(self, now_ms: int) -> None:
-        while due := self._store.due(now_ms, _MAX_DUE):
-            waiter = CommandWaiter(self._log.clock_ns() + _EXPIRY_TIMEOUT_MS * 1_000_000)
-            self._log.submit(KV_EXPIRE, encode_expire(due), waiter)
-            await waiter.result()
+        """Remove the keys that have expired by ``now_ms``.
+
+        Many clients can share a commit, but this task waits for each of its own. To keep up with them, it adds to each batch
+        as many keys as they changed during the previous one.
+        """
+        limit = _MAX_DUE
+        while has_expired(self._store.next_expiry_ms() or 0, now_ms):
+            revision = self._store.revision
+            removed = await self._remove(self._store.due(now_ms, limit))
+            other_changes = self._store.revision - revision - removed
+            limit = min(_MAX_DUE + other_changes, _MAX_DUE_PER_COMMIT)
         self._tick_if_stale(now_ms)
+
+    async def _remove(self, due: list[tuple[bytes, int]]) -> int:
+        await trio.lowlevel.checkpoint()  # ``due`` is empty while obsolete entries are being skipped
+        waiters = []
+        for at in range(0, len(due), _MAX_DUE):
+            waiter = CommandWaiter(self._log.clock_ns() + _EXPIRY_TIMEOUT_MS * 1_000_000)
+            self._log.submit(KV_EXPIRE, encode_expire(due[at : at + _MAX_DUE]), waiter)
+            waiters.append(waiter)
+        removed = 0
+        for waiter in waiters:
+            result, _ = await waiter.result()
+            removed += result.removed
+        return removed
 
     def _tick_if_stale(self, now_ms: int) -> None:
         """Append an empty command if the last entry's timestamp is too far behind ``now_ms``, so that TTLs keep counting down.
