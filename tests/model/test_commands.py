@@ -32,6 +32,7 @@ from ayder.model.commands import (
     RaiseLevel,
     RequireLevel,
     Retention,
+    SetIdempotencyBudget,
     SetIdempotencyPolicy,
     SetJobRetention,
     SetQueueFilter,
@@ -58,7 +59,7 @@ TAGS = {
     SetTopicSchema: 16, CreateCheckedTopic: 17, RaiseLevel: 19, CorrectClock: 20, Guard: 21, PutQueue: 24,
     ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30, SetIdempotencyPolicy: 31,
     RequireLevel: 33, SetJobRetention: 34, SetQueueLimits: 35, SetQueueFilter: 36, CreatePriorityTopic: 37,
-    CreateCheckedPriorityTopic: 38,
+    CreateCheckedPriorityTopic: 38, SetIdempotencyBudget: 39,
 }  # fmt: skip
 
 

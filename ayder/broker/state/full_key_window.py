@@ -96,9 +96,21 @@ class IdempotencyWindow:
             self.forget_oldest()
 
     def oldest_index(self) -> int | None:
+        return self._peek_oldest().log_index if self._count else None
+
+    def oldest_page_ms(self) -> int:
+        """Return the log time of the oldest key. In this form of the window, each key is a page of its own."""
+        return self._peek_oldest().log_time_ms
+
+    def free_oldest_page(self) -> int:
+        self.forget_oldest()
+        return 1
+
+    def _peek_oldest(self) -> Seen:
+        """Like ``oldest_use``, but without moving a generation, which a checkpoint's thread may be reading."""
         if self._oldest_keys:
-            return self._oldest[self._oldest_keys[-1]].log_index
-        return next((first.log_index for generation in (*self._settled, self._newest) for first in generation.values()), None)
+            return self._oldest[self._oldest_keys[-1]]
+        return next(first for generation in (*self._settled, self._newest) for first in generation.values())
 
     def oldest_use(self) -> Seen:
         if not self._oldest_keys:

@@ -2,6 +2,7 @@
 
 Each partition remembers a fixed number of recent idempotency keys, its *window*. A burst of requests could push a key out before
 its retry arrives, so a window also keeps every key for a minimum time. All partitions share one memory limit for those keys.
+An optional *budget* limits all keys together (``key_sweeper.py``).
 """
 
 from __future__ import annotations
@@ -17,14 +18,20 @@ class KeyLimits:
     rejected for longer than that.
     """
 
-    __slots__ = ("excess", "excess_bytes", "policy")
+    __slots__ = ("budget_bytes", "changed", "excess", "excess_bytes", "is_over_budget", "policy")
 
-    def __init__(self, policy: SetIdempotencyPolicy | None = None) -> None:
+    def __init__(self, policy: SetIdempotencyPolicy | None = None, budget_bytes: int = 0) -> None:
         self.policy = policy
         """The minimum lifetime and memory limit, or ``None`` until the cluster reaches feature level 2, which introduced them."""
         self.excess: dict[int, int] = {}
         """Excess bytes by partition id, for the partitions that have any."""
         self.excess_bytes = 0
+        self.budget_bytes = budget_bytes
+        """The limit for all windows together, or 0 for none."""
+        self.is_over_budget = False
+        """Whether the budget rejects the new keys of the entry that is being applied."""
+        self.changed: set[int] = set()
+        """The partitions whose windows have changed since the ``KeySweeper`` last ranked them."""
 
     def minimum_ms(self, window_entries: int) -> int:
         """Return the minimum lifetime of idempotency keys in a partition that remembers ``window_entries`` of them.
@@ -50,10 +57,14 @@ class KeyLimits:
             self.excess[uid] = size_bytes
 
     def refusal(self) -> AyderError:
-        assert self.policy is not None
+        if self.is_over_budget:
+            setting, limit_bytes = "topics.idempotency_budget_bytes", self.budget_bytes
+        else:
+            assert self.policy is not None
+            setting, limit_bytes = "topics.idempotency_memory_bytes", self.policy.memory_bytes
         return AyderError(
             ErrorCode.MEMORY_FULL,
             "too many idempotency keys arrived in the last two minutes; nothing was stored. Retry later, send larger batches, "
-            "or raise topics.idempotency_memory_bytes",
-            limit_bytes=self.policy.memory_bytes,
+            f"or raise {setting}",
+            limit_bytes=limit_bytes,
         )

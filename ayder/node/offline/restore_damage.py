@@ -24,7 +24,7 @@ from ayder.model.records import RecordRange, partition_of, partition_uid, topic_
 from ayder.node.disk.missing_records import mark_gaps, still_retained
 from ayder.node.offline.restore_keys import CheckpointedLog, KeyRestore, SkippableDamage, has_lost_keys
 from ayder.node.offline.restore_unindexed import fill_gaps
-from ayder.storage.filesystem.files import REAL_FILES, TEMPORARY_SUFFIX, read_file
+from ayder.storage.filesystem.files import REAL_FILES, TEMPORARY_SUFFIX
 from ayder.storage.interface import Packing
 from ayder.storage.metadata.meta import MetaState
 from ayder.storage.segments.compaction import write_segment
@@ -34,7 +34,9 @@ from ayder.storage.segments.salvage import survey
 from ayder.storage.segments.scavenging import readable_bytes
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed
-from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark
+from ayder.storage.snapshots.checkpoints import (
+    read_checkpoint_file,
+)
 from ayder.storage.snapshots.snapshot_set import LOG, Manifest
 
 
@@ -69,8 +71,8 @@ def remove_damage(
     Without a ``source``, the damaged files have been copied to ``directory``. ``later`` yields the entries that will be restored
     after the snapshot, and is read only if records are damaged. Raises ``SkippableDamage``, ``CorruptLog`` or ``OSError``.
     """
-    checkpoint = read_file(REAL_FILES, f"{directory}/{manifest.checkpoint}")
-    image = decode_image(read_checkpoint(checkpoint)[1])
+    checkpoint = read_checkpoint_file(REAL_FILES, f"{directory}/{manifest.checkpoint}")
+    image = decode_image(checkpoint.state, checkpoint.discard_prefix)
     catalogue = catalogue_of(image)
     with closing(FileHandles(REAL_FILES, f"{directory}/{LOG}")) as handles:
         reader = SegmentReader(REAL_FILES, f"{directory}/{LOG}", handles)
@@ -81,7 +83,7 @@ def remove_damage(
         keys = KeyRestore(
             directory=directory,
             source=source.path,
-            log=CheckpointedLog(manifest.index, read_keys_mark(checkpoint), source.segments, f"{source.path}/{LOG}"),
+            log=CheckpointedLog(manifest.index, checkpoint.keys_mark, source.segments, f"{source.path}/{LOG}"),
             image=image,
             damaged_ids=source.problems.keys(),
             last_index=source.last_index,

@@ -56,6 +56,11 @@ from ayder.storage.segments.frame import encode_hard_state
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.segment import SegmentHeader, segment_id_of, segment_name
 from ayder.storage.segments.verification import verify_segment_file
+from ayder.storage.snapshots.checkpoints import (
+    Checkpoint,
+    keys_mark_of_file,
+    read_checkpoint_file,
+)
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, crc_of_file
 
 INCOMING = "incoming"
@@ -173,8 +178,16 @@ class IncomingSet:
         return True
 
     def read(self, name: str) -> bytes:
-        """Return the contents of a fully received snapshot file. Raises ``OSError``."""
-        return read_file(self._files, f"{self._directory}/{name}")
+        """Return the contents of a small, fully received snapshot file. Raises ``OSError``."""
+        return read_file(self._files, self.path(name))
+
+    def checkpoint(self, manifest: Manifest) -> Checkpoint:
+        """Read the fully received checkpoint. Raises ``CorruptLog`` or ``OSError``."""
+        return read_checkpoint_file(self._files, self.path(manifest.checkpoint))
+
+    def keys_mark(self, manifest: Manifest) -> int:
+        """Return the KV fingerprint of the fully received checkpoint. Raises ``OSError``."""
+        return keys_mark_of_file(self._files, self.path(manifest.checkpoint))
 
     def path(self, name: str) -> str:
         """Return the path that a fully received snapshot file has until the snapshot is installed."""

@@ -29,7 +29,10 @@ from ayder.storage.filesystem.ownership import give_to_owner
 from ayder.storage.metadata.json_files import save_clock
 from ayder.storage.metadata.meta import MetaFile, MetaState
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
-from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark, write_checkpoint
+from ayder.storage.snapshots.checkpoints import (
+    checkpoint_parts,
+    read_in_parts,
+)
 from ayder.storage.snapshots.install import continuation
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, is_segment
 
@@ -37,6 +40,7 @@ RESTORING = "restoring"
 """The marker file that exists while a restore is unfinished."""
 _ALLOWED = {"lost+found"}
 """Directory entries that are ignored when checking that a directory is empty."""
+StateConverter = Callable[[bytes | memoryview], bytes | memoryview]
 
 
 class RestorableSet(Protocol):
@@ -69,7 +73,7 @@ def restore_archive(
     archive: RestorableSet,
     data_directory: str,
     identity: MetaState,
-    state: Callable[[bytes], bytes],
+    state: StateConverter,
     files: Files = REAL_FILES,
     finish: Callable[[], None] = lambda: None,
 ) -> None:
@@ -108,7 +112,7 @@ def write_directory(
     archive: RestorableSet,
     data_directory: str,
     identity: MetaState,
-    state: Callable[[bytes], bytes],
+    state: StateConverter,
     files: Files = REAL_FILES,
     finish: Callable[[], None] = lambda: None,
 ) -> None:
@@ -145,12 +149,11 @@ def _begin_log(archive: RestorableSet, directory: str, identity: MetaState, file
     MetaFile.create(files, directory, Poison(), attrs.evolve(identity, watermark=mark)).close()
 
 
-def _bytes_of(archive: RestorableSet, part: Part, cluster_id: str, state: Callable[[bytes], bytes]) -> Iterator[bytes]:
+def _bytes_of(archive: RestorableSet, part: Part, cluster_id: str, state: StateConverter) -> Iterator[bytes]:
     """Yield one file's contents for the restore, with a checkpoint's state transformed or a segment's cluster ID set."""
     if part.name == archive.set.checkpoint:
-        checkpoint = archive.read(part.name, part.size, 0)
-        index, data = read_checkpoint(checkpoint)
-        yield write_checkpoint(index, state(data), read_keys_mark(checkpoint))
+        checkpoint = read_in_parts(part.name, part.size, archive.pieces(part.name))
+        yield from checkpoint_parts(checkpoint.log_index, state(checkpoint.state), checkpoint.keys_mark)
         return
     if not is_segment(part.name) or cluster_id == archive.set.cluster_id:
         yield from archive.pieces(part.name)
