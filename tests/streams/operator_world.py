@@ -70,7 +70,12 @@ class World:
 
 
 def canonical(rows: Sequence[Any]) -> Counter[str]:
-    return Counter(json.dumps(row, sort_keys=True, default=float) for row in rows)
+    return Counter(json.dumps(_with_float_averages(row), sort_keys=True, default=float) for row in rows)
+
+
+def _with_float_averages(row: Any) -> Any:
+    """A one-off query writes a whole average as 10, and a continuous one as 10.0."""
+    return {name: float(value) if name.startswith("avg_") and value is not None else value for name, value in row.items()}
 
 
 WINDOWS: list[Any] = [

@@ -62,10 +62,16 @@ def mark_key(incarnation: int) -> bytes:
     return state_prefix(incarnation) + _MARK
 
 
+def may_have_read(stream: Stream, topic_ids: Collection[int]) -> bool:
+    """Return whether a query may have read any of these topics. Its topics are not recorded until its first commit."""
+    read = stream.topic_ids
+    return not read or not read.isdisjoint(topic_ids)
+
+
 def have_read(state: StateMachine, topic_ids: Collection[int]) -> bool:
     """Return whether the state of any continuous query may derive from these topics."""
     streams = state.streams.by_name.values()
-    return any(not stream.topic_ids.isdisjoint(topic_ids) for stream in streams) or _has_orphans(state)
+    return any(may_have_read(stream, topic_ids) for stream in streams) or _has_orphans(state)
 
 
 def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[Erasure]:

@@ -126,6 +126,8 @@ class PendingBlock:
     """The idempotency keys of the block's records, in any partition. ``share_runs`` fills it when the block is proposed."""
     is_fence: bool = False
     """Whether the block takes no more commands, and must be applied before the next one is proposed."""
+    erased_topic_ids: tuple[int, ...] = ()
+    """The topics from which a fence erases records."""
     frees_disk: bool = True
     """Whether all commands free disk space, in which case the block may use the space reserved for a full disk."""
     size_bytes: int = BLOCK_HEADER_BYTES

@@ -172,9 +172,9 @@ def test_nothing_is_proposed_while_an_erasure_is_unapplied():
     proposals.fence()
     broker.produce_value(broker.topic("t"), 0, b"later", Waiter())
     entry = take(broker)
-    assert b"later" not in entry.payload and proposals.take_block() is None and proposals.has_fence
+    assert b"later" not in entry.payload and proposals.take_block() is None and proposals.unapplied_erasures()
     persist(broker, entry)
-    assert not proposals.has_fence and b"later" in proposals.take_block()
+    assert not proposals.unapplied_erasures() and b"later" in proposals.take_block()
 
 
 @pytest.mark.slow
@@ -281,17 +281,16 @@ def test_a_copy_is_not_compared_with_the_erasures_that_precede_its_original():
 
 
 @pytest.mark.slow
-async def test_an_erasure_covers_a_dead_letter_topic_that_is_created_while_it_starts(tmp_path):
+async def test_an_erasure_covers_a_dead_letter_topic_that_is_created_while_it_starts(tmp_path, monkeypatch):
     async with living(tmp_path) as client:
         receipts = await last_attempts(client)
         await client.call("DELETE", "/broker/topics/t.dead")
 
-        @contextlib.asynccontextmanager
-        async def after_a_nack():
+        async def nack(*_):
             await client.post(f"{QUEUE}/nack", receipts)
-            yield
+            return {}
 
-        client.node.eraser.suspend_queries = after_a_nack
+        monkeypatch.setattr(type(client.node.schedules), "delete_for_erasure", nack)
         await client.post("/broker/erase", {"keys": [NAME], "topics": ["t"]})
         assert await values(client, "t.dead") == ["stays", ""]
 
@@ -307,8 +306,9 @@ async def test_queries_stay_suspended_until_an_erasure_that_timed_out_is_applied
             with trio.CancelScope() as waiting:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(client.post, "/broker/erase", {"keys": [NAME], "topics": ["t"]})
-                    await until(lambda: client.node.broker.proposals.has_fence)
+                    await until(client.node.broker.proposals.unapplied_erasures)
                     waiting.cancel()
+            streams.poke()
             await trio.testing.wait_all_tasks_blocked()
-            assert not streams._suspensions and not streams._tasks
+            assert not streams._tasks
         await until(lambda: streams._tasks)

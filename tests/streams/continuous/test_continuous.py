@@ -44,7 +44,7 @@ records = st.fixed_dictionaries(
     }
 )
 cuts = st.lists(st.tuples(st.integers(0, 6), st.booleans()), max_size=12)
-OPS = ("count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p99")
+OPS = ("count", "sum", "avg", "min", "max", "first", "last", "list", "distinct", "p50", "p99")
 
 
 @pytest.mark.slow
