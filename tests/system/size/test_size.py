@@ -1,0 +1,146 @@
+"""A node with large state is as safe as a new one. Run with ``-s`` to see every measurement.
+
+Each row of ``kinds.py`` fills one node to N items and another to 10 N, and runs the same operations on both. There are four rules:
+
+1. A checkpoint, a backup and a start need at most twice a checkpoint's size in further memory.
+2. No turn of the event loop grows so fast that it would take a quarter of the election timeout at the row's full size.
+3. Background work finishes within the virtual time that its operation allows.
+4. A ``fixed`` operation costs about the same on both nodes, and a ``linear`` one at most about ten times as much.
+"""
+
+import sys
+from contextlib import AsyncExitStack
+
+import pytest
+import trio
+
+from tests.support.in_process import running
+from tests.support.soak import in_soak
+from tests.system.size import full_windows
+from tests.system.size.api import Api, FellBehind
+from tests.system.size.kinds import COUNTS, KINDS
+from tests.system.size.meter import LINES_PER_S, counting, tracking_memory
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
+
+FACTOR = 10
+TOLERANCE = 2
+SLACK = {"loop_lines": 5000, "thread_lines": 10_000, "bytes_read": 300_000}
+"""For a timer that fires during an operation on only one of the nodes."""
+SLACK_MEMORY = 4 << 20
+"""For buffers that the smaller state does not fill."""
+MAX_TURN = LINES_PER_S // 4
+SLICE_LINES = 50_000
+"""A turn up to this size may be a time slice or a batch that the smaller state does not fill."""
+SETTINGS = {
+    "storage__log": "aof",
+    "storage__scrub_interval_hours": 0,  # scrubbing reads every file by design
+    # The default caches would hold all records of the sizes in CI.
+    "storage__tail_cache_bytes": 65_536,
+    "storage__read_cache_bytes": 65_536,
+}
+
+
+@pytest.fixture
+def no_background_log_cleaning():
+    """Override the fixture that turns it off, because it is part of what an idle node costs."""
+
+
+class Trial:
+    """Measures the operations on one node."""
+
+    def __init__(self, kind, count, virtual_time):
+        self.count = count
+        self.costs = {}
+        self.late = []
+        self.checkpoint_bytes = 0
+        self._time = virtual_time
+        self._api = Api(self._send, virtual_time.jump)
+        self._state = kind(self._api, count)
+        self._client = None
+
+    async def _send(self, method, target, body):
+        await trio.lowlevel.checkpoint()  # as over a socket, each request has a turn of its own
+        return (await self._client.call(method, target, body, ok=200)).body
+
+    async def run(self, directory):
+        settings = SETTINGS | {"storage__data_dir": directory}
+        async with running(**settings) as self._client:
+            await self._fill()
+            await self._measure_with_memory("checkpoint", self._checkpoint)
+            await self._measure_with_memory("backup", self._backup)
+
+        async with AsyncExitStack() as stack:
+            with counting(self._time) as self.costs["start"], tracking_memory(self.costs["start"]):
+                self._client = await stack.enter_async_context(running(**settings))
+            self.costs["start"].turn = 0  # nobody waits for a node that has not started
+            for name in self._state.operations():
+                await self._measure(name, getattr(self._state, name))
+
+    async def _fill(self):
+        await self._api.create_topic("other")
+        await self._api.post("/broker/topics/other/produce?key=bob", b"x")
+        with pytest.MonkeyPatch.context() as patch:
+            full_windows.install(patch.setattr)
+            await self._state.fill()
+        await self._api.erase("other", "bob")  # the start must not repeat this work
+
+    async def _checkpoint(self):
+        self.checkpoint_bytes = await self._api.checkpoint()
+
+    async def _backup(self):
+        response = await self._client.ask("GET", "/admin/backup")
+        assert response.status == 200
+        await response.stream(lambda _piece: trio.lowlevel.checkpoint())
+
+    async def _measure(self, name, operation):
+        with counting(self._time) as self.costs[name]:
+            try:
+                await operation()
+            except FellBehind as error:
+                self.late.append(f"{name} of {self.count:,} falls behind: {error}")
+        await trio.sleep(10)  # what follows in the background must not be charged to the next operation
+
+    async def _measure_with_memory(self, name, operation):
+        with counting(self._time) as self.costs[name], tracking_memory(self.costs[name]):
+            await operation()
+
+
+def breaches(kind, small, large):
+    """Yield a description of each breach of the rules."""
+    yield from small.late + large.late
+    growing = kind.operations()
+    for name, before in small.costs.items():
+        after = large.costs[name]
+        print(f"{kind.__name__}.{name}: {before} -> {after}")
+
+        if after.memory > before.memory + 2 * large.checkpoint_bytes + SLACK_MEMORY:
+            yield f"{name} takes {after.memory:,} bytes of memory, with a checkpoint of {large.checkpoint_bytes:,}"
+
+        turn_grows = after.turn > max(TOLERANCE * before.turn, SLICE_LINES)
+        lines_per_item = (after.turn - before.turn) / (large.count - small.count)
+        full_turn = after.turn + lines_per_item * (kind.in_soak - large.count)
+        if turn_grows and full_turn > MAX_TURN:
+            yield f"{name} has a turn that grows from {before.turn:,} to {after.turn:,} lines, in {after.task}"
+
+        for count in COUNTS:
+            growth = TOLERANCE * FACTOR if count in growing.get(name, COUNTS) else TOLERANCE
+            few, many = getattr(before, count), getattr(after, count)
+            if many > growth * (few + SLACK[count] // TOLERANCE):
+                yield f"{name} grows from {few:,} to {many:,} {count}"
+
+
+ROWS = [pytest.param(kind, kind.in_ci, id=kind.__name__) for kind in KINDS]
+ROWS += [in_soak(kind, kind.in_soak, id=f"{kind.__name__}-full") for kind in KINDS]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(("kind", "count"), ROWS)
+async def test_costs_follow_the_work_and_not_the_state(kind, count, tmp_path, virtual_time):
+    virtual_time.patience_s = 3600  # no timer may fire because a thread is slow
+    small, large = (Trial(kind, size, virtual_time) for size in (count // FACTOR, count))
+    await small.run(tmp_path / "small")
+    await large.run(tmp_path / "large")
+    found = list(breaches(kind, small, large))
+    assert not found, "\n".join(found)
