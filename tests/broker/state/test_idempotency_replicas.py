@@ -86,7 +86,7 @@ def outcomes(state, entry):
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(6))
 def test_replicas_agree_and_no_key_is_forgotten_early(seed, monkeypatch):
-    monkeypatch.setattr(topics, "_RELEASED_AT_ONCE", ENTRIES)  # so that the order of the partitions matters
+    monkeypatch.setattr(topics, "RELEASED_AT_ONCE", ENTRIES)  # so that the order of the partitions matters
     chance, now_ms = random.Random(seed), 0
     replaying, restarting, installing = (StateMachine(Sink()) for _ in range(3))
     first_uses, captures, seen = {}, [], Counter()
