@@ -3,6 +3,8 @@
 import json
 import math
 import random
+import subprocess
+import sys
 import time
 from collections import Counter
 from contextlib import ExitStack
@@ -11,11 +13,14 @@ import pytest
 
 from ayder.client import Conflict, Forbidden, OutcomeUnknown, Unavailable
 from ayder.client.kv import Keys
+from ayder.client.requests.retry_policy import RetryPolicy
 from ayder.client.tasks.statistics import Recorder, read_statistics, stored
 from tests.client.tasks.workers import drain
+from tests.support.releases import released_source
 
 HOUR_S = 3600
 NOON = 1_798_632_000
+REPORT_KEY = "v1/hour/1798632000864"
 
 
 class Clock:
@@ -72,19 +77,20 @@ def test_any_time_has_a_bucket(seconds, bucket):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_each_attempt_counts_once_despite_lost_requests_and_responses(store, monkeypatch, seed):
-    rng, clock, put = random.Random(seed), Clock(), Keys.put
-    faults = [None, None, None, "refused", "request", "response"]
+    rng, clock, execute = random.Random(seed), Clock(), RetryPolicy.execute
+    faults = [None] * 9 + ["refused", "request", "response"]
 
-    def unreliable_put(keys, *args, **options):
+    def unreliable_execute(policy, call):
         fault = rng.choice(faults)
-        if fault in (None, "response"):
-            put.__get__(keys)(*args, **options)
-        if fault:
-            raise Unavailable("down") if fault == "refused" else OutcomeUnknown("lost")
+        if fault is None:
+            return (yield from execute(policy, call))
+        if fault == "response":
+            yield from execute(policy, call)
+        raise Unavailable("down") if fault == "refused" else OutcomeUnknown("lost")
 
     recorders = [recorder_of(store, clock) for _ in range(3)]
     attempts = []
-    monkeypatch.setattr(Keys, "put", unreliable_put)
+    monkeypatch.setattr(RetryPolicy, "execute", unreliable_execute)
     for number in range(60):
         clock.now += rng.choice([10, 600])
         outcome = rng.choice(stored.OUTCOMES)
@@ -110,7 +116,7 @@ def test_workers_that_come_and_go_leave_one_key(store, keys):
     with ExitStack() as stack:
         for _ in range(12):
             succeed(stack.enter_context(recorder_of(store)))
-    assert [entry.key for entry in keys.items()] == [f"v1/hour/{NOON}000"]
+    assert [entry.key for entry in keys.items()] == [stored.hour_key(NOON * 1000, "charge")]
     assert read(store).tasks["charge"].outcomes == {"succeeded": 12}
 
 
@@ -153,8 +159,9 @@ def test_names_that_senders_invent_are_not_stored(store, keys):
     assert read(store).tasks["(unknown)"].outcomes == {"dead": 100}
 
 
-def test_an_hour_has_a_limited_number_of_tasks(store, monkeypatch):
+def test_a_key_has_a_limited_number_of_tasks(store, monkeypatch):
     monkeypatch.setattr(stored, "MAX_TASKS", 1)
+    monkeypatch.setattr(stored, "KEYS_PER_HOUR", 1)
     recorder = recorder_of(store)
     succeed(recorder, "charge")
     succeed(recorder, "report")
@@ -172,7 +179,7 @@ def test_a_clock_that_is_ahead_does_not_hide_later_periodic_runs(store):
 
 @pytest.mark.parametrize("value", [b"\xff", "[]", '{"tasks":{"report":{"queues":7}},"outcome":1,"queues":"x"}'])
 def test_malformed_values_are_skipped_and_replaced(store, keys, value):
-    for key in (f"v1/hour/{NOON}000", "v1/periodic/report", "v1/worker/w"):
+    for key in (REPORT_KEY, "v1/periodic/report", "v1/worker/w"):
         keys.put(key, value)
     assert read(store) == stored.Statistics()
 
@@ -200,7 +207,7 @@ def test_a_missing_scope_is_reported_once_and_can_be_granted_later(store, monkey
 
 def test_figures_that_keep_conflicting_are_left_for_the_next_write(store, requests, monkeypatch):
     monkeypatch.setattr("ayder.client.tasks.statistics.writer._MAX_CONFLICT_PAUSE_S", 0)
-    requests.fail(b'{"tasks":{', Conflict("another worker was first"), times=25)
+    requests.fail(b"v1/hour/", Conflict("another worker was first"), times=25)
     recorder = recorder_of(store)
     succeed(recorder)
     recorder.write_if_due(0)
@@ -264,9 +271,9 @@ def test_version_1_is_read(store, keys):
     assert statistics.workers == {"web-1": (["default"], 4, ["charge", "report"], NOON * 1000)}
 
 
-def test_an_old_hour_is_ignored_even_if_it_has_not_expired(store, keys):
-    for key, value in VERSION_1.items():
-        keys.put(key, value)
+@pytest.mark.parametrize("key", [f"v1/hour/{NOON}000", REPORT_KEY])
+def test_an_old_hour_is_ignored_even_if_it_has_not_expired(store, keys, key):
+    keys.put(key, VERSION_1[f"v1/hour/{NOON}000"])
     assert list(read(store, NOON + 25 * HOUR_S - 1).tasks) == ["report"]
     assert list(read(store, NOON + 25 * HOUR_S).tasks) == []
 
@@ -276,3 +283,80 @@ def test_an_hour_with_a_number_out_of_range_is_skipped(store, keys, valid, inval
     key = f"v1/hour/{NOON}000"
     keys.put(key, VERSION_1[key].replace(valid, invalid))
     assert read(store).tasks == {}
+
+
+NOT_RUN = (
+    '{"tasks":{"report":{"queues":["default"],"is_workflow":false,"succeeded":0,"retried":0,"dead":0,"duration":{},"wait":{},'
+    '"last_success_ms":null,"last_failure_ms":null,"last_exception":null,'
+    '"skipped":{"expired":2},"postponed":{"bad_arguments":2},"last_postponed_ms":1798632000000}}}'
+)
+"""As release 0.9.0 stores it. Do not change it."""
+
+
+def test_jobs_that_were_not_run_are_added_up(store, keys):
+    for recorder in (recorder_of(store), recorder_of(store)):
+        recorder.record_not_run("report", "default", "expired", is_postponed=False)
+        recorder.record_not_run("report", "default", "bad_arguments", is_postponed=True)
+        recorder.write_if_due(0)
+    assert keys.get(REPORT_KEY).text == NOT_RUN
+
+
+@pytest.mark.slow
+def test_a_worker_writes_only_the_tasks_that_it_has_run(tasks, store, requests):
+    names = [tasks.task(name=f"job{number}")(lambda: None).name for number in range(300)]
+    recorder = recorder_of(store)
+    for name in names:
+        succeed(recorder, name)
+    recorder.write_if_due(0)
+    assert sum(b"/transaction" in request for request in requests.sent) == 3
+
+    requests.sent.clear()
+    for name in names[:2]:
+        succeed(recorder, name)
+    recorder.write_if_due(10)
+    assert sum(map(len, requests.sent)) < 2000
+    assert {name: figures.outcomes["succeeded"] for name, figures in read(store).tasks.items()} == Counter(names + names[:2])
+
+
+def test_a_worker_that_loses_a_race_overwrites_nothing(store, requests, monkeypatch):
+    monkeypatch.setattr("ayder.client.tasks.statistics.writer._MAX_CONFLICT_PAUSE_S", 0)
+    slow, fast = recorder_of(store), recorder_of(store)
+    succeed(slow, "charge")
+    succeed(slow, "report")
+    succeed(fast, "report")
+    requests.before(b"/transaction", lambda: fast.write_if_due(0))
+    slow.write_if_due(0)
+    assert {name: figures.outcomes["succeeded"] for name, figures in read(store).tasks.items()} == {"charge": 1, "report": 2}
+
+
+OLD_WORKER = """
+import sys
+from ayder.client import Client
+from ayder.client.tasks import Tasks
+from ayder.client.tasks.inspection.report import status_text
+from ayder.client.tasks.inspection.status import read_status
+from ayder.client.tasks.statistics import Recorder, read_statistics
+
+tasks = Tasks(sys.argv[1], Client(sys.argv[2], token=sys.argv[3]))
+tasks.task(name="charge")(lambda: None)
+recorder = Recorder(tasks.store, ["default"], 1)
+recorder._keys = recorder._writer._keys = tasks.client.kv(recorder._keys.namespace)  # with a longer timeout
+recorder.record("charge", "default", "succeeded", 0, 0)
+recorder.write_if_due(0)
+assert "report" in status_text(read_status(tasks.store, None), 0)
+print(read_statistics(tasks.store).tasks["charge"].outcomes["succeeded"])
+"""
+
+
+@pytest.mark.slow
+def test_this_release_and_0_8_0_count_the_figures_of_both(tasks, store, ayder_node, tmp_path):
+    tasks.deploy()
+    with recorder_of(store, time.time) as recorder:
+        succeed(recorder)
+        recorder.record_not_run("report", "default", "expired", is_postponed=False)
+    line = [sys.executable, "-c", OLD_WORKER, tasks.name, ayder_node.url, ayder_node.token]
+    assert int(subprocess.check_output(line, cwd=released_source("0.8.0", tmp_path))) == 2
+
+    figures = read_statistics(store).tasks
+    assert figures["charge"].outcomes == {"succeeded": 2}
+    assert figures["report"].skipped == {"expired": 1}

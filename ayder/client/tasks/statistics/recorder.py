@@ -54,7 +54,7 @@ class Recorder:
         self._hours: Hours = {}
         self._last_runs: dict[str, LastRun] = {}
 
-        self._writer = Writer(self._keys, clock)
+        self._writer = Writer(session, self._keys, clock)
         self._heartbeat_at = self._figures_at = self._retry_at = -math.inf
         self._is_forbidden = False
         self._reported_errors: set[type[AyderError]] = set()
@@ -92,9 +92,13 @@ class Recorder:
         if task not in self._store.definitions:
             task = stored.UNKNOWN_TASKS
         with self._lock:
-            figures = self._figures_of(task, queue, int(self._clock() * 1000))
-            causes = figures.postponed if is_postponed else figures.skipped
-            causes[cause] += 1
+            now_ms = int(self._clock() * 1000)
+            figures = self._figures_of(task, queue, now_ms)
+            if is_postponed:
+                figures.postponed[cause] += 1
+                figures.last_postponed_ms = now_ms
+            else:
+                figures.skipped[cause] += 1
 
     def _figures_of(self, task: str, queue: str, at_ms: int) -> Figures:
         tasks = self._hours.setdefault(at_ms - at_ms % HOUR_MS, {})

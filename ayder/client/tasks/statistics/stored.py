@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import time
+import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -27,9 +28,10 @@ HOUR_MS = 3_600_000
 KEPT_HOURS = 25
 """The current hour, and the day before it."""
 OUTCOMES = ("succeeded", "retried", "dead")
-MAX_TASKS = 400
+KEYS_PER_HOUR = 999
+MAX_TASKS = 16
 OTHER_TASKS = "(other)"
-"""The name used for the tasks beyond the first ``MAX_TASKS`` of an hour."""
+"""The name used for the tasks beyond the first ``MAX_TASKS`` of a key."""
 UNKNOWN_TASKS = "(unknown)"
 """Replaces the names that a worker does not declare. Any sender can invent them, so they are not stored."""
 BUCKETS_PER_DOUBLING = 4
@@ -44,6 +46,15 @@ T = TypeVar("T")
 
 def namespace_of(application: str) -> str:
     return f"{application}.statistics"
+
+
+def hour_key(start_ms: int, task: str) -> str:
+    """Return the key of a task's figures. It is a time in the hour's first second, so that readers of 0.8.0 add it up too.
+
+    Workers of 0.8.0 write all tasks under the start itself. That key is avoided, because they drop fields that they do not know.
+    """
+    offset_ms = 1 + zlib.crc32(task.encode(errors="surrogatepass")) % KEYS_PER_HOUR
+    return f"{HOUR_PREFIX}{start_ms + offset_ms}"
 
 
 def bucket_of(seconds: float) -> int:
@@ -81,6 +92,7 @@ class Figures:
     """The jobs that were ended without running, by cause."""
     postponed: Counter[str] = field(default_factory=Counter)
     """The deliveries that were released without running, by cause."""
+    last_postponed_ms: int = 0
 
     def add(self, other: Figures) -> None:
         self.queues |= other.queues
@@ -90,13 +102,14 @@ class Figures:
         self.wait += other.wait
         self.skipped += other.skipped
         self.postponed += other.postponed
+        self.last_postponed_ms = max(self.last_postponed_ms, other.last_postponed_ms)
         self.last_success_ms = max(self.last_success_ms, other.last_success_ms)
         if other.last_failure_ms >= self.last_failure_ms:
             self.last_failure_ms = other.last_failure_ms
             self.last_exception = other.last_exception
 
     def to_json(self) -> dict[str, Any]:
-        not_run = {"skipped": self.skipped, "postponed": self.postponed}
+        optional = {"skipped": self.skipped, "postponed": self.postponed, "last_postponed_ms": self.last_postponed_ms}
         return {
             "queues": sorted(self.queues),
             "is_workflow": self.is_workflow,
@@ -106,7 +119,7 @@ class Figures:
             "last_success_ms": self.last_success_ms or None,
             "last_failure_ms": self.last_failure_ms or None,
             "last_exception": self.last_exception,
-            **{name: causes for name, causes in not_run.items() if causes},
+            **{name: value for name, value in optional.items() if value},
         }
 
     @classmethod
@@ -122,6 +135,7 @@ class Figures:
             _checked(bool, fields["is_workflow"]),
             _causes(fields.get("skipped", {})),
             _causes(fields.get("postponed", {})),
+            _number(fields.get("last_postponed_ms", 0)),
         )
 
 
@@ -181,7 +195,8 @@ def read_statistics(store: Store, prefix: str = VERSION_PREFIX, *, clock: Callab
     for entry in store.client.kv(namespace_of(store.name)).items(prefix):
         with suppress(*MALFORMED):
             if entry.key.startswith(HOUR_PREFIX):
-                if int(entry.key.removeprefix(HOUR_PREFIX)) > too_old_ms:
+                time_ms = int(entry.key.removeprefix(HOUR_PREFIX))
+                if time_ms - time_ms % HOUR_MS > too_old_ms:
                     add_figures(statistics.tasks, decode_hour(entry.value))
             elif entry.key.startswith(WORKER_PREFIX):
                 statistics.workers[entry.key.removeprefix(WORKER_PREFIX)] = LiveWorker.decode(entry.value)

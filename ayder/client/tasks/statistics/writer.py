@@ -1,8 +1,10 @@
 """Stores a worker's statistics, and keeps them while that fails.
 
-All workers add to one key for each hour, by compare-and-set. The number of keys therefore does not grow with the number of
-workers, or with their restarts. An addition whose outcome is unknown is repeated with the same idempotency key before any other
-is made, so it counts once.
+A task has one key in each hour, to which all workers add by compare-and-set. A worker thus writes only the tasks that it has run,
+and the number of keys does not grow with the number of workers, or with their restarts.
+
+An *addition* is one transaction, whose values do not reach the log if another worker was first. One whose outcome is unknown is
+repeated with the same idempotency key before any other is made, so it counts once.
 """
 
 from __future__ import annotations
@@ -12,15 +14,19 @@ import random
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 from ayder.client.errors import Conflict, Refused
 from ayder.client.kv import Keys
 from ayder.client.requests.plans import Blocks
+from ayder.client.requests.session import Session
 from ayder.client.tasks.statistics import stored
 from ayder.client.tasks.statistics.stored import HOUR_MS, KEPT_HOURS, Figures, LastRun
+from ayder.client.transactions import Transaction
 
+_MAX_TASKS_PER_ADDITION = 100
+"""Limits the size of a transaction, and of the result that a node keeps with its idempotency key."""
 _MAX_CONFLICTS = 20
 _MAX_CONFLICT_PAUSE_S = 0.3
 
@@ -30,13 +36,18 @@ Hours = dict[int, dict[str, Figures]]
 
 class _Addition(NamedTuple):
     hours: Hours
-    send: Callable[[], object]
+    values: dict[str, bytes]
+    versions: dict[str, int]
+    """The versions of those keys that exist."""
+    ttl_s: float
+    idempotency_key: str
 
 
 class Writer:
     """For one thread. The methods that write raise ``AyderError``, and can then be called again."""
 
-    def __init__(self, keys: Keys[Blocks], clock: Callable[[], float]) -> None:
+    def __init__(self, session: Session, keys: Keys[Blocks], clock: Callable[[], float]) -> None:
+        self._session = session
         self._keys = keys
         self._clock = clock
         self._hours: Hours = {}
@@ -79,33 +90,50 @@ class Writer:
                 time.sleep(random.uniform(0, _MAX_CONFLICT_PAUSE_S))  # noqa: S311 - no secret
 
     def _write_oldest_hour(self) -> None:
-        addition = self._unconfirmed or self._take_hour(min(self._hours))
+        addition = self._unconfirmed or self._take_from_hour(min(self._hours))
         if addition is None:
             return
         self._unconfirmed = addition
         try:
-            addition.send()
+            self._send(addition)
         except Refused:
             self._unconfirmed = None
             self.add(addition.hours, {})
             raise
         self._unconfirmed = None
 
-    def _take_hour(self, start_ms: int) -> _Addition | None:
-        """Remove an hour's figures, and return the write that adds them, or ``None`` if they are too old."""
-        key = f"{stored.HOUR_PREFIX}{start_ms}"
-        entry = self._keys.get(key)
-        tasks = self._hours.pop(start_ms)
+    def _send(self, addition: _Addition) -> None:
+        with Transaction[Blocks](self._session, addition.idempotency_key, None) as changes:
+            for key, value in addition.values.items():
+                changes.put(self._keys.namespace, key, value, cas=addition.versions.get(key, 0), ttl=addition.ttl_s)
+
+    def _take_from_hour(self, start_ms: int) -> _Addition | None:
+        """Remove figures from an hour, and return the write that adds them, or ``None`` if they are too old."""
         age_s = max(self._clock() - start_ms / 1000, 0)
-        ttl = KEPT_HOURS * HOUR_MS / 1000 - age_s
-        if ttl < 1:
+        ttl_s = KEPT_HOURS * HOUR_MS / 1000 - age_s
+        if ttl_s < 1:
+            del self._hours[start_ms]
             return None
 
-        total: dict[str, Figures] = {}
-        if entry is not None:
-            with suppress(*stored.MALFORMED):
-                total = stored.decode_hour(entry.value)
-        stored.add_figures(total, tasks, stored.MAX_TASKS)
-        version = 0 if entry is None else entry.cas
-        send = partial(self._keys.put, key, stored.encode_hour(total), cas=version, ttl=ttl, idempotency_key=os.urandom(12).hex())
-        return _Addition({start_ms: tasks}, send)
+        unwritten = self._hours[start_ms]
+        keys = {task: stored.hour_key(start_ms, task) for task in islice(unwritten, _MAX_TASKS_PER_ADDITION)}
+        totals, versions = self._read(set(keys.values()))
+        taken = {task: unwritten.pop(task) for task in keys}
+        if not unwritten:
+            del self._hours[start_ms]
+
+        for task, figures in taken.items():
+            stored.add_figures(totals[keys[task]], {task: figures}, stored.MAX_TASKS)
+        values = {key: stored.encode_hour(tasks) for key, tasks in totals.items()}
+        return _Addition({start_ms: taken}, values, versions, ttl_s, self._session.new_key())
+
+    def _read(self, keys: set[str]) -> tuple[dict[str, dict[str, Figures]], dict[str, int]]:
+        """Return the figures and versions of some keys of an hour. One listing is faster than a request for each."""
+        totals: dict[str, dict[str, Figures]] = {key: {} for key in keys}
+        versions = {}
+        for entry in self._keys.items(os.path.commonprefix(list(keys))):  # noqa: RUF071 - they are not paths
+            if entry.key in keys:
+                versions[entry.key] = entry.cas
+                with suppress(*stored.MALFORMED):
+                    totals[entry.key] = stored.decode_hour(entry.value)
+        return totals, versions
