@@ -29,15 +29,17 @@ _RECORD_ID = re.compile(r"[0-9a-f]{24}")
 logger = logging.getLogger("ayder.client")
 
 
-def create(store: Store, job: JobId, task: str, delay_s: float) -> None:
-    """Store the key of a job that has been sent. A failure is logged."""
+def create(store: Store, job: JobId, task: str, delay_s: float, timeout: float | None = None) -> bool:
+    """Store the key of a job that has been sent, and return whether it exists. A failure is logged."""
     results = store.client.kv(store.results_namespace)
     try:
         with suppress(Conflict):  # the job has succeeded already
-            results.put(PREFIX + job.result_key, str(job), cas=0, ttl=RETENTION_S + delay_s)
+            results.put(PREFIX + job.result_key, str(job), cas=0, ttl=RETENTION_S + delay_s, timeout=timeout)
     except AyderError as error:
         text = "job %s of task %s was sent, but get_result may not find it, because storing its key failed: %s"
         logger.warning(text, job, task, error)
+        return False
+    return True
 
 
 def shorten(store: Store, job: JobId, task: str, keep_result: float) -> None:

@@ -15,8 +15,10 @@ from django.utils.module_loading import autodiscover_modules
 
 from ayder.client.django.apis import DEFAULT_API
 from ayder.client.django.backend import Backend, declaring_modules, modules_being_imported
-from ayder.client.tasks.command import log_to_stderr
+from ayder.client.errors import AyderError
+from ayder.client.tasks.command import ApplicationError, log_to_stderr
 from ayder.client.tasks.store import Store
+from ayder.client.workers.failures import describe
 
 logger = logging.getLogger("ayder.client")
 
@@ -26,9 +28,12 @@ def load(alias: str, modules: Sequence[str] = ()) -> Store:
     if not apps.ready:
         django.setup()
     backend = _backend(alias)
-    for module in modules:
-        _import_unless_removed(module)
-    autodiscover_modules("tasks")
+    try:
+        for module in modules:
+            _import_unless_removed(module)
+        autodiscover_modules("tasks")
+    except (AyderError, ValueError) as error:  # the commands print these without a traceback
+        raise ApplicationError(f"cannot import the project's tasks: {describe(error)}") from error
     backend.register_tasks_of_other_backends()
     log_to_stderr()
     return backend.tasks.store

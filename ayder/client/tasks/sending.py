@@ -88,21 +88,32 @@ def failure_job(
     return message, SendOptions(handler.queue, handler.priority, key=key or None)
 
 
-def send(store: Store, message: TaskMessage, options: SendOptions) -> JobId:
-    """Send a job, and return it, or the unfinished job that already has its unique name."""
+def send(store: Store, message: TaskMessage, options: SendOptions, timeout: float | None = None) -> JobId:
+    """Send a job, and return it, or the unfinished job that already has its unique name.
+
+    ``timeout`` replaces the client's, for a job that has no name and is not in a fair queue.
+    """
     token = tracing.sent_task.set(message.task)
     try:
         if message.debounce:
             return _send_debounced(store, message, options)
         if message.unique:
             return _send_unique(store, message, options)
-        return _send(store, message, options)
+        return _send(store, message, options, timeout)
     except AyderError as error:
-        if error.code == "topic_not_found" or "priorit" in error.message or "partition" in error.code:
-            error.add_note(f"Has {store.topic_name(options.queue)} been created by `python -m ayder.client.tasks deploy`?")
+        _explain_if_undeployed(error, store.topic_name(options.queue))
         raise
     finally:
         tracing.sent_task.reset(token)
+
+
+def _explain_if_undeployed(error: AyderError, topic: str) -> None:
+    if error.code == "topic_not_found" or error.details.get("parameter") == "priority":
+        error.message = f"{topic} is not deployed; run `ayder tasks deploy`"
+        error.args = (error.message,)
+        error.add_note("With only the client, run `python -m ayder.client.tasks deploy`; in Django, `manage.py ayder_deploy`.")
+    elif "partition" in error.code:
+        error.add_note(f"Has {topic} been deployed as a fair queue, with this number of partitions?")
 
 
 def produce(policy: RetryPolicy, store: Store, message: TaskMessage, options: SendOptions, request_key: str) -> Plan[JobId]:
@@ -141,10 +152,16 @@ def _transact(policy: RetryPolicy, call: Call[JobId], topic: str) -> Plan[JobId]
     return (yield from execute(replace(call, headers={}, repeatable=False)))
 
 
-def _send(store: Store, message: TaskMessage, options: SendOptions) -> JobId:
-    session = store.session
-    job: JobId = session.backend.run(produce(session.policy, store, message, options, session.new_key()))
-    return job
+def _send(store: Store, message: TaskMessage, options: SendOptions, timeout: float | None = None) -> JobId:
+    if options.queue in store.fair_queues:
+        session = store.session
+        job: JobId = session.backend.run(produce(session.policy, store, message, options, session.new_key()))
+        return job
+
+    # Only the client's public methods are used, because applications test with a mock of it.
+    topic = store.client.topic(store.topic_name(options.queue))
+    receipt = topic.send(message.encode(), key=options.key, priority=options.priority, delay=options.delay, timeout=timeout)
+    return JobId(options.queue, receipt.partition, receipt.offset, message.id)
 
 
 def _send_debounced(store: Store, message: TaskMessage, options: SendOptions) -> JobId:

@@ -9,12 +9,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import anyio
 import pytest
 import trio
 
-from ayder.client import AsyncClient, Conflict, Refused
+from ayder.client import AsyncClient, Client, Conflict, Refused
 from ayder.client.tasks import TaskFailed, Tasks, current_job, erasing
 from ayder.client.tasks.worker import WorkerOptions, run_worker
 from tests.client.tasks.workers import dead_reasons, drain
@@ -122,7 +123,7 @@ def test_an_async_client_is_rejected():
 def test_enqueue_creates_nothing(tasks, echo, options):
     with pytest.raises(Refused) as raised:
         echo.using(queue="other", **options).enqueue()
-    assert "deploy" in raised.value.__notes__[0]
+    assert str(raised.value).startswith(f"{tasks.name}.other is not deployed")
     assert f"{tasks.name}.other" not in tasks.client.topics()
     assert list(tasks.client.kv(f"{tasks.name}.names").items()) == []
 
@@ -577,3 +578,28 @@ def test_a_duplicate_without_an_id_is_finished(tasks, echo, topic):
     topic.send({"task": "echo", "args": [2], "unique": "a"}, priority=0)
     drain(tasks)
     assert tasks.queue().get_job((0, 1)).state == "finished"
+
+
+@pytest.mark.parametrize("options", [{}, {"unique": "a"}, {"debounce": "a"}], ids=str)
+def test_a_mock_can_replace_the_client(options):
+    client = MagicMock(spec=Client)
+    client.kv().get.return_value = None
+    Tasks("shop", client).task(name="charge")(lambda order: None).using(**options).enqueue(7)
+    (send,) = [call for call in client.mock_calls if call[0].endswith(".send")]
+    assert b'"args":[7]' in send.args[-1]
+
+
+@pytest.mark.parametrize("attribute", ["label", "tenant", "outcome", "started_at", "is_skipped", "error_type"])
+def test_a_task_can_keep_attributes_of_its_own_on_its_job(tasks, attribute, caplog):
+    @tasks.task(name="note", backoff=[0])
+    def note():
+        job = current_job()
+        setattr(job, attribute, "mine")
+        assert job.attempt == 2
+        return getattr(job, attribute)
+
+    tasks.deploy()
+    result = note.enqueue()
+    drain(tasks)
+    assert result.get(0) == "mine"
+    assert f"note (job 0:0 of topic {tasks.name}.default) failed" in caplog.text

@@ -23,8 +23,9 @@ from ayder.client.django.backend import queue_priority
 from ayder.client.django.loading import load
 from ayder.client.kv import Keys
 from ayder.client.tasks import TaskFailed, Tasks
+from ayder.client.tasks.command import ApplicationError
 from project.api import PACKAGE, TaskResultDoesNotExist, default_task_backend, signals, work
-from project.tasks import add, describe_context, fail, greet, query, query_async, with_session
+from project.tasks import add, describe_context, fail, greet, nightly, query, query_async, with_session
 
 
 class BackendTests(SimpleTestCase):
@@ -184,6 +185,17 @@ class BackendTests(SimpleTestCase):
         result = with_session.enqueue(1)
         work("--threads")
         assert with_session.get_result(result.id).return_value == [1, "a session"]
+
+    def test_a_task_can_be_declared_again_around_a_wrapper(self):
+        result = nightly.enqueue()
+        work("--threads")
+        assert nightly.get_result(result.id).return_value == "a session"
+
+    def test_an_error_in_an_import_keeps_its_traceback(self):
+        for command, error in [("ayder_worker", ValueError("broken")), ("ayder_deploy", Refused("broken"))]:
+            failing_import = patch("ayder.client.django.loading.autodiscover_modules", side_effect=error)
+            with failing_import, self.assertRaisesMessage(ApplicationError, "broken"):
+                call_command(command)
 
     def test_a_hook_sees_the_exception_of_a_task(self):
         seen = []

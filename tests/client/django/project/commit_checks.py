@@ -19,7 +19,7 @@ from django.utils import timezone
 from ayder.client import Refused
 from project.api import TaskResultDoesNotExist, default_task_backend, signals, work
 from project.models import Page
-from project.tasks import add, describe_context, fail, read_title
+from project.tasks import add, describe_context, fail, read_arguments, read_title
 
 DAY_S = 86_400
 tasks = default_task_backend.tasks
@@ -119,6 +119,12 @@ class CommitTests(SimpleTestCase):
         program = f"from project.tasks import add; print(add.get_result({result.id!r}).return_value)"
         output = subprocess.check_output([sys.executable, "-m", "django", "shell", "-v0", "-c", program], text=True)
         assert output == "3\n"
+
+    def test_a_task_finds_the_result_of_another_job(self):
+        with transaction.atomic():
+            reader = read_arguments.enqueue(add.enqueue(1, 2).id)
+        work("--threads")
+        assert read_arguments.get_result(reader.id).return_value == [1, 2]
 
     def test_the_key_lasts_as_long_as_the_job_or_its_result(self):
         with transaction.atomic():

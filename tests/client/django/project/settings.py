@@ -14,7 +14,7 @@ DATABASES = {
 options = {"NAME": "site", "URL": os.environ["SITE_URL"], "TOKEN": os.environ["SITE_TOKEN"], "TIMEOUT": 60}
 backend = {"BACKEND": "ayder.client.django.Backend", "QUEUES": ["default", "mail"]}
 TASKS = {
-    "default": backend | {"OPTIONS": options | {"ON_COMMIT": True}},
+    "default": backend | {"OPTIONS": options | {"ON_COMMIT": True, "COMMIT_TIMEOUT": 10}},
     "at_once": backend | {"OPTIONS": options | {"ON_COMMIT": False}},
     "undecided": backend | {"OPTIONS": options},
     "undeployed": backend | {"OPTIONS": options | {"ON_COMMIT": True, "NAME": "undeployed"}},

@@ -1,6 +1,7 @@
 import os
 import signal
 import sys
+from dataclasses import replace
 from functools import wraps
 
 from asgiref.sync import sync_to_async
@@ -71,3 +72,16 @@ async def query_async():
 @task
 def read_title(page_id):
     return Page.objects.get(id=page_id).title
+
+
+@task
+def read_arguments(result_id):
+    return add.get_result(result_id).args
+
+
+@task
+def nightly(session=None):
+    return session
+
+
+nightly = replace(nightly, func=supply_session(nightly.func))  # as django-crontask does for Sentry

@@ -12,6 +12,7 @@ from ayder.client.django.loading import load, modules_for_children, queue_names
 from ayder.client.errors import AyderError
 from ayder.client.tasks.command import add_worker_arguments, describe_error, worker_options
 from ayder.client.tasks.worker import run_worker
+from ayder.client.workers.failures import ReleaseChanged
 
 
 class Command(BaseCommand):
@@ -25,5 +26,5 @@ class Command(BaseCommand):
         try:
             load_tasks = partial(load, backend, modules_for_children())
             run_worker(load_tasks, options["queue"] or queue_names(backend), worker_options(options))
-        except (AyderError, ValueError) as error:
+        except (AyderError, ReleaseChanged, ValueError) as error:
             raise CommandError(describe_error(error)) from error
