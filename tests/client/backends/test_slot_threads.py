@@ -245,3 +245,17 @@ def test_a_kept_thread_ends_if_the_threads_are_closed_while_its_loop_waits():
         threads.add(plan, slot.call, keeps_thread=lambda: True)
         assert is_waiting.wait(60)
     wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 30)
+
+
+def test_a_sleeping_timer_is_woken_for_an_earlier_deadline(monkeypatch):
+    monkeypatch.setattr("ayder.client.backends.slot_threads._MAX_TIMER_SLEEP_S", 3600)
+    has_woken = threading.Event()
+
+    def plan(_start):
+        yield Wait(ThreadEvent(), 0)
+        has_woken.set()
+
+    with closing(SlotThreads(lambda _effect: None)) as threads:
+        wait_for(lambda: threads._timer_wakes_at < float("inf"), "the timer has not started", 60)
+        threads.add(plan, lambda _attempt: None)
+        assert has_woken.wait(60)

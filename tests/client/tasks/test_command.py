@@ -141,3 +141,13 @@ def test_a_missing_dependency_is_not_reported_as_a_missing_application(tmp_path,
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ModuleNotFoundError, match="missing_dependency"):
         command.main(["worker", "broken_jobs:tasks"])
+
+
+@pytest.mark.parametrize("action", ["worker", "deploy", "status"])
+@pytest.mark.parametrize("error", ["Unavailable", "BrokenPipeError", "ValueError"])
+def test_an_error_in_the_import_keeps_its_traceback(tmp_path, monkeypatch, action, error):
+    (tmp_path / "broken_jobs.py").write_text(f"from ayder.client import Unavailable; raise {error}('down')")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(command.ApplicationError, match="broken_jobs") as raised:
+        command.main([action, "broken_jobs:tasks"])
+    assert type(raised.value.__cause__).__name__ == error

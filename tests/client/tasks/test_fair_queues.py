@@ -98,3 +98,12 @@ def test_only_a_full_store_makes_a_send_go_without_its_idempotency_key(tasks, no
     requests.fail(b"/transaction", Unavailable("refused", code="no_quorum"), times=1)
     with pytest.raises(Unavailable):
         note.enqueue()
+
+
+@pytest.mark.parametrize(("tenant", "partition"), [("acme", ACME), (None, 0)])
+def test_a_task_can_pass_its_tenant_on(tasks, note, partitions, tenant, partition):
+    split = tasks.task(name="split")(lambda: note.using(tenant=current_job().tenant).enqueue().id)
+    tasks.deploy()
+    split.using(tenant=tenant).enqueue()
+    drain(tasks)
+    assert partitions == [partition]

@@ -5,8 +5,10 @@ Afterwards, every job must either have run once and be finished, or be available
 
 import itertools
 import select
+import signal
 import uuid
 from contextlib import suppress
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -14,6 +16,7 @@ import pytest
 from ayder.client import AsyncClient, Client
 from ayder.client.transport import async_transport, blocking_transport
 from ayder.client.transport.connections import Connection
+from ayder.client.workers.stop_signals import stop_signals
 
 VALUES = ["a", "b", "c"]
 
@@ -140,3 +143,13 @@ def test_a_job_is_released_if_its_loop_ends_before_its_block(ayder):
     del _job
     queue.run(lambda job: left.append((job.text, job.attempt)), follow=False)
     assert sorted(left) == [(value, 1) for value in VALUES]
+
+
+def test_a_worker_that_starts_during_a_shutdown_stops_too():
+    first, late, afterwards = (Mock(is_signalled=False) for _ in range(3))
+    with stop_signals.stopping(first):
+        signal.raise_signal(signal.SIGINT)
+        with stop_signals.stopping(late):
+            late.stop.assert_called_once_with()
+    with stop_signals.stopping(afterwards):
+        afterwards.stop.assert_not_called()
