@@ -13,6 +13,7 @@ const MAX_REQUESTS = 10;
 /** The name of each state of an unfinished job, for counters, columns and tabs. */
 export const STATES = { waiting: "Waiting", delayed: "Delayed", leased: "Leased", retrying: "Retrying" };
 const LEVELS = { succeeded: "good", leased: "good", retrying: "warn", dead: "bad" };
+// eslint-disable-next-line no-control-regex -- it looks for control characters
 const BINARY = /[\0-\x08\x0e-\x1f]|\ufffd./;
 const LEADING_TASK = /^\s*{\s*"task"\s*:\s*"(?:[^"\\]|\\.)*"/;
 const REFUSALS = {

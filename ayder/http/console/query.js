@@ -91,7 +91,8 @@ function resultView(response, milliseconds) {
 
 /** Flatten an aggregate into one column per grouping field, unless a measure has the same name as a field. */
 function flat(row) {
-  const { key, group, ...measures } = row;
+  const { group, ...measures } = row;
+  delete measures.key;
   const isPlain = typeof group === "object" && group && !Object.keys(group).some((name) => name in measures);
   return isPlain ? { ...group, ...measures } : row;
 }

@@ -2,7 +2,7 @@
 
 import { call, get, poll } from "./api.js";
 import { followerNote } from "./cluster.js";
-import { bytes, count, duration, h, plural, short, show, sum } from "./dom.js";
+import { bytes, count, h, plural, short, show, sum } from "./dom.js";
 import { groupsOfTopic } from "./groups.js";
 import { topicUrl } from "./location.js";
 import {

@@ -1,5 +1,6 @@
 // A page that subscribes, for Chromium and Node.js. Its timers do not depend on real time: a delay before a retry is cut short,
 // and a timeout passes only when the test calls timeOut().
+/* global delays, log, show, statuses, subscribe, subscription, isOffline:writable, tickets:writable, timeoutsStarted:writable */
 const TIMEOUT_MS = 25_000;
 const real = (globalThis.real ??= { setTimeout, clearTimeout, fetch });
 const timeouts = new Set();

@@ -1,0 +1,14 @@
+// `make lint-js` copies this file beside the installed packages. Its patterns are relative to the project's root.
+
+import js from "@eslint/js";
+import globals from "globals";
+
+const BROWSER_SCRIPTS = ["ayder/**/*.js", "tests/**/*.js"];
+
+export default [
+  { ignores: ["build/", "dist/", "examples/node/build/", "**/site-packages/"] },
+  js.configs.recommended,
+  { files: BROWSER_SCRIPTS, languageOptions: { globals: globals.browser } },
+  { files: ["**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin } },
+  { files: ["**/*.cjs"], languageOptions: { globals: globals.node } },
+];
