@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from ayder.http.api.fields import Count, Offset, Ok, Partition
 
@@ -35,7 +35,7 @@ class ScheduleStatus(ScheduledRecord):
 
 
 class Schedule(Ok, ScheduleStatus):
-    pass
+    occurrences_since: NotRequired[Annotated[Count, "With `since_ms`: the occurrences after it, up to `last_at_ms`; at most 100"]]
 
 
 class SchedulePut(Ok, ScheduleStatus):
