@@ -21,6 +21,7 @@ const REFUSALS = {
   not_leased: "it is no longer leased",
   not_dead: "it is no longer a dead letter",
   finished: "it has finished",
+  too_many: "too many unread records of its partition are cancelled or set to run now",
 };
 
 /**

@@ -1,11 +1,11 @@
-// The list at the top of an application's section: its problems, and then its slowest task and longest-running job.
+// The list at the top of an application's section: its problems, and then what may be intended.
 
 import { ago, count, dottedName, duration, h, keyText, lagText, plural } from "./dom.js";
 import { runningTime } from "./jobs.js";
 import { jobUrl, queueUrl } from "./location.js";
 import { unfinishedCount } from "./queue_backlog.js";
+import { RETAINING } from "./task_problems.js";
 import { isLater, percentile } from "./task_statistics.js";
-import { hasNoWorker, isFailing, lastRunDied, workersHaveStopped } from "./task_status.js";
 
 const SHOWN_OF_A_KIND = 5;
 const MIN_RUNNING_MS = 1000;
@@ -32,63 +32,96 @@ function findingsOfKind(level, label, texts) {
   return shown.map((text) => finding(level, label, text));
 }
 
-export function findingList({ statistics, queues, tasks }) {
-  const failing = tasks.filter((task) => isFailing(task) && !lastRunDied(task));
-  failing.sort((one, other) => other.deadJobs - one.deadJobs);
-  const stopped = queues.filter((queue) => workersHaveStopped(queue, statistics.workers));
-  const problems = [
-    ...findingsOfKind("bad", "No worker", [...queues.filter(hasNoWorker), ...stopped].map(noWorkerText)),
-    ...findingsOfKind("bad", "Periodic task", tasks.flatMap(periodicTexts)),
-    ...findingsOfKind("bad", "Failing", failing.map(failingText)),
-    ...findingsOfKind("bad", "Unknown task", tasks.flatMap(unknownTexts)),
-    ...findingsOfKind("warn", "Queue", queues.flatMap(queueTexts)),
-  ];
-  const hasReadAll = !statistics.isForbidden && queues.every((queue) => !queue.unfinished.error && !queue.deadJobs.error);
-  const isHealthy = hasReadAll && !problems.length;
-  return h("ul.findings", {}, problems, isHealthy && finding("good", "OK", "No problems found."), slowFindings(tasks, queues));
+export const atLeast = (isPartial) => (isPartial ? "at least " : "");
+
+/** The label and the text of each kind of problem, in the order of the list. Any other kind is a node's problem with a queue. */
+const KINDS = {
+  no_worker: { label: "No worker", text: noWorkerText },
+  worker_stopped: { label: "No worker", text: noWorkerText },
+  periodic_dead: { label: "Periodic task", text: diedText },
+  periodic_overrun: { label: "Periodic task", text: overrunText },
+  cannot_fire: { label: "Periodic task", text: ({ task }) => [taskLink(task), ` cannot fire: ${task.schedule.problem}.`] },
+  failing: { label: "Failing", text: failingText },
+  dead_jobs: { label: "Failing", text: deadJobsText },
+  expiring: { label: "Not run", text: expiringText },
+  postponed: { label: "Not run", text: postponedText },
+  unknown_task: { label: "Unknown task", text: unknownText },
+  periodic_unreadable: { label: "Incomplete", text: () => "This token cannot see whether the periodic tasks succeed." },
+  unreadable: { label: "Incomplete", text: () => "Some jobs or statistics could not be read, so problems may be missing." },
+};
+
+export function findingList({ problems, queues, tasks }) {
+  const mostDeadFirst = problems.toSorted((one, other) => (other.task?.deadJobs ?? 0) - (one.task?.deadJobs ?? 0));
+  const known = Object.entries(KINDS).map(([kind, { label, text }]) => {
+    const texts = mostDeadFirst.filter((problem) => problem.kind === kind).map((problem) => text(problem, queues));
+    return findingsOfKind("bad", label, texts);
+  });
+  const ofQueues = findingsOfKind("warn", "Queue", problems.filter(({ kind }) => !(kind in KINDS)).map(queueText));
+  const healthy = !problems.length && finding("good", "OK", "No problems found.");
+  const notes = findingsOfKind("", "Note", queues.flatMap((queue) => [...noteTexts(queue)]));
+  return h("ul.findings", {}, known, ofQueues, healthy, notes, slowFindings(tasks, queues));
 }
 
-function noWorkerText(queue) {
+function noWorkerText({ queue }) {
   const jobs = plural(unfinishedCount(queue), "job");
   const workers = queue.recent_workers.length ? ", and its workers seem to have stopped" : " and no worker";
   return [queueLink(queue), ` has ${jobs}${workers}. The longest wait is ${lagText(queue.lag_seconds)}.`];
 }
 
-function periodicTexts(task) {
-  const { lastRun, schedule } = task;
-  const texts = [
-    lastRunDied(task) && [" died", withException(lastRun.exception), " in its last run, ", ago(lastRun.at_ms), "."],
-    schedule?.problem && ` cannot fire: ${schedule.problem}.`,
-  ];
-  return texts.filter(Boolean).map((text) => [taskLink(task), text]);
+function diedText({ task }) {
+  return [taskLink(task), " died", withException(task.lastRun.exception), " in its last run, ", ago(task.lastRun.at_ms), "."];
 }
 
-function failingText(task) {
+function overrunText({ task }) {
+  const { queue, job, occurrences } = task.currentRun;
+  const link = h("a", { href: jobUrl(queue, job) }, "its run");
+  return [taskLink(task), " has not finished ", link, ` after at least ${count(occurrences)} more occurrences.`];
+}
+
+const deadCount = (task, queues) => atLeast(queues.some((queue) => queue.deadJobs.isPartial)) + plural(task.deadJobs, "dead job");
+
+function deadJobsText({ task }, queues) {
+  return task ? [taskLink(task), ` has ${deadCount(task, queues)}.`] : "Some dead jobs name no task.";
+}
+
+function failingText({ task }, queues) {
   const failures = task.retried + task.dead;
-  const deadJobs = `${task.queue?.deadJobs.isPartial ? "at least " : ""}${plural(task.deadJobs, "dead job")}`;
-  if (!failures) return [taskLink(task), ` has ${deadJobs}.`];
-  const share = ` failed in ${count(failures)} of ${plural(failures + task.succeeded, "run")}`;
+  const share = ` failed in ${count(failures)} of ${plural(failures + task.succeeded, "attempt")}`;
   const latest = task.last_exception && [", most recently", withException(task.last_exception)];
   const hasRecovered = isLater(task.last_success_ms, task.last_failure_ms);
-  const recovery = hasRecovered && " succeeded in its last run, but";
-  return [taskLink(task), recovery, share, latest, task.deadJobs ? `, and has ${deadJobs}.` : "."];
+  const recovery = hasRecovered && " succeeded in its last attempt, but";
+  return [taskLink(task), recovery, share, latest, task.deadJobs ? `, and has ${deadCount(task, queues)}.` : "."];
 }
 
-const unknownTexts = ({ name, unknownIn }) =>
-  unknownIn.map(({ queue, jobs }) => {
-    const amount = `${queue.unfinished.isPartial ? "at least " : ""}${plural(jobs.length, "job")}`;
-    return [taskLink({ name, queue }), ` has ${amount} in ${queue.topic}, but no live worker of that queue declares it.`];
-  });
+function expiringText({ task }) {
+  const { expired } = task.skipped;
+  const ended = plural(expired + task.succeeded + task.dead, "job");
+  return [taskLink(task), ` had ${count(expired)} of ${ended} expire without running.`];
+}
 
-function queueTexts(queue) {
-  const problems = (queue.problems ?? []).filter(({ kind }) => kind !== "retaining" && kind !== "paused");
-  const unnamed = queue.deadJobs.jobs.filter(({ task }) => task === null).length;
-  const texts = [
-    queue.paused && " is paused.",
-    unnamed && ` has ${plural(unnamed, "dead job")} without a task's name.`,
-    ...problems.map(({ kind, message }) => ` is ${kind}: ${message}.`),
-  ];
-  return texts.filter(Boolean).map((text) => [queueLink(queue), text]);
+function postponedText({ task }) {
+  const causes = Object.keys(task.postponed).sort().join(", ");
+  return [taskLink(task), ` has jobs that workers postpone (${keyText(causes)}).`];
+}
+
+function unknownText({ task: { name }, queue, jobs }) {
+  const amount = atLeast(queue.unfinished.isPartial) + plural(jobs.length, "job");
+  return [taskLink({ name, queue }), ` has ${amount} in ${queue.topic}, but no live worker of that queue declares it.`];
+}
+
+const queueText = ({ queue, kind, message }) => [queueLink(queue), ` is ${kind}: ${message}.`];
+
+function* noteTexts(queue) {
+  if (queue.paused) yield [queueLink(queue), " is paused."];
+  const retaining = queue.problems?.find(({ kind }) => kind === RETAINING);
+  if (retaining) yield queueText({ queue, ...retaining });
+  for (const { state, jobs, isPartial, lacksNewest, error } of [...queue.unfinished.samples, queue.deadJobs]) {
+    const examined = `${lacksNewest ? "oldest " : ""}${count(jobs.length)}`;
+    if (isPartial && !error) yield [queueLink(queue), ` may have more ${state} jobs than the ${examined} that were examined.`];
+  }
+  for (const { job } of queue.unfinished.periodicRuns.filter(({ occurrences }) => occurrences === null)) {
+    yield [taskLink({ name: job.task, queue }), " has outlasted an occurrence, but only nodes from 0.9.0 can count how many."];
+  }
 }
 
 const greatest = (items, of) => items.filter(of).sort((one, other) => of(other) - of(one))[0];
@@ -97,7 +130,8 @@ const greatest = (items, of) => items.filter(of).sort((one, other) => of(other) 
 function slowFindings(tasks, queues) {
   const plainTasks = tasks.filter((task) => !task.is_workflow); // a workflow's duration includes its waiting
   const slowest = greatest(plainTasks, (task) => percentile(task.duration, 95));
-  const running = queues.flatMap((queue) => queue.leased.jobs.map((job) => ({ ...job, queue })));
+  const isRunning = ({ state }) => state === "leased";
+  const running = queues.flatMap((queue) => queue.unfinished.jobs.filter(isRunning).map((job) => ({ ...job, queue })));
   const longest = greatest(running, (job) => job.running_ms);
   const findings = [];
   if (slowest) {

@@ -17,6 +17,8 @@ const isTextList = (value) => Array.isArray(value) && value.every(isText);
 const isBucket = ([bucket, number]) => /^\d+$/.test(bucket) && Number(bucket) <= MAX_BUCKET && isCount(number);
 const isHistogram = (value) => isObject(value) && Object.entries(value).every(isBucket);
 const orNull = (isValid) => (value) => value === null || isValid(value);
+const optional = (isValid) => (value) => value === undefined || isValid(value);
+const isCounts = (value) => isObject(value) && Object.values(value).every(isCount);
 const hasFields = (fields) => (value) =>
   isObject(value) && Object.entries(fields).every(([name, isValid]) => isValid(value[name]));
 
@@ -31,6 +33,9 @@ const isFigures = hasFields({
   last_success_ms: orNull(isCount),
   last_failure_ms: orNull(isCount),
   last_exception: orNull(isText),
+  skipped: optional(isCounts),
+  postponed: optional(isCounts),
+  last_postponed_ms: optional(isCount),
 });
 const isHour = hasFields({ tasks: (tasks) => isObject(tasks) && Object.values(tasks).every(isFigures) });
 const isWorker = hasFields({ queues: isTextList, slots: isCount, tasks: isTextList, started_ms: isCount });
@@ -47,6 +52,9 @@ export const noFigures = () => ({
   last_success_ms: null,
   last_failure_ms: null,
   last_exception: null,
+  skipped: Object.create(null), // a cause can have any name
+  postponed: Object.create(null),
+  last_postponed_ms: 0,
 });
 
 /**
@@ -88,23 +96,29 @@ function addEntry(statistics, { key, text }) {
   else if (kind === "periodic" && isLastRun(value)) statistics.lastRuns.set(name, value);
 }
 
-function addHour({ tasks, hours }, start, figuresByTask) {
+/** An hour has many keys, each of which is named by a time within it. */
+function addHour({ tasks, hours }, time, figuresByTask) {
+  const start = time - (time % HOUR_MS);
   const isInLastDay = start > Date.now() - HOURS * HOUR_MS; // keys expire late after a restore
   if (!isInLastDay) return;
   for (const [name, figures] of Object.entries(figuresByTask)) {
     if (!tasks.has(name)) tasks.set(name, noFigures());
     addFigures(tasks.get(name), figures);
   }
-  const totals = OUTCOMES.map((outcome) => [outcome, sum(Object.values(figuresByTask), (figures) => figures[outcome])]);
-  hours.push({ start, ...Object.fromEntries(totals) });
+  let hour = hours.find((other) => other.start === start);
+  if (!hour) {
+    hour = { start, succeeded: 0, retried: 0, dead: 0 };
+    hours.push(hour);
+  }
+  for (const outcome of OUTCOMES) hour[outcome] += sum(Object.values(figuresByTask), (figures) => figures[outcome]);
 }
 
 function addFigures(total, more) {
   total.queues = [...new Set([...total.queues, ...more.queues])].sort();
   total.is_workflow ||= more.is_workflow;
   for (const outcome of OUTCOMES) total[outcome] += more[outcome];
-  addHistogram(total.duration, more.duration);
-  addHistogram(total.wait, more.wait);
+  for (const field of ["duration", "wait", "skipped", "postponed"]) addCounts(total[field], more[field] ?? {});
+  total.last_postponed_ms = Math.max(total.last_postponed_ms, more.last_postponed_ms ?? 0);
   if (isLater(more.last_success_ms, total.last_success_ms)) total.last_success_ms = more.last_success_ms;
   if (!isLater(total.last_failure_ms, more.last_failure_ms)) {
     total.last_failure_ms = more.last_failure_ms;
@@ -115,8 +129,8 @@ function addFigures(total, more) {
 /** Compare two times, of which null means never. */
 export const isLater = (time, other) => (time ?? -1) > (other ?? -1);
 
-function addHistogram(total, more) {
-  for (const [bucket, number] of Object.entries(more)) total[bucket] = (total[bucket] ?? 0) + number;
+function addCounts(total, more) {
+  for (const [key, number] of Object.entries(more)) total[key] = (total[key] ?? 0) + number;
 }
 
 /** Return a percentile of a histogram in milliseconds, or null if it is empty. */

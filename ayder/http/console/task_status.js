@@ -1,21 +1,15 @@
 // Combines an application's queues, jobs, schedules and statistics, by the same rules as `ayder tasks status`.
 
 import { get, nullIfMissing } from "./api.js";
-import { positionText, taskField } from "./jobs.js";
-import { unfinishedCount } from "./queue_backlog.js";
-import { isLater, isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
+import { STATES } from "./jobs.js";
+import { findProblems, hasNoWorker, workersHaveStopped } from "./task_problems.js";
+import { currentRuns, PAGE, queuePath, readSample } from "./task_samples.js";
+import { isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
 import { periodicTask, taskQueue, recognise } from "./task_store.js";
 
-const PAGE = 1000;
-const MAX_POSTPONED_READS = 20;
-const MAX_DEAD_PAGES = 10;
-const REREAD_DEAD_MS = 60_000;
-const FAILING_SHARE = 0.1;
-const IDLE_LAG_S = 5;
+const REREAD_MS = 60_000;
+const BACKLOG_STATES = ["waiting", "retrying", "delayed"];
 const EXCEPTION = /^[A-Za-z_][\w.]*(?=:|$)/;
-const NO_JOBS = { jobs: [] };
-
-export const queuePath = ({ topic, group }) => ["broker", "queue", topic, group];
 
 /** Return the applications that the token can see, each with its `name`, `queues` and the `schedules` of periodic tasks. */
 export async function listApplications(signal) {
@@ -39,65 +33,52 @@ async function listAll(path, signal) {
   return items;
 }
 
-/** Return an application's `statistics`, `queues`, `tasks` and `deadGroups`. `previous` is the last result, or null. */
+/** Return `statistics`, `queues`, `tasks`, `problems`, `backlog` and `deadGroups`. `previous` is the last result, or null. */
 export async function readStatus(application, previous, signal) {
   const earlier = ({ topic }) => previous?.queues.find((queue) => queue.topic === topic);
   const [statistics, ...described] = await Promise.all([
     readStatistics(application.name, signal),
-    ...application.queues.map((queue) => readQueue(queue, earlier(queue), signal).catch(nullIfMissing)),
+    ...application.queues.map((queue) => readQueue(queue, application.schedules, earlier(queue), signal).catch(nullIfMissing)),
   ]);
   const queues = described.filter(Boolean);
   const tasks = taskRows(statistics, queues, application.schedules);
-  return { statistics, queues, tasks, deadGroups: queues.flatMap(groupDead) };
+  const problems = findProblems({ statistics, queues, tasks });
+  return { statistics, queues, tasks, problems, backlog: backlogOf(queues), deadGroups: queues.flatMap(groupDead) };
 }
 
-async function readQueue(listed, earlier, signal) {
+async function readQueue(listed, schedules, earlier, signal) {
   const info = await get(queuePath(listed), { query: { limit: PAGE, states: 1 }, signal });
-  const [unfinished, leased, deadJobs] = await Promise.all([
-    unfinishedCount(info) ? readUnfinishedJobs(info, signal) : NO_JOBS,
-    info.in_flight ? readJobs(info, "leased", 1, signal) : NO_JOBS,
+  const [unfinished, deadJobs] = await Promise.all([
+    readUnfinishedJobs(info, schedules, earlier, signal),
     readDeadJobs(info, earlier, signal),
   ]);
-  return { ...info, name: taskQueue(listed).name, unfinished, leased, deadJobs };
+  return { ...info, name: taskQueue(listed).name, unfinished, deadJobs };
 }
 
-/** A worker postpones a task that it does not know, so some such jobs are read even if a backlog fills the first page. */
-async function readUnfinishedJobs(info, signal) {
-  const first = await readJobs(info, "", 1, signal);
-  if (!first.isPartial || first.error) return first;
-  const listed = new Set(first.jobs.map(positionText));
-  const postponed = info.records.filter((record) => record.attempt === 0 && !listed.has(positionText(record)));
-  const read = ({ partition, offset }) => get([...queuePath(info), "jobs", partition, offset], { signal });
-  const more = await Promise.all(postponed.slice(0, MAX_POSTPONED_READS).map(read));
-  return { ...first, jobs: [...first.jobs, ...more.map(withTask)] };
-}
+const isRecent = ({ readAt, error }) => !error && performance.now() - readAt < REREAD_MS;
 
-const withTask = (job) => ({ ...job, task: taskField(job) });
+/** Samples that took many requests are used again for a while, so that an open page does not burden a busy node. */
+async function readUnfinishedJobs(info, schedules, earlier, signal) {
+  const wasCostly = earlier?.unfinished.samples.some(({ isCostly }) => isCostly);
+  if (wasCostly && isRecent(earlier.unfinished)) return earlier.unfinished;
+
+  const samples = await Promise.all(Object.keys(STATES).map((state) => readSample(info, state, signal)));
+  const jobs = samples.flatMap((sample) => sample.jobs);
+  return {
+    samples,
+    jobs,
+    periodicRuns: await currentRuns(jobs, schedules, signal),
+    isPartial: samples.some(({ isPartial }) => isPartial),
+    error: samples.find(({ error }) => error)?.error,
+    readAt: performance.now(),
+  };
+}
 
 /** Dead jobs can be many and seldom change, so a recent list is used again if the queue's counts are the same. */
-function readDeadJobs(info, earlier, signal) {
-  if (info.dead_letters === 0) return NO_JOBS;
+async function readDeadJobs(info, earlier, signal) {
   const hasSameCounts = earlier?.dead === info.dead && earlier.dead_letters === info.dead_letters;
-  const isCurrent = hasSameCounts && performance.now() - earlier.deadJobs.readAt < REREAD_DEAD_MS;
-  return isCurrent ? earlier.deadJobs : readJobs(info, "dead", MAX_DEAD_PAGES, signal);
-}
-
-/** Return the first `jobs` in a state, and whether the list `isPartial`. An `error` affects only this list. */
-async function readJobs(queue, state, maxPages, signal) {
-  const jobs = [];
-  let cursor = null;
-  try {
-    for (let pages = 0; pages < maxPages; pages += 1) {
-      const page = await get([...queuePath(queue), "jobs"], { query: { state, limit: PAGE, cursor }, signal });
-      jobs.push(...page.jobs.map(withTask));
-      cursor = page.next_cursor;
-      if (cursor === null) break;
-    }
-  } catch (error) {
-    if (!error.status) throw error;
-    return { jobs, isPartial: true, error };
-  }
-  return { jobs, isPartial: cursor !== null, readAt: performance.now() };
+  if (hasSameCounts && isRecent(earlier.deadJobs)) return earlier.deadJobs;
+  return { ...(await readSample(info, "dead", signal)), readAt: performance.now() };
 }
 
 /** Return a row for each task that has figures, a worker, a schedule or a job. */
@@ -122,8 +103,13 @@ function addJobs(queue, row, workers) {
   const lacksWorker = hasNoWorker(queue) || workersHaveStopped(queue, workers);
   for (const [name, jobs] of byTask(queue.unfinished)) {
     row(name).queue ??= queue;
+    row(name).hasJobs = true;
     row(name).lacksWorker ||= lacksWorker;
     if (isUnknownTask(name, queue.name, workers)) row(name).unknownIn.push({ queue, jobs });
+  }
+  for (const run of queue.unfinished.periodicRuns) {
+    const task = row(run.job.task);
+    if (!task.currentRun || run.occurrences > task.currentRun.occurrences) task.currentRun = { ...run, queue };
   }
   for (const [name, jobs] of byTask(queue.deadJobs)) {
     row(name).queue = queue;
@@ -137,29 +123,19 @@ function groupDead(queue) {
   const causeOf = ({ reason }) => (reason ?? "").split(":")[0];
   const groups = Map.groupBy(queue.deadJobs.jobs, (job) => JSON.stringify([queue.topic, job.task, causeOf(job)]));
   return [...groups].map(([key, jobs]) => {
-    const latest = jobs.reduce((best, job) => (job.timestamp_ms >= best.timestamp_ms ? job : best));
+    jobs.sort((one, other) => one.timestamp_ms - other.timestamp_ms || one.offset - other.offset); // the order of a redrive
+    const latest = jobs.at(-1);
     return { key, queue, jobs, latest, task: latest.task, exception: exceptionOf(latest) };
   });
 }
 
-export function hasNoWorker(queue) {
-  const hasWaitingJobs = queue.states?.waiting > queue.states?.unchecked; // unchecked jobs may be delayed
-  const hasDueJobs = hasWaitingJobs || queue.due > 0 || queue.lag_seconds > 0;
-  return hasDueJobs && !queue.paused && !queue.recent_workers.length;
-}
-
-/** The node lists a worker for 5 minutes after its last poll, so `hasNoWorker` is late to notice one that has stopped. */
-export function workersHaveStopped(queue, liveWorkers) {
-  const isIdle = !queue.states?.leased && !queue.paused && !queue.limited && queue.lag_seconds >= IDLE_LAG_S;
-  const hasLiveWorker = liveWorkers.some(({ queues }) => queues.includes(queue.name));
-  return isIdle && !hasLiveWorker && queue.recent_workers.length > 0;
-}
-
-export const lastRunDied = (task) => task.lastRun?.outcome === "dead";
-
-export function isFailing(task) {
-  const failures = task.retried + task.dead;
-  const failedLast = isLater(task.last_failure_ms, task.last_success_ms);
-  const failsOften = failures / (failures + task.succeeded) >= FAILING_SHARE;
-  return task.deadJobs > 0 || (failures > 0 && (failedLast || failsOften));
+/** Count the unfinished jobs that no worker holds, by queue, task and state. The most waiting jobs come first. */
+function backlogOf(queues) {
+  const groupsOf = (queue, state) => {
+    const { jobs, isPartial } = queue.unfinished.samples.find((sample) => sample.state === state);
+    const byTask = Map.groupBy(jobs, ({ task }) => task);
+    return [...byTask].map(([task, { length }]) => ({ queue, task, state, count: length, isPartial }));
+  };
+  const largestFirst = (one, other) => other.count - one.count;
+  return BACKLOG_STATES.flatMap((state) => queues.flatMap((queue) => groupsOf(queue, state)).sort(largestFirst));
 }

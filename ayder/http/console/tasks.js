@@ -1,21 +1,23 @@
-// Task view: for each application, its problems, a chart of the day, and its tasks, dead jobs, queues and workers.
+// Task view: for each application, its problems, a chart of the day, and its tasks, backlog, dead jobs, queues and workers.
 
 import { poll } from "./api.js";
 import { ago, count, h, keyText, lagText, plural, show } from "./dom.js";
-import { applyAction, firstLine, STATES } from "./jobs.js";
+import { applyAction, firstLine, stateBadge, STATES } from "./jobs.js";
 import { applicationUrl, jobUrl } from "./location.js";
 import { action, askToConfirm, errorNotice, filterField, problemCount, Table } from "./parts.js";
 import { deadBadge, limitedBadge, pausedBadge, stateCount } from "./queues.js";
 import { ruleText } from "./schedules.js";
 import { dayChart } from "./task_chart.js";
-import { findingList, queueLink, roughDuration, taskLink } from "./task_findings.js";
+import { atLeast, findingList, queueLink, roughDuration, taskLink } from "./task_findings.js";
+import { hasNoWorker } from "./task_problems.js";
+import { queuePath } from "./task_samples.js";
 import { findJobForm } from "./task_search.js";
 import { percentile } from "./task_statistics.js";
-import { hasNoWorker, isFailing, lastRunDied, listApplications, queuePath, readStatus } from "./task_status.js";
+import { listApplications, readStatus } from "./task_status.js";
 
 const SHOWN_APPLICATIONS = 5;
 const SHOWN_ROWS = 500;
-const FIGURES_NOTE = "Workers store these figures about every 10 seconds, so one that is killed loses its latest runs.";
+const FIGURES_NOTE = "Workers store these figures about every 10 seconds, so one that is killed loses its latest attempts.";
 
 export async function tasksView({ page, path: [chosen], signal }) {
   const sections = new Map();
@@ -58,6 +60,10 @@ class ApplicationSection {
     this.outcome = h("div.outcome", { "aria-live": "polite" });
     this.tasks = limited(taskTable());
     this.dead = limited(deadTable((key) => this.#redrive(key), this.outcome));
+    this.notRun = limited(notRunTable());
+    this.notRunPart = h("div.not-run", {}, h("h3", {}, "Not run in the last day"), this.notRun.element);
+    this.backlog = limited(backlogTable());
+    this.backlogPart = h("div.task-backlog", {}, h("h3", {}, "Backlog"), this.backlog.element);
     this.queues = limited(queueTable());
     this.workers = limited(workerTable());
     this.figures = h("div.task-figures", {}, this.chart, this.tasks.element, h("p.quiet", {}, FIGURES_NOTE));
@@ -69,6 +75,8 @@ class ApplicationSection {
       this.findings,
       this.figures,
       h("div.dead-jobs", {}, h("h3", {}, "Dead jobs"), this.dead.element, this.deadNote, this.outcome),
+      this.notRunPart,
+      this.backlogPart,
       h("div.task-queues", {}, h("h3", {}, "Queues"), this.queues.element),
       this.workerPart,
       h("h3", {}, "Find a job"),
@@ -87,7 +95,7 @@ class ApplicationSection {
 
   draw() {
     if (!this.#status) return;
-    const { statistics, queues, tasks, deadGroups } = this.#status;
+    const { statistics, queues, tasks, problems, backlog, deadGroups } = this.#status;
     const unreadable = queues.find((queue) => queue.unfinished.error)?.unfinished.error;
     const notices = [statisticsNotice(this.name, statistics), unreadable && errorNotice(unreadable)];
     show(this.findings, findingList(this.#status), notices);
@@ -96,12 +104,20 @@ class ApplicationSection {
     this.figures.hidden = this.workerPart.hidden = !hasRecords(statistics);
     show(this.chart, dayChart(statistics.hours));
     const matching = tasks.filter(({ name }) => this.filter.matches(name));
+    const withProblems = new Set(problems.map(({ task }) => task));
+    const hasProblem = (task) => withProblems.has(task) || Boolean(task.lacksWorker);
     this.tasks.update(matching.sort((one, other) => hasProblem(other) - hasProblem(one)));
+
+    const notRun = matching.flatMap(notRunRows);
+    this.notRun.update(notRun);
+    this.notRunPart.hidden = !notRun.length;
+    this.backlog.update(backlog.filter(({ task }) => this.filter.matches(task ?? "")));
+    this.backlogPart.hidden = !backlog.length;
 
     const groups = deadGroups.filter(({ task, exception }) => this.filter.matches(`${task ?? ""} ${exception ?? ""}`));
     this.dead.update(groups.sort((one, other) => other.jobs.length - one.jobs.length));
     this.dead.element.hidden = !groups.length && queues.some((queue) => queue.deadJobs.isPartial);
-    show(this.deadNote, queues.map(partialDeadNote));
+    show(this.deadNote, queues.map(({ deadJobs: { error } }) => error && errorNotice(error)));
     this.queues.update(queues);
     this.workers.update(statistics.workers);
   }
@@ -117,23 +133,16 @@ class ApplicationSection {
 }
 
 const hasRecords = ({ hours, workers }) => hours.length > 0 || workers.length > 0;
-const hasProblem = (task) => isFailing(task) || lastRunDied(task) || task.unknownIn.length > 0 || Boolean(task.lacksWorker);
 
 function statisticsNotice(application, statistics) {
   const scope = h("code", {}, `kv:${application}.statistics`);
   if (statistics.isForbidden) {
-    const hidden = "so it cannot see runs, durations, live workers, unknown tasks, or how periodic tasks ended.";
+    const hidden = "so it cannot see attempts, durations, live workers, unknown tasks, or how periodic tasks ended.";
     return h("div.notice.forbidden", {}, "This token lacks the scope ", scope, `, ${hidden}`);
   }
   if (hasRecords(statistics)) return null;
   const text = "No worker has recorded statistics in the last day. Workers do so from version 0.8.0, if their token allows ";
   return h("p.quiet", {}, text, scope, ".");
-}
-
-function partialDeadNote(queue) {
-  const { jobs, isPartial, error } = queue.deadJobs;
-  if (error) return errorNotice(error);
-  return isPartial && h("p.quiet", {}, `Only the first ${count(jobs.length)} dead jobs of `, queueLink(queue), " are grouped.");
 }
 
 /** Wrap a table so that it shows at most `SHOWN_ROWS`. Any sender can invent the names of tasks. */
@@ -198,11 +207,41 @@ function deadTable(redrive, outcome) {
       { title: "Exception", kind: "content narrow", of: ({ exception }) => exception && exceptionType(exception) },
       { title: "Latest message", kind: "content brief", of: message },
       { title: "Queue", of: ({ queue }) => queue.name },
-      { title: "Jobs", kind: "number", of: ({ jobs }) => count(jobs.length) },
+      { title: "Jobs", kind: "number", of: ({ queue, jobs }) => atLeast(queue.deadJobs.isPartial) + count(jobs.length) },
       { title: "Latest job", of: ({ queue, latest }) => h("a", { href: jobUrl(queue, latest) }, ago(latest.timestamp_ms)) },
       { title: "", kind: "number", of: ({ key }) => action("Redrive", () => redrive(key), { kind: "small", where: outcome }) },
     ],
     { key: (group) => group.key, empty: "No dead jobs found." },
+  );
+}
+
+function notRunRows(task) {
+  const rowsOf = (verb) => Object.entries(task[verb]).map(([cause, number]) => ({ task, verb, cause, number }));
+  return [...rowsOf("skipped"), ...rowsOf("postponed")];
+}
+
+function notRunTable() {
+  return new Table(
+    [
+      { title: "Task", kind: "wide", of: ({ task }) => taskLink(task) },
+      { title: "Action", of: ({ verb }) => verb },
+      { title: "Cause", of: ({ cause }) => keyText(cause) },
+      numberColumn("Count", ({ number }) => number),
+    ],
+    { key: ({ task, verb, cause }) => JSON.stringify([task.name, verb, cause]) },
+  );
+}
+
+function backlogTable() {
+  const name = ({ task, queue }) => (task ? taskLink({ name: task, queue }) : h("em", {}, "unnamed"));
+  return new Table(
+    [
+      { title: "Task", kind: "wide", of: name },
+      { title: "Queue", of: ({ queue }) => queue.name },
+      { title: "State", of: stateBadge },
+      { title: "Jobs", kind: "number", of: (group) => atLeast(group.isPartial) + count(group.count) },
+    ],
+    { key: ({ queue, task, state }) => JSON.stringify([queue.name, task, state]), empty: "No jobs found." },
   );
 }
 

@@ -1,6 +1,6 @@
 // A page that subscribes, for Chromium and Node.js. Its timers do not depend on real time: a delay before a retry is cut short,
 // and a timeout passes only when the test calls timeOut().
-/* global delays, log, show, statuses, subscribe, subscription, isOffline:writable, tickets:writable, timeoutsStarted:writable */
+/* global delays, log, show, statuses, subscribe, subscription, isOffline:writable, tickets:writable */
 const TIMEOUT_MS = 25_000;
 const real = (globalThis.real ??= { setTimeout, clearTimeout, fetch });
 const timeouts = new Set();
@@ -17,7 +17,7 @@ Object.assign(globalThis, {
   setTimeout(callback, delayMs, ...rest) {
     if (!new Error().stack.split("\n")[2].includes("subscribe.js")) return real.setTimeout.call(null, callback, delayMs, ...rest);
     if (delayMs === TIMEOUT_MS) {
-      timeoutsStarted += 1;
+      globalThis.timeoutsStarted += 1;
       timeouts.add(callback);
       return callback;
     }

@@ -8,7 +8,7 @@ from typing import Any
 from ayder.client.tasks.inspection.jobs import Document
 
 MAX_LISTED = 20
-"""For problems and groups of dead jobs, whose number depends on what senders write."""
+"""For problems and groups of jobs, whose number depends on what senders write."""
 MAX_CELL_LENGTH = 80
 SLOW_MS = 1000
 _UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000}
@@ -19,16 +19,18 @@ Row = Mapping[str, object]
 def status_text(status: Document, now_s: float) -> str:
     now_ms = now_s * 1000
     notes = list(status["notes"])
-    if max(len(status["problems"]), len(status["dead_jobs"])) > MAX_LISTED:
-        notes.append(f"at most {MAX_LISTED} problems and groups of dead jobs are shown; `ayder tasks status -o json` has all")
+    if any(len(status[part]) > MAX_LISTED for part in ("problems", "backlog", "dead_jobs")):
+        notes.append(f"at most {MAX_LISTED} problems and groups of jobs are shown; `ayder tasks status -o json` has all")
     sections = [
-        [_escaped(line) for line in _summary(status)],
+        [escaped(line) for line in _summary(status)],
         _table([_task_row(task, now_ms) for task in status["tasks"]]),
+        _table([row for task in status["tasks"] for row in _not_run_rows(task)]),
         _table([_queue_row(queue, status["workers"]) for queue in status["queues"]]),
+        _table([_backlog_row(group) for group in status["backlog"][:MAX_LISTED]]),
         _table([_periodic_row(periodic, now_ms) for periodic in status["periodic"]]),
         _table([_dead_row(group) for group in status["dead_jobs"][:MAX_LISTED]]),
         _table([_worker_row(worker, now_ms) for worker in status["workers"]]),
-        [_escaped(f"note: {note}") for note in notes],
+        [escaped(f"note: {note}") for note in notes],
     ]
     return "\n\n".join("\n".join(lines) for lines in sections if lines)
 
@@ -74,14 +76,25 @@ def _task_row(task: Document, now_ms: float) -> Row:
     }
 
 
-def _queue_row(queue: Document, workers: Sequence[Document]) -> Row:
+def _not_run_rows(task: Document) -> Iterator[Row]:
+    for action in ("skipped", "postponed"):
+        for cause, count in sorted(task[action].items()):
+            yield {"NOT RUN (LAST DAY)": task["task"], "ACTION": action, "CAUSE": cause, "COUNT": count}
+
+
+def slots_of(queue: Document, workers: Sequence[Document]) -> int | None:
+    """Return ``None`` if a queue's workers record no statistics."""
     slots = sum(worker["slots"] for worker in workers if queue["queue"] in worker["queues"])
     has_unlisted_workers = not slots and bool(queue["recent_workers"])
+    return None if has_unlisted_workers else slots
+
+
+def _queue_row(queue: Document, workers: Sequence[Document]) -> Row:
     return {
         "QUEUE": queue["queue"],
         **{state.upper(): queue[state] for state in ("waiting", "delayed", "leased", "retrying", "dead")},
         "LAG": _age(queue["lag_seconds"] * 1000),
-        "SLOTS": None if has_unlisted_workers else slots,
+        "SLOTS": slots_of(queue, workers),
         "STATE": _queue_state(queue),
     }
 
@@ -107,9 +120,17 @@ def _periodic_row(periodic: Document, now_ms: float) -> Row:
     }
 
 
+def _backlog_row(group: Document) -> Row:
+    return {"BACKLOG OF": group["task"], "QUEUE": group["queue"], "STATE": group["state"], "COUNT": _count(group)}
+
+
+def _count(group: Document) -> object:
+    return f"at least {group['count']:,}" if group["is_partial"] else group["count"]
+
+
 def _dead_row(group: Document) -> Row:
     reason = (group["reason"] or "").partition("\n")[0]
-    return {"DEAD JOBS OF": group["task"], "COUNT": group["count"], "EXAMPLE": group["job"], "REASON": reason}
+    return {"DEAD JOBS OF": group["task"], "COUNT": _count(group), "EXAMPLE": group["job"], "REASON": reason}
 
 
 def _worker_row(worker: Document, now_ms: float) -> Row:
@@ -155,10 +176,10 @@ def _table(rows: Sequence[Row]) -> list[str]:
 def _cell(value: object) -> str:
     if value is None:
         return "-"
-    text = f"{value:,}" if isinstance(value, int) else _escaped(str(value))
+    text = f"{value:,}" if isinstance(value, int) else escaped(str(value))
     return text if len(text) <= MAX_CELL_LENGTH else text[: MAX_CELL_LENGTH - 3] + "..."
 
 
-def _escaped(text: str) -> str:
+def escaped(text: str) -> str:
     """Escape control characters, because names and reasons come from records."""
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

@@ -1,68 +1,61 @@
-"""Collects the status of an application as a JSON document, and finds its problems. ``report.py`` formats it.
-
-The number of requests follows the number of queues. Of the jobs in each state, only the first page is examined.
-"""
+"""Collects the status of an application as a JSON document. ``report.py`` and ``prometheus.py`` format it."""
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from ayder.client.errors import Forbidden
 from ayder.client.tasks.inspection.discovery import deployed_queues, periodic_schedules
-from ayder.client.tasks.inspection.jobs import Document, sample_jobs
-from ayder.client.tasks.statistics.stored import OUTCOMES, Figures, Statistics, percentile_ms, read_statistics
+from ayder.client.tasks.inspection.jobs import PAGE, Document
+from ayder.client.tasks.inspection.periodic_runs import current_run, is_periodic_run
+from ayder.client.tasks.inspection.problems import RETAINING, find_problems
+from ayder.client.tasks.inspection.samples import Sample, read_samples
+from ayder.client.tasks.statistics.stored import Figures, Statistics, percentile_ms, read_statistics
 from ayder.client.tasks.store import Store
 
-CHECKED_KINDS = ("no_worker", "periodic_dead", "periodic_unreadable")
-"""The kinds of problem for which ``status --check`` fails."""
-FAILING_SHARE = 0.1
-"""The share of failed attempts at which a task is failing, even if its last one succeeded."""
-IDLE_LAG_S = 5
+_BACKLOG_STATES = ("waiting", "retrying", "delayed")
+_PARTS_BY_TASK = ("tasks", "backlog", "periodic", "dead_jobs")
 
 
 def read_status(store: Store, task: str | None = None) -> Document:
     """Return the status of an application, or the part that concerns one task. Raises ``NotFound`` if it is not deployed."""
-    notes = []
-    queues = [_read_queue(store, name) for name in deployed_queues(store)]
+    schedules = periodic_schedules(store)  # before the jobs, so that no later occurrence counts against a run that has ended
+    queues = []
+    samples = []
+    for name in deployed_queues(store):
+        info = store.client.api("GET", store.queue(name).path, parameters={"states": 1, "limit": PAGE}).json()
+        queues.append(_queue(name, info))
+        samples += read_samples(store, name, info, task)
     try:
         statistics, has_statistics = read_statistics(store), True
     except Forbidden:
         statistics, has_statistics = Statistics(), False
-        notes.append(f"statistics and workers are missing, because the token lacks kv:{store.name}.*")
 
-    jobs = [job for queue in queues for job in _read_jobs(store, queue, notes)]
-    schedules = periodic_schedules(store)
+    jobs = [job for sample in samples for job in sample.jobs]
     status: Document = {
         "application": store.name,
+        "has_statistics": has_statistics,
         "tasks": _tasks(statistics, jobs),
         "queues": queues,
-        "periodic": [_periodic(name, schedule, statistics) for name, schedule in schedules.items()],
-        "dead_jobs": _dead_groups(jobs),
+        "backlog": _backlog(samples),
+        "periodic": list(_periodic(store, schedules, statistics, jobs)),
+        "dead_jobs": _dead_groups([sample for sample in samples if sample.state == "dead"]),
         "workers": [{"worker": name, **worker._asdict()} for name, worker in statistics.workers.items()],
-        "notes": notes,
     }
-    status["problems"] = [
-        *_queue_problems(queues, status["workers"]),
-        *_periodic_problems(status["periodic"], has_statistics=has_statistics),
-        *_failing_tasks(status),
-        *_unknown_tasks(jobs, status["workers"]),
-    ]
+    status["notes"] = [*_notes(status), *(_partial_note(store, sample) for sample in samples if sample.is_partial)]
+    status["problems"] = find_problems(status, samples, time.time() * 1000)
     if task is not None:
-        for part in ("tasks", "periodic", "dead_jobs", "problems"):
+        for part in (*_PARTS_BY_TASK, "problems"):
             status[part] = [item for item in status[part] if item.get("task", task) == task]
-        if not (status["tasks"] or status["periodic"] or status["dead_jobs"]):
-            notes.append(f"nothing is recorded for a task named {task}")
+        if not any(status[part] for part in _PARTS_BY_TASK):
+            status["notes"].append(f"nothing is recorded for a task named {task}")
     return status
 
 
-def passes_check(status: Document) -> bool:
-    return not any(problem["kind"] in CHECKED_KINDS for problem in status["problems"])
-
-
-def _read_queue(store: Store, name: str) -> Document:
-    fields = store.client.api("GET", store.queue(name).path, parameters={"states": 1, "limit": 1}).json()
+def _queue(name: str, fields: Mapping[str, Any]) -> Document:
     states = fields.get("states", {})
     # In a long backlog, the unchecked jobs count as waiting although they may be delayed.
     has_waiting_jobs = states.get("waiting", 0) > states.get("unchecked", 0)
@@ -76,21 +69,6 @@ def _read_queue(store: Store, name: str) -> Document:
     }
 
 
-def _read_jobs(store: Store, queue: Document, notes: list[str]) -> Iterator[Document]:
-    name = queue["queue"]
-    for state in ("waiting", "delayed", "leased", "retrying", "dead"):
-        if queue[state] == 0:
-            continue
-        try:
-            jobs = sample_jobs(store, name, state)
-        except Forbidden:
-            notes.append(f"the {state} jobs of queue {name} were not examined, because the token lacks read:{store.name}.*")
-            continue
-        if not jobs.is_complete:
-            notes.append(f"only {len(jobs.jobs):,} of the {state} jobs of queue {name} were examined")
-        yield from jobs.jobs
-
-
 def _tasks(statistics: Statistics, jobs: Sequence[Document]) -> list[Document]:
     running_ms: dict[str, int] = {}
     for job in jobs:
@@ -101,6 +79,8 @@ def _tasks(statistics: Statistics, jobs: Sequence[Document]) -> list[Document]:
     for name in sorted({*statistics.tasks, *running_ms}):
         figures = statistics.tasks.get(name, Figures())
         task = {"task": name, **figures.to_json(), "running_ms": running_ms.get(name)}
+        task |= {"skipped": figures.skipped, "postponed": figures.postponed}
+        task["last_postponed_ms"] = figures.last_postponed_ms or None
         for measure in ("duration", "wait"):
             histogram = task.pop(measure)
             task |= {f"{measure}_p{percent}_ms": percentile_ms(histogram, percent) for percent in (50, 95)}
@@ -108,95 +88,66 @@ def _tasks(statistics: Statistics, jobs: Sequence[Document]) -> list[Document]:
     return tasks
 
 
-def _periodic(task: str, schedule: Mapping[str, Any], statistics: Statistics) -> Document:
-    run = statistics.last_runs.get(task)
-    return {"task": task, "last_run": run and run._asdict(), "next_at_ms": schedule["next_at_ms"], "problem": schedule["problem"]}
+def _backlog(samples: Sequence[Sample]) -> list[Document]:
+    """Count the unfinished jobs that no worker holds, by queue, task and state. The most waiting jobs come first."""
+    groups: list[Document] = [
+        {"queue": sample.queue, "task": task, "state": sample.state, "count": count, "is_partial": sample.is_partial}
+        for sample in samples
+        if sample.state in _BACKLOG_STATES
+        for task, count in Counter(job["task"] for job in sample.jobs).items()
+    ]
+    return sorted(groups, key=lambda group: (_BACKLOG_STATES.index(group["state"]), -group["count"]))
 
 
-def _dead_groups(jobs: Sequence[Document]) -> list[Document]:
+def _periodic(
+    store: Store, schedules: Mapping[str, Mapping[str, Any]], statistics: Statistics, jobs: Sequence[Document]
+) -> Iterator[Document]:
+    runs = [job for job in jobs if is_periodic_run(job)]
+    for task, schedule in schedules.items():
+        last_run = statistics.last_runs.get(task)
+        yield {
+            "task": task,
+            "last_run": last_run and last_run._asdict(),
+            "current_run": current_run(store, schedule, [job for job in runs if job["task"] == task]),
+            "next_at_ms": schedule["next_at_ms"],
+            "problem": schedule["problem"],
+        }
+
+
+def _dead_groups(samples: Sequence[Sample]) -> list[Document]:
     """Group the dead jobs by task and by the start of the reason, which is the exception's type if there was one."""
     groups: dict[tuple[str | None, str], list[Document]] = {}
-    for job in jobs:
-        if job["state"] == "dead":
-            cause = (job.get("reason") or "").partition(":")[0]
+    for sample in samples:
+        for job in sample.jobs:
+            cause = (job["reason"] or "").partition(":")[0]
             groups.setdefault((job["task"], cause), []).append(job)
 
+    is_partial = any(sample.is_partial for sample in samples)  # a task can have jobs in any queue
     summaries = []
-    for members in sorted(groups.values(), key=len, reverse=True):
-        example = members[-1]
-        summaries.append({"task": example["task"], "count": len(members), "job": example["job"], "reason": example.get("reason")})
+    for (task, _), jobs in sorted(groups.items(), key=lambda group: len(group[1]), reverse=True):
+        newest = max(jobs, key=lambda job: (job["timestamp_ms"], job["offset"]))
+        example = {"job": newest["job"], "reason": newest["reason"]}
+        summaries.append({"task": task, "count": len(jobs), "is_partial": is_partial, **example})
     return summaries
 
 
-def _queue_problems(queues: Sequence[Document], workers: Sequence[Document]) -> Iterator[Document]:
-    for queue in queues:
-        name = queue["queue"]
+def _notes(status: Document) -> Iterator[str]:
+    if not status["has_statistics"]:
+        yield f"statistics and workers are missing, because the token lacks kv:{status['application']}.*"
+    for queue in status["queues"]:
         for problem in queue["problems"]:
-            yield {"kind": problem["kind"], "queue": name, "message": f"queue {name}: {problem['message']}"}
-        if queue["paused"] or not queue["has_due_jobs"]:
-            continue
-
-        has_live_worker = any(name in worker["queues"] for worker in workers)
-        is_idle = not queue["leased"] and not queue["limited"] and queue["lag_seconds"] >= IDLE_LAG_S
-        if not queue["recent_workers"]:
-            yield {"kind": "no_worker", "queue": name, "message": f"queue {name} has due jobs, but no worker"}
-        elif is_idle and not has_live_worker:
-            message = f"queue {name} has due jobs, and its workers seem to have stopped in the last 5 minutes"
-            yield {"kind": "worker_stopped", "queue": name, "message": message}
+            if problem["kind"] == RETAINING:
+                yield f"queue {queue['queue']}: {problem['message']}"
+    for periodic in status["periodic"]:
+        run = periodic["current_run"]
+        if run and run["occurrences_since"] is None:
+            yield f"a run of {periodic['task']} has outlasted an occurrence, but only nodes from 0.9.0 can count how many"
 
 
-def _periodic_problems(periodic: Sequence[Document], *, has_statistics: bool) -> Iterator[Document]:
-    if periodic and not has_statistics:
-        yield {"kind": "periodic_unreadable", "message": "this token cannot see whether the periodic tasks succeed"}
-    for item in periodic:
-        task, run = item["task"], item["last_run"]
-        if _has_died(item):
-            cause = f" with {run['exception']}" if run["exception"] else ""
-            yield {"kind": "periodic_dead", "task": task, "message": f"periodic task {task} died{cause} in its last run"}
-        if item["problem"]:
-            yield {"kind": "cannot_fire", "task": task, "message": f"periodic task {task} cannot fire: {item['problem']}"}
-
-
-def _has_died(periodic: Document) -> bool:
-    return periodic["last_run"] is not None and periodic["last_run"]["outcome"] == "dead"
-
-
-def _failing_tasks(status: Document) -> Iterator[Document]:
-    reported = {item["task"] for item in status["periodic"] if _has_died(item)}
-    for task in status["tasks"]:
-        name = task["task"]
-        attempts = sum(task[outcome] for outcome in OUTCOMES)
-        failures = attempts - task["succeeded"]
-        last_has_failed = (task["last_failure_ms"] or 0) > (task["last_success_ms"] or 0)
-        fails_often = failures > 0 and failures >= attempts * FAILING_SHARE
-        if name not in reported and (last_has_failed or fails_often):
-            reported.add(name)
-            message = _failing_message(task, failures, attempts)
-            yield {"kind": "failing", "task": name, "message": message}
-
-    for name in dict.fromkeys(group["task"] for group in status["dead_jobs"]):
-        if name not in reported:
-            message = "some dead jobs name no task" if name is None else f"task {name} has dead jobs"
-            yield {"kind": "dead_jobs", "task": name, "message": message}
-
-
-def _failing_message(task: Document, failures: int, attempts: int) -> str:
-    name, exception = task["task"], task["last_exception"]
-    share = f"failed in {failures:,} of {_counted(attempts, 'attempt')}"
-    has_recovered = (task["last_success_ms"] or 0) > (task["last_failure_ms"] or 0)
-    if has_recovered:
-        return f"task {name} succeeded in its last attempt, but {share}" + (f" ({exception})" if exception else "")
-    return f"task {name} {share}" + (f", most recently with {exception}" if exception else "")
-
-
-def _unknown_tasks(jobs: Sequence[Document], workers: Sequence[Document]) -> Iterator[Document]:
-    counts = Counter((job["queue"], job["task"]) for job in jobs if job["state"] != "dead" and job["task"] is not None)
-    for (queue, task), count in counts.most_common():
-        its_workers = [worker for worker in workers if queue in worker["queues"]]
-        if its_workers and not any(task in worker["tasks"] for worker in its_workers):
-            message = f"no worker knows task {task}, which has {_counted(count, 'job')} in queue {queue}"
-            yield {"kind": "unknown_task", "task": task, "queue": queue, "message": message}
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+def _partial_note(store: Store, sample: Sample) -> str:
+    jobs = f"the {sample.state} jobs of queue {sample.queue}"
+    if sample.is_forbidden:
+        return f"{jobs} were not examined, because the token lacks read:{store.name}.*"
+    if sample.lacks_newest:
+        return f"only the oldest {sample.examined:,} of {jobs} were examined, because the node is older than 0.9.0"
+    return f"only {sample.examined:,} of {jobs} were examined"

@@ -1,0 +1,53 @@
+"""Finds the unfinished run of a periodic task, and counts the occurrences that have come due during it.
+
+Workers drop those occurrences as duplicates, so a run that hangs stops its task without any failure. A run is unfinished while
+its job is leased, retrying, or delayed like a workflow that waits. All times come from the node, so no client's clock matters.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ayder.client.errors import NotFound
+from ayder.client.tasks.deployment import PERIODIC_NAME
+from ayder.client.tasks.inspection.jobs import Document
+from ayder.client.tasks.store import Store
+
+_MARK = f'"unique":"{PERIODIC_NAME}"'
+
+
+def is_periodic_run(job: Document) -> bool:
+    return job["state"] in ("leased", "retrying", "delayed") and _MARK in job["preview"]
+
+
+def current_run(store: Store, schedule: Mapping[str, Any], runs: Iterable[Document]) -> Document | None:
+    """Describe the oldest of a task's runs. Its ``occurrences_since`` is ``None`` if the node cannot count them."""
+    last_ms = schedule["last_at_ms"] or 0
+    run = min(runs, key=lambda job: _started_ms(job, last_ms), default=None)
+    if run is None:
+        return None
+    return {"job": run["job"], "occurrences_since": _occurrences_since(store, schedule, _started_ms(run, last_ms))}
+
+
+def _started_ms(job: Document, last_occurrence_ms: int) -> int:
+    """Return when a job was sent, unless it is known to have waited. The latest occurrence stands in for the node's clock."""
+    started_ms: int = job["timestamp_ms"]
+    if job["attempt"] == 1 and "running_ms" in job:
+        started_ms = max(started_ms, last_occurrence_ms - job["running_ms"])
+    return started_ms
+
+
+def _occurrences_since(store: Store, schedule: Mapping[str, Any], since_ms: int) -> int | None:
+    elapsed_ms: int = (schedule["last_at_ms"] or 0) - since_ms
+    if elapsed_ms <= 0:
+        return 0
+    if schedule["every_ms"]:
+        return math.ceil(elapsed_ms / int(schedule["every_ms"]))
+    try:
+        response = store.client.api("GET", f"/schedules/{schedule['schedule']}", parameters={"since_ms": since_ms})
+    except NotFound:  # a deployment has just removed it
+        return 0
+    count: int | None = response.json().get("occurrences_since")
+    return count
