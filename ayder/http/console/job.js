@@ -70,7 +70,7 @@ function jobStatus(job, ofTask) {
     job.attempt !== undefined && ["Attempts", count(job.attempt)],
     isLeased && ["Worker", workerName(job)],
     isLeased && ["Running for", runningTime(job)],
-    job.ends_in_ms > 0 && [isLeased ? "Lease expires in" : "Due in", duration(job.ends_in_ms)],
+    job.ends_in_ms > 0 && !ofTask?.isWaiting && [isLeased ? "Lease expires in" : "Due in", duration(job.ends_in_ms)],
     ...(ofTask?.properties ?? []),
   ]);
 }

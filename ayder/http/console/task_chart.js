@@ -1,4 +1,4 @@
-// The chart of an application's day: one stacked bar for each hour, with the runs that succeeded, were retried and died.
+// The chart of an application's day: one stacked bar for each hour, with the attempts that succeeded, were retried and died.
 
 import { scale } from "./chart.js";
 import { clock, count, h, short, sum, svg, zone } from "./dom.js";
@@ -23,7 +23,7 @@ export function dayChart(hours) {
   const shown = hours.filter((hour) => slotOf(hour) >= 0 && slotOf(hour) < HOURS);
   const totals = shown.map((hour) => sum(OUTCOMES, (outcome) => hour[outcome]));
   const ticks = scale(Math.max(3, ...totals), false); // a lower maximum would give fractional ticks
-  const heightOf = (runs) => (runs / ticks.at(-1)) * (HEIGHT - TOP - BOTTOM);
+  const heightOf = (attempts) => (attempts / ticks.at(-1)) * (HEIGHT - TOP - BOTTOM);
   const labelled = Array.from({ length: HOURS }, (_, slot) => slot).filter((slot) => slot % HOURS_PER_LABEL === 0);
   const plot = svg(
     "svg",
@@ -34,7 +34,7 @@ export function dayChart(hours) {
   );
   const total = (outcome) => h("b", {}, count(sum(hours, (hour) => hour[outcome])));
   const legend = OUTCOMES.map((outcome) => h("span", {}, h(`i.${outcome}`), NAMES[outcome], " ", total(outcome)));
-  const title = h("span", {}, h("strong", {}, "Runs per hour"), " ", h("small", {}, `last day, ${zone(now)}`));
+  const title = h("span", {}, h("strong", {}, "Attempts per hour"), " ", h("small", {}, `last day, ${zone(now)}`));
   return h("figure.chart.day", {}, h("figcaption", {}, title, h("span.legend", {}, legend)), plot);
 }
 
@@ -49,7 +49,7 @@ const gridLine = (value, y) => [
 function bar(hour, slot, heightOf) {
   let y = HEIGHT - BOTTOM;
   const parts = OUTCOMES.filter((outcome) => hour[outcome] > 0).map((outcome) => {
-    const height = Math.max(MIN_BAR_HEIGHT, heightOf(hour[outcome])); // one failure stays visible among thousands of runs
+    const height = Math.max(MIN_BAR_HEIGHT, heightOf(hour[outcome])); // one failure stays visible among thousands of attempts
     y -= height;
     return svg(`rect.${outcome}`, { x: percentOf(slot + 0.15), width: percentOf(0.7), y, height });
   });

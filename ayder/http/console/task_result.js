@@ -1,7 +1,7 @@
 // What the page of a task's job adds from the KV store: how the job ended, its result, its progress and a workflow's steps.
 
 import { get } from "./api.js";
-import { h, keyText, plural } from "./dom.js";
+import { dateTime, h, keyText, plural, zone } from "./dom.js";
 import { firstLine, positionText, stateBadge, taskName } from "./jobs.js";
 import { jobUrl } from "./location.js";
 import { errorNotice, Table } from "./parts.js";
@@ -12,6 +12,9 @@ import { valueView } from "./values.js";
 const MAX_ID_LENGTH = 128;
 const SHOWN_STEPS = 50;
 const PREVIEW = 200;
+const SLEEP_STEP = "ayder.sleep";
+const EVENT_STEP = "ayder.wait_for_event";
+const WAKE_TASK = "ayder.wake";
 const NO_RESULT = "No result is stored. The job was cancelled or redriven, or its result has expired or is not kept.";
 const NO_STEP_RESULT = "A step's result is deleted when its workflow succeeds, and a cancelled step has none.";
 const CANCELLING = "Cancelling a workflow here does not cancel its steps. The command ayder tasks cancel does.";
@@ -19,6 +22,7 @@ const UNKNOWN_TASK = "No live worker of this queue declares this task, so the jo
 const NO_ID = "This job has no id, as with any periodic task, so no result says whether it succeeded or was cancelled.";
 
 const textOrNull = (value) => (typeof value === "string" ? value : null);
+const hasEnded = ({ state }) => state === "finished" || state === "dead";
 const jobLink = (job) => job && h("a", { href: jobUrl(job, job) }, `${job.topic} ${positionText(job)}`);
 
 /**
@@ -29,7 +33,7 @@ const jobLink = (job) => job && h("a", { href: jobUrl(job, job) }, `${job.topic}
 export async function taskOutcome({ application, name }, job, record, signal) {
   const message = parseObject(record?.value);
   const id = textOrNull(message?.id) ?? "";
-  if (!textOrNull(message?.task) || id.length > MAX_ID_LENGTH) return null;
+  if (!textOrNull(message?.task) || [...id].length > MAX_ID_LENGTH) return null;
 
   const resultId = `${name}:${job.partition}:${job.offset}:${id}`;
   const workflow = parseJobId(application, message.step_of?.job);
@@ -39,10 +43,11 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     workflow && ["Step of", jobLink(workflow)],
   ];
   const outcome = { task: keyText(message.task), state: job.state, properties, parts: [] };
-  if (job.state !== "finished" && job.state !== "dead") {
+  if (!hasEnded(job)) {
     const { workers } = await readWorkers(application, signal);
     if (isUnknownTask(message.task, name, workers)) outcome.parts.push(h("div.notice", {}, UNKNOWN_TASK));
   }
+  if (message.task === WAKE_TASK) return outcome; // its key holds its event, not a result
 
   const store = { application, namespace: `${application}.results`, signal };
   try {
@@ -54,7 +59,14 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     }
     const progress = id && (await readKey(store.namespace, `progress:${id}`, signal));
     if (progress) outcome.parts.push(h("h2", {}, "Progress"), valueView(progress));
-    outcome.parts.push(await stepParts(store, stepsPrefix(id || fallbackId(resultId, record))));
+    const run = await readRun(store, stepsPrefix(id || fallbackId(resultId, record)));
+    if (run) {
+      outcome.isWaiting = !hasEnded(job) && hasOpenWait(run);
+      const isRedriven = job.state === "finished" && run.head.job !== resultId;
+      properties.push(...runProperties(application, run.head, { isWaiting: outcome.isWaiting, isRedriven }));
+      outcome.parts.unshift(uncoveredNotice(run.head));
+      outcome.parts.push(await stepParts(store, run));
+    }
   } catch (error) {
     if (error.status !== 403) throw error;
     outcome.parts.push(h("h2", {}, "Result and progress"), errorNotice(error));
@@ -77,19 +89,54 @@ function resultParts({ application }, result) {
   return [result.reason && h("pre.value", {}, result.reason), "value" in result && valueView(JSON.stringify(result.value))];
 }
 
-/** List a workflow's steps: first those without a result, then the failures. Return null if the job has no head. */
-async function stepParts(store, prefix) {
-  const { entries, after } = await listKeys(store.namespace, { prefix }, store.signal);
-  const head = entries[0]?.key === prefix && parseObject(entries[0].text);
+/** Return a workflow's `head`, the places of its current `round` and a page of its `ended` steps, or null if it has no head. */
+async function readRun({ namespace, signal }, prefix) {
+  const { entries, after } = await listKeys(namespace, { prefix }, signal);
+  const head = entries[0]?.key === prefix && parseObject(entries[0].text, JSON.parse);
   if (!head) return null;
+  const round = new Map(Object.entries(head.round ?? {}).map(([name, place]) => [prefix + name, place]));
+  const ended = entries.slice(1).map(({ key, text }) => ({ job: round.get(key), ...parseStep(text), id: key }));
+  return { head, round, ended, after };
+}
+
+/** The stored value of a wait is a list, which holds the event's value if one arrived. */
+function parseStep(text) {
+  const result = parseResult(text);
+  if (![SLEEP_STEP, EVENT_STEP].includes(result?.task)) return result;
+  const { value, ...wait } = result;
+  if (value?.length) return { ...wait, value: value[0] };
+  return wait.task === EVENT_STEP ? { ...wait, state: "timed out" } : wait;
+}
+
+const hasOpenWait = ({ head, round, ended }) => head.until > 0 && !head.has_ended && !ended.some(({ id }) => round.has(id));
+
+function runProperties(application, head, { isWaiting, isRedriven }) {
+  if (head.has_ended) return [];
+  const event = textOrNull(head.event);
+  const until = head.until * 1000;
+  const successor = isRedriven && jobLink(parseJobId(application, head.job));
+  return [
+    isWaiting && ["Waits for", event ? ["the event ", h("code", {}, keyText(event))] : "the end of a sleep"],
+    isWaiting && ["Until", `${dateTime(until)} ${zone(until)}`],
+    ["Version", String(head.code_version ?? 1)],
+    successor && ["Redriven as", successor],
+  ];
+}
+
+function uncoveredNotice({ uncovered_failures: tasks }) {
+  if (!Array.isArray(tasks) || !tasks.length) return null;
+  const names = keyText(tasks.join(", "));
+  return h("div.notice", {}, `Steps of ${names} failed, and the workflow succeeded without reading their failures.`);
+}
+
+/** List a workflow's steps: first those without a result, then the failures. A wait is listed only once it has ended. */
+async function stepParts(store, { head, round, ended, after }) {
   const title = h("h2", {}, "Steps");
   if (head.has_ended) return [title, h("p.quiet", {}, "The results of a workflow's steps are deleted when it succeeds.")];
 
-  const round = new Map(Object.entries(head.round ?? {}).map(([name, place]) => [prefix + name, place]));
-  const ended = entries.slice(1).map(({ key, text }) => ({ job: round.get(key), ...parseResult(text), id: key }));
   ended.sort(failuresFirst);
   const endedIds = new Set(ended.map(({ id }) => id));
-  const others = [...round].filter(([id]) => !endedIds.has(id));
+  const others = head.until ? [] : [...round].filter(([id]) => !endedIds.has(id));
   const fetched = await Promise.all(others.slice(0, SHOWN_STEPS).map(([id, place]) => fetchStep(store, id, place)));
   const steps = [...fetched, ...ended.slice(0, SHOWN_STEPS)];
   const omitted = others.length + ended.length - steps.length;
@@ -122,9 +169,10 @@ async function fetchStep(store, id, place) {
 function stepTable({ application }, steps) {
   const detail = (step) =>
     "value" in step ? h("span.preview", {}, JSON.stringify(step.value).slice(0, PREVIEW)) : firstLine(step.reason);
+  const event = (step) => textOrNull(step.event) && [" ", h("code", {}, keyText(step.event))];
   const table = new Table(
     [
-      { title: "Task", kind: "wide", of: (step) => keyText(step.task) },
+      { title: "Task", kind: "wide", of: (step) => [keyText(step.task), event(step)] },
       { title: "State", of: (step) => stateBadge({ state: step.state ?? "unknown" }) },
       { title: "Job", of: (step) => jobLink(parseJobId(application, step.job)) },
       { title: "Result or failure reason", kind: "content", of: detail },

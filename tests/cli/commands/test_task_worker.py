@@ -192,3 +192,10 @@ def test_the_liveness_file_is_touched_while_busy_and_during_an_outage(project, t
     for _ in range(2):
         project.expect_file("alive")
         project.expect_file("alive-from-the-start")
+
+
+@pytest.mark.parametrize(("action", "error"), [("deploy", "BrokenPipeError"), ("worker", "ayder.client.Unavailable")])
+def test_an_error_in_the_import_keeps_its_traceback(project, node, action, error):
+    (project.directory / "jobs.py").write_text(f"import ayder.client\nraise {error}('the cache is down')\n")
+    assert project.start(action, node).wait(LIMIT_S) == 1
+    assert 'jobs.py", line 2' in project.log

@@ -140,6 +140,15 @@ def test_the_module_has_the_same_status(shop, capsys):
     assert "queue mail has due jobs, but no worker" in capsys.readouterr().out
 
 
+def test_the_module_has_a_strict_check(shop):
+    shop.record("charge", "dead")
+    command.main(["status", shop.name, "--check"])
+    with pytest.raises(SystemExit, match="1"):
+        command.main(["status", shop.name, "--check", "--strict"])
+    with pytest.raises(SystemExit, match="2"):
+        command.main(["status", shop.name, "--strict"])
+
+
 def test_applications_are_found_by_their_queues(cli, shop):
     shop.client.topic("plain.jobs").create()
     shop.client.queue("plain.jobs", "workers").configure(dead_letter="plain.jobs.dead")
@@ -152,6 +161,7 @@ def test_applications_are_found_by_their_queues(cli, shop):
 
 def test_status_says_when_it_has_examined_only_some_jobs(cli, shop, monkeypatch):
     monkeypatch.setattr(inspected_jobs, "PAGE", 2)
+    monkeypatch.setattr("ayder.client.tasks.inspection.samples.MAX_PAGES", 1)
     shop.client.topic(shop.topic).send_batch([{"task": "echo"}] * 5)
     assert "note: only 2 of the waiting jobs of queue default were examined" in cli("tasks", "status", shop.name).lines
     assert len(cli("tasks", "jobs", shop.name, "-o", "json").documents) == 5
@@ -330,7 +340,7 @@ def test_a_running_job_is_cancelled_only_on_request(cli, shop):
     assert result.state() == "finished"
 
 
-@pytest.mark.parametrize("action", ["show", "cancel", "redrive"])
+@pytest.mark.parametrize("action", ["show", "cancel", "redrive", "discard"])
 def test_an_id_never_selects_another_job_in_its_place(cli, shop, action):
     result = shop.echo.enqueue(1)
     assert "has another id" in cli("tasks", action, shop.name, "default:0:0:stale").err
@@ -367,6 +377,21 @@ def test_redriving_a_job_that_is_not_dead_fails(cli, shop):
         "cancel shop --task a --curl",
         "redrive shop --task=",
         "redrive shop default:0:0 --task a",
+        "redrive shop --task a --force",
+        "discard shop",
+        "discard shop --queue mail",
+        "discard shop -n 5",
+        "discard shop --task=",
+        "discard shop --task a --task b",
+        "discard shop --task a --all",
+        "discard shop default:0:0 --task a",
+        "discard shop --task a --curl",
+        "send-event shop paid yes",
+        "send-event shop paid NaN",
+        "send-event shop paid --keep 0",
+        "send-event shop paid --key=",
+        "send-event shop \x1b",
+        "status shop --strict",
         "show shop 0:0",
         "status jobs:tasks",
         "jobs shop -n 0",

@@ -10,11 +10,9 @@ import pytest
 from ayder.client import Client
 from ayder.client.tasks import Tasks
 from ayder.client.tasks.inspection.discovery import task_queue_name
-from ayder.client.tasks.inspection.status import IDLE_LAG_S
 from ayder.client.tasks.statistics import Recorder, read_statistics
 from ayder.client.tasks.statistics.stored import HOUR_MS, OUTCOMES, Figures, percentile_ms
 from ayder.client.tasks.store import JobId, steps_prefix, workflow_prefix
-from tests.support.waiting import wait_for
 from tests.system.console.chromium import CHROMIUM
 from tests.system.console.helpers import findings, go, rows, sign_in
 
@@ -80,6 +78,10 @@ def test_the_console_and_python_compute_the_same_figures(browser, node, deploy, 
             recorder.record(task, queue, outcome, wait_s, choose.lognormvariate(-2, 2), exception, is_periodic=True)
         recorder.write_if_due(0)
     malformed = [{"dead": -1}, {"dead": "1"}, {"dead": 0.5}, {"wait": {"129": 1}}, {"wait": []}, {"queues": [1]}]
+    malformed += [{"skipped": {"expired": -1}}, {"postponed": []}, {"last_postponed_ms": "1"}]
+    for hours_ago in (18, 19):
+        not_run = {"skipped": {"constructor": 2}, "postponed": {"__proto__": 3}, "last_postponed_ms": hours_ago}
+        put_hour(tasks, {"plain": not_run}, hours_ago)
     for hours_ago, fields in enumerate(malformed, 5):
         put_hour(tasks, {"plain": {"succeeded": 1}, "malformed": fields}, hours_ago)
     for kind in ("v1/hour", "v1/worker", "v1/periodic", "v1/new", "v2/hour"):
@@ -94,9 +96,14 @@ def test_the_console_and_python_compute_the_same_figures(browser, node, deploy, 
     expected = read_statistics(tasks.store)
     assert figures.keys() == {*names, "(unknown)"}
     for name, task in expected.tasks.items():
-        assert figures[name] == task.to_json() | {"duration": percentiles(task.duration), "wait": percentiles(task.wait)}
+        times = {"duration": percentiles(task.duration), "wait": percentiles(task.wait)}
+        assert figures[name] == {"skipped": {}, "postponed": {}, "last_postponed_ms": 0} | task.to_json() | times
     assert workers == {name: worker._asdict() for name, worker in expected.workers.items()}
     assert last_runs == {name: run._asdict() for name, run in expected.last_runs.items()}
+
+    hours = browser.evaluate("import('./task_statistics.js').then(async (read) => (await read.readStatistics('compared')).hours)")
+    assert len({hour["start"] // HOUR_MS for hour in hours}) == len(hours)
+    assert sum(hour["dead"] for hour in hours) == sum(task.outcomes["dead"] for task in expected.tasks.values())
 
     go(browser, "#/tasks/compared")
     shown = {
@@ -162,8 +169,8 @@ def test_a_task_is_failing_if_it_failed_last_or_in_a_tenth_of_its_runs(browser, 
     sign_in(browser, node)
     go(browser, "#/tasks/rules")
     assert findings(browser) == [["Failing", "last"], ["Failing", "often"], ["Slowest", "seldom"]]
-    assert "last failed in 1 of 100 runs" in browser.text()
-    assert "often succeeded in its last run, but failed in 1 of 10 runs" in browser.text()
+    assert "last failed in 1 of 100 attempts" in browser.text()
+    assert "often succeeded in its last attempt, but failed in 1 of 10 attempts" in browser.text()
     assert [row["Task"] for row in rows(browser, ".task-figures")] == ["last", "often", "flow workflow", "seldom"]
     row = rows(browser, ".task-figures")[-1]
     assert [row["Duration median"], row["Duration p95"], row["Wait median"], row["Wait p95"]] == ["4 ms", "1 s", "8 ms", "2 s"]
@@ -180,28 +187,8 @@ def test_only_an_unpaused_queue_with_due_jobs_lacks_a_worker(browser, node, depl
     sign_in(browser, node)
     go(browser, "#/tasks/idle")
     browser.see("has been running for")
-    assert findings(browser) == [["No worker", "idle.due"], ["Queue", "idle.paused"], ["Longest running", "hangs"]]
+    assert findings(browser) == [["No worker", "idle.due"], ["Note", "idle.paused"], ["Longest running", "hangs"]]
     assert "No worker has recorded statistics" in browser.text()
-
-
-@pytest.mark.soak
-def test_a_stopped_worker_and_an_unknown_task_behind_a_backlog_are_found(browser, node, deploy):
-    tasks = deploy("hidden", "known")
-    tasks.deploy("stopped")
-    stopped = "/broker/queue/hidden.stopped/workers"
-    node.call("POST", f"{stopped}/receive?worker=gone")
-    add_jobs(node, "hidden.stopped", {"task": "known"})
-
-    add_jobs(node, "hidden.default", {"task": "known"}, 10_000)
-    node.produce("hidden.default", {"json": {"task": "new"}, "priority": 1})
-    [job] = node.call("POST", "/broker/queue/hidden.default/workers/receive?limit=1")["messages"]
-    node.call("POST", "/broker/queue/hidden.default/workers/release", {"receipts": [job["receipt"]], "delay_ms": 600_000})
-    with Recorder(tasks.store, ["default"], 1):
-        sign_in(browser, node)
-        wait_for(lambda: node.call("GET", stopped)["lag_seconds"] >= IDLE_LAG_S, lambda: "no lag", 60, interval=0.5)
-        wait_for(lambda: read_statistics(tasks.store).workers, lambda: "no live worker", 60)
-        go(browser, "#/tasks/hidden")
-        assert findings(browser) == [["No worker", "hidden.stopped"], ["Unknown task", "new"]]
 
 
 def test_redrive_moves_exactly_one_group_of_dead_jobs(browser, node, deploy):

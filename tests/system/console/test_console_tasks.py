@@ -165,7 +165,7 @@ def test_one_click_names_the_five_problems(browser, node, tmp_path, token, schem
 @pytest.mark.parametrize(
     ("token", "shown", "hidden"),
     [
-        ("viewer", ["kv:shop.statistics", "No worker", "shop.charge has 3 dead jobs", "CardDeclined"], "Runs per hour"),
+        ("viewer", ["kv:shop.statistics", "No worker", "shop.charge has 3 dead jobs", "CardDeclined"], "Attempts per hour"),
         ("sender", ["kv:shop.statistics", "No worker", "Permission denied"], "No dead jobs"),
         ("reader", ["No application found"], "shop"),
     ],

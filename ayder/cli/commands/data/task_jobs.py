@@ -54,25 +54,43 @@ def print_job(job: Job) -> None:
 
 def print_outcome(job: Job) -> None:
     """Print what only the task layer knows about a job."""
-    is_unexplained = job["state"] == "finished" and not job.get("reason") and not job.keys() & {"note", "result"}
+    is_unexplained = job["state"] == "finished" and not job.get("reason") and not job.keys() & {"note", "result", "redriven_as"}
     explanation = _NO_STEP_RESULT if "step_of" in job else _NO_RESULT
+    timing = "" if "waits_for" in job else _timing(job)  # the job's delay is only the time until a worker looks at it again
     _print_fields(
         {
-            "state": explanation if is_unexplained else f"{job['state']}, {_timing(job)}".removesuffix(", "),
+            "state": explanation if is_unexplained else f"{job['state']}, {timing}".removesuffix(", "),
+            "waits for": _wait_text(job),
+            "version": job.get("version"),
+            "redriven as": job.get("redriven_as"),
             "step of": job.get("step_of"),
             "replaced by": job.get("replaced_by"),
             "progress": _json_of(job, "progress"),
             "result": _json_of(job, "result"),
+            "warning": _uncovered_text(job),
             "note": job.get("note"),
         }
     )
     if steps := job.get("steps"):
         print()
-        rows = [
-            (step["job"], step["task"], step["state"], shortened(step.get("reason") or _json_of(step, "result")))
-            for step in steps
-        ]
+        rows = [(step["job"] or step.get("event"), step["task"], step["state"], _step_detail(step)) for step in steps]
         print_table(("STEP", "TASK", "STATE", "RESULT OR REASON"), rows)
+
+
+def _step_detail(step: Job) -> str | None:
+    return shortened(step.get("reason") or _json_of(step, "result"))
+
+
+def _wait_text(job: Job) -> str | None:
+    if (wait := job.get("waits_for")) is None:
+        return None
+    until = rfc3339(wait["until_ms"] / 1000)
+    return f"the event {wait['event']}, until {until}" if wait["event"] else f"the end of a sleep, at {until}"
+
+
+def _uncovered_text(job: Job) -> str | None:
+    tasks = ", ".join(job.get("uncovered_failures", ()))
+    return f"steps of {tasks} failed, and the workflow succeeded without reading their failures" if tasks else None
 
 
 def _timing(job: Job) -> str:

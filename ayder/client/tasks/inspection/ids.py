@@ -64,8 +64,7 @@ def _stored_place(store: Store, record_id: str) -> str:
 
     # The head comes first, because it drops a step only after the step's result has been stored.
     prefix = step["prefix"]
-    head, _ = store.read_head(prefix)
-    if job := head.steps(prefix).get(record_id):
+    if job := store.head(prefix).steps(prefix).get(record_id):
         return job.place
     entry = results.get(record_id)
     return str(entry.json()["job"]) if entry else ""

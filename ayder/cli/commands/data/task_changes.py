@@ -1,0 +1,167 @@
+"""The subcommands of ``ayder tasks`` that change jobs: ``redrive``, ``discard``, ``cancel`` and ``send-event``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
+from ayder.cli.output.progress import counted, say
+from ayder.cli.remote.listing import report_result
+from ayder.cli.runner import Options
+from ayder.client import AyderError, Forbidden
+from ayder.client.queues import Queue
+from ayder.client.requests.plans import Blocks
+from ayder.client.tasks import cancelling, events, redrives
+from ayder.client.tasks.definitions import DEFAULT_QUEUE
+from ayder.client.tasks.inspection.discovery import deployed_queues
+from ayder.client.tasks.inspection.ids import find_job
+from ayder.client.tasks.inspection.jobs import find_workflows, id_of, list_jobs
+from ayder.client.tasks.messages import decode
+from ayder.client.tasks.store import JobId, Store, StoredJob, in_chunks
+
+_SHOWN_JOBS: Final = 10
+
+_Change = Callable[[Queue[Blocks]], Callable[..., int]]
+"""Selects a queue's ``redrive`` or ``discard``."""
+
+
+def chosen_queues(store: Store, options: Options) -> list[str]:
+    return [options.queue] if options.queue else deployed_queues(store)
+
+
+def redrive(store: Store, options: Options) -> None:
+    if options.force and not options.jobs:
+        raise UsageError("--force needs JOB, because it can run a step twice")
+    dead, others = _given_jobs(store, options)
+    if options.force:
+        for prefix in find_workflows(store, dead).values():
+            redrives.force(store, prefix)
+    redriven = _report_total(options, _change_dead(store, options, dead, lambda queue: queue.redrive), "redriven")
+
+    may_be_step = (options.task and not redriven) or any(map(_is_step, others.values()))
+    if may_be_step and not options.quiet:
+        say(f"to repeat a step that died, redrive its workflow; `ayder tasks jobs {store.name} --state dead` lists the dead jobs")
+    _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be redriven") | _redriven_runs(store, others))
+
+
+def discard(store: Store, options: Options) -> None:
+    has_selection = bool(options.jobs or options.task or options.reason)
+    if has_selection == options.all:
+        raise UsageError("choose the dead jobs by JOB, --task or --reason, or else discard all of them with --all")
+    dead, others = _given_jobs(store, options)
+    _report_total(options, _change_dead(store, options, dead, lambda queue: queue.discard, all=options.all), "discarded")
+    _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be discarded") | _redriven_runs(store, others))
+
+
+def _given_jobs(store: Store, options: Options) -> tuple[list[JobId], dict[JobId, StoredJob]]:
+    """Return the dead jobs among the command's arguments, and the others."""
+    if options.jobs and (options.task or options.queue or options.reason or options.count):
+        raise UsageError("JOB cannot be combined with --task, --queue, --reason or --count")
+    found = dict(find_job(store, job) for job in options.jobs)
+    others = {job: stored for job, stored in found.items() if stored.info["state"] != "dead"}
+    return [job for job in found if job not in others], others
+
+
+def _is_step(job: StoredJob) -> bool:
+    message = decode(job.value)
+    return message is not None and message.parent is not None
+
+
+def _change_dead(store: Store, options: Options, given: Sequence[JobId], change: _Change, **flags: bool) -> Iterator[int]:
+    """Change the given dead jobs, or else those that the options select. Yield how many each call has changed."""
+    if options.jobs:
+        for queue in sorted({job.queue for job in given}):
+            for chunk in in_chunks([job.position for job in given if job.queue == queue]):
+                yield change(store.queue(queue))(jobs=chunk)
+        return
+
+    condition = None if options.task is None else {"field": "value.task", "op": "eq", "value": options.task}
+    remaining = options.count
+    for queue in chosen_queues(store, options):
+        count = change(store.queue(queue))(filter=condition, reason=options.reason, limit=remaining, **flags)
+        yield count
+        if remaining is not None:
+            remaining -= count
+
+
+def _report_total(options: Options, counts: Iterator[int], outcome: str) -> int:
+    total = 0
+    try:
+        for count in counts:
+            total += count
+    except AyderError:
+        if total:
+            say(f"{counted(total, 'job')} {outcome} before this error")
+        raise
+    report_result(options, {outcome: total}, f"{counted(total, 'job')} {outcome}")
+    return total
+
+
+def cancel(store: Store, options: Options) -> None:
+    if bool(options.jobs) == bool(options.task) or (options.jobs and options.queue):
+        raise UsageError("choose the jobs either by JOB, or with --task and optionally --queue")
+    given = dict(find_job(store, job) for job in options.jobs)
+    jobs = list(given)
+    if options.task:
+        for queue in chosen_queues(store, options):
+            jobs += [id_of(store, job) for job in list_jobs(store, queue, None, options.task)]
+
+    try:
+        refused = cancelling.try_to_cancel(store, jobs, running=options.running, workflows=find_workflows(store, jobs))
+    except AyderError:
+        if len(jobs) > 1:
+            say("some jobs may have been cancelled before this error; the command can be repeated")
+        raise
+    cancelled = sum(job not in refused for job in jobs)
+    report_result(options, {"cancelled": cancelled}, f"{counted(cancelled, 'job')} cancelled")
+
+    explanations = {job: _why_not_cancelled(reason, given.get(job)) for job, reason in refused.items()}
+    _exit_if_unchanged(explanations | _redriven_runs(store, {job: given[job] for job in given if job in refused}))
+
+
+def _why_not_cancelled(reason: str, job: StoredJob | None) -> str:
+    if reason == "leased":
+        return "a running job needs --running"
+    if job is not None and job.info["state"] == "dead":
+        return "a dead job has ended, and can only be redriven or discarded"
+    if reason == "finished":
+        return "a job that has ended cannot be cancelled"
+    return cancelling.explain(reason)
+
+
+def _redriven_runs(store: Store, jobs: Mapping[JobId, StoredJob]) -> dict[JobId, str]:
+    """Say where redriven workflows continue, because an application knows only the first id of each."""
+    finished = [job for job, stored in jobs.items() if stored.info["state"] == "finished"]
+    try:
+        heads = {job: store.head(prefix) for job, prefix in find_workflows(store, finished).items()}
+    except Forbidden:
+        return {}
+    return {job: f"it was redriven as {head.job}" for job, head in heads.items() if head.job not in ("", str(job))}
+
+
+def _exit_if_unchanged(explanations: Mapping[JobId, str]) -> None:
+    places: dict[str, list[str]] = {}
+    for job, explanation in explanations.items():
+        places.setdefault(explanation, []).append(job.place)
+    for explanation, jobs in places.items():
+        more = f" and {len(jobs) - _SHOWN_JOBS} more" if len(jobs) > _SHOWN_JOBS else ""
+        say(f"not changed: {', '.join(jobs[:_SHOWN_JOBS])}{more}; {explanation}")
+    if places:
+        raise CommandExit(REFUSED)
+
+
+def send_event(store: Store, options: Options) -> None:
+    candidates = sorted(chosen_queues(store, options), key=lambda name: name != DEFAULT_QUEUE)
+    running = next((name for name in candidates if _is_running(store.queue(name).info())), None)
+    queue = running or candidates[0]
+
+    if not events.send(store, options.name, options.value, queue=queue, key=options.key, keep_s=options.keep / 1000):
+        raise CommandExit(REFUSED, f"event {options.name} already exists, and keeps its value; nothing was sent")
+    report_result(options, {"event": options.name, "queue": queue}, f"event {options.name} sent through queue {queue}")
+    if running is None:
+        say(f"warning: no worker is running queue {queue}, so waiting workflows are not woken until one does")
+
+
+def _is_running(queue: Mapping[str, Any]) -> bool:
+    return bool(queue["recent_workers"]) and not queue["paused"]
