@@ -93,3 +93,7 @@ def batch_of(request: QueryRequest, values: Sequence[Any]) -> list[Any]:
         pass
     found: list[Any] = json.loads(b"[" + b"".join(run.aggregates.all()) + b"]")
     return found
+
+
+def batch(values: Sequence[Any], source: int = 0, partition: int = 0) -> Batch:
+    return Batch(source, partition, 0, [json.dumps(value).encode() for value in values], [0] * len(values))

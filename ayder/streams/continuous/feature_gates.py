@@ -76,6 +76,7 @@ def features_of_level_6(definition: dict[str, Any]) -> Iterator[str]:
 def features_of_level_7(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.8.0 rejects, possibly repeated."""
     yield from _rules_needing(LEVEL_7, definition)
+    yield from definition.keys() & {"skip_tombstones"}
     yield from definition.get("into", {}).keys() & {"changes", "decoded"}
     for measure in definition.get("aggregate", {}).get("measures", ()):
         if measure["op"] == "list":

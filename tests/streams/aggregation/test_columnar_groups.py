@@ -75,13 +75,13 @@ def test_the_top_groups_include_ties_and_nulls(column: str, *, descending: bool)
 def test_few_objects_are_created_for_the_top_groups() -> None:
     aggregate = {"group_by": ["k"], "measures": MEASURES, "order_by": [{"column": "sum_n"}], "limit": 3}
     table = ColumnarGroups(read_query({"source": {"topic": "t"}, "aggregate": aggregate}).aggregate)
-    table.add([{"k": f"k{n}", "n": n} for n in Random(3).sample(range(1000), 1000)], [0] * 1000, print)
+    table.add([{"k": f"k{n}", "n": n} for n in Random(3).sample(range(1000), 1000)], [0] * 1000, print, print)
     assert 3 <= len(list(filter(None, table.finish()))) < 100
 
 
 def test_the_keys_are_hidden_from_the_garbage_collector_and_freed_incrementally() -> None:
     table = ColumnarGroups(Aggregate(group_by=["k"]))
-    table.add([{"k": f"k{n}"} for n in range(2000)], [0] * 2000, print)
+    table.add([{"k": f"k{n}"} for n in range(2000)], [0] * 2000, print, print)
     assert gc.is_tracked(table._tables[None, None]) == gc.is_tracked({})  # from Python 3.14 on, every dict is tracked
     assert len(list(table.release())) > 3 and not table._tables
 
@@ -104,5 +104,5 @@ def test_windows_equal_those_of_one_record_at_a_time(window: Any, odd_times: Any
         for first in range(0, 300, 10):
             assert run.feed(Batch(0, 0, first, values[first : first + 10], [0] * 10)) == 10
         list(run.render_groups())
-        results.append((run.aggregates.all(), run.missing_time.examples, run.in_early_1970))
+        results.append((run.aggregates.all(), run.missing_time.examples, run.early_times))
     assert results[0] == results[1]

@@ -66,3 +66,28 @@ async def test_features_unknown_to_release_0_2_0_raise_the_feature_level(monkeyp
         assert (await put(client, "s", OLD | part))["created"]
         state = client.node.broker.state
         assert state.level == 2 and state.catalogue.key_limits.policy, "release 0.2.0 stops at that command after a downgrade"
+
+
+@pytest.mark.parametrize(
+    ("word", "part"),
+    [
+        ("changes", OLD | {"into": {"topic": "out", "changes": True}}),
+        ("changes", {"into": {"topic": "out", "changes": False}}),
+        ("list", OLD | {"aggregate": {"measures": [{"op": "list", "field": "a"}]}}),
+        ("decoded", {"into": {"kv": "out", "by_record_key": True, "decoded": True}}),
+        ("skip_tombstones", OLD | {"skip_tombstones": True}),
+    ],
+)
+async def test_features_unknown_to_release_0_8_0_need_level_7(monkeypatch, word, part):
+    body, levels = {"source": OLD["source"]} | part, {"n2": 6}
+    async with running(**BELOW_LEVEL_3) as client:
+        await produce(client, "t", {"a": 1})
+        await client.node.levels.raise_to(6)
+        monkeypatch.setattr(client.node.levels, "_member_levels", lambda: levels)
+        assert f"using {word} in" in (await put(client, "s", body | {"rules": 7}, ok=400))["message"]
+        levels["n2"] = 7
+        await put(client, "s", body, query="?dry_run=1")
+        await put(client, "table", {"source": OLD["source"], "into": {"kv": "table", "by_record_key": True}})
+        assert ((await client.get("/streams/table"))["rules"], client.node.broker.state.level) == (7, 6)
+        await put(client, "s", body)
+        assert ((await client.get("/streams/s"))["rules"], client.node.broker.state.level) == (8, 7)

@@ -6,19 +6,27 @@ from collections import Counter
 from tests.system.aging.application import Feature
 
 USERS = ("p", "q", "r")
-STREAMS = ("clicks-by-user", "large-clicks")
+STREAMS = ("clicks-by-user", "large-clicks", "daily-clicks")
 
 
 class Queries(Feature):
     async def start(self):
         self.ends, self.retained = [0, 0], [[], []]
         self.large = []
+        self.ids = []
         await self.api("POST", "/broker/topics", {"name": "clicks", "partitions": 2})
         await self.api("POST", "/broker/topics", {"name": "people", "partitions": 1})
         for user in USERS:
             await self.client.topic("people").send({"user": user, "at": 0, "day": "2026-03-01T01:00:00+01:00"})
         large = {"filter": {"field": "size", "op": "gt", "value": 5}, "into": {"topic": "clicks.large"}}
         await self.api("PUT", "/streams/large-clicks", {"source": {"topic": "clicks"}, **large})
+        daily = {
+            "window": {"type": "day", "time_field": "id"},
+            "aggregate": {"measures": [{"op": "list", "field": "id"}]},
+            "into": {"topic": "clicks.daily", "changes": True},
+            "skip_tombstones": True,
+        }
+        await self.api("PUT", "/streams/daily-clicks", {"source": {"topic": "clicks"}, **daily})
         await self.create_aggregate()
         await self.produce()
         await self.check()
@@ -52,6 +60,7 @@ class Queries(Feature):
     async def produce(self):
         clicks = await self.write(self.random.randrange(2))
         self.counts.update(click["user"] for click in clicks)
+        self.ids += [click["id"] for click in clicks]
         self.large += [click["id"] for click in clicks if click["size"] > 5]
 
     async def overtake(self):
@@ -97,3 +106,8 @@ class Queries(Feature):
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
         assert {row["group"]["user"]: row["count"] for row in rows} == self.counts
         assert sorted([record.json()["id"] async for record in self.client.topic("clicks.large").read()]) == self.large
+        changes = [record.json() async for record in self.client.topic("clicks.daily").read()]
+        counts = sorted(row["count"] for row in changes)
+        assert counts == sorted(set(counts)), "a running result was written twice"
+        assert counts[-1] == len(self.ids)
+        assert max(changes, key=lambda row: row["count"])["list_id"] == self.ids[-100:]

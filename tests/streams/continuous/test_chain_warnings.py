@@ -1,0 +1,106 @@
+"""A continuous query says when its output would mislead: totals counted twice, revived tombstones and windows that stay open."""
+
+import pytest
+
+from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.spec import read_stream
+from ayder.streams.continuous.stream_warnings import why_windows_stay_open
+from tests.streams.latest_tables import TOMBSTONE, record, send
+from tests.streams.operator_world import CODEC, WINDOWS, batch
+from tests.streams.stream_requests import COUNT, produce, put, records, until_read
+from tests.support.in_process import running
+
+GROUPS = {"aggregate": {"group_by": ["k"]}}
+SUM = {"aggregate": {"measures": [{"op": "sum", "field": "count"}]}}
+MAXIMUM = {"aggregate": {"measures": [{"op": "max", "field": "count"}]}}
+DAILY = GROUPS | {"window": {"type": "day"}}
+COPY = {}
+ERRORS = COUNT | {"filter": {"field": "error", "op": "exists"}, "idle_ms": 0}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("order", [list, reversed])
+@pytest.mark.parametrize(
+    ("chain", "counts_twice"),
+    [
+        ([GROUPS, SUM], True),
+        ([GROUPS, GROUPS], True),
+        ([SUM, DAILY], True),
+        ([GROUPS | {"window": {"type": "all", "time_field": "at"}}, SUM], True),
+        ([DAILY | {"into": {"changes": True}}, SUM], True),
+        ([GROUPS, COPY, COPY, SUM], True),
+        ([DAILY, SUM], False),
+        ([COPY, SUM], False),
+        ([GROUPS, MAXIMUM], False),
+        ([GROUPS, COPY], False),
+        ([GROUPS, DAILY | MAXIMUM, SUM], False),
+    ],
+)
+async def test_the_query_that_completes_a_sum_of_running_totals_gets_a_warning(chain, counts_twice, order):
+    warned = []
+    async with running() as client:
+        for number in range(len(chain)):
+            await client.post("/broker/topics", {"name": f"t{number}", "partitions": 1})
+        for number, part in order(list(enumerate(chain))):
+            body = part | {"source": {"topic": f"t{number}"}, "into": {"topic": f"t{number + 1}", **part.get("into", {})}}
+            for query in ("?dry_run=1", ""):
+                warned.append("running totals" in str(await put(client, f"s{number}", body, query=query)))
+    assert warned[-2:] == [counts_twice] * 2
+    assert not any(warned[:-2])
+
+
+@pytest.mark.parametrize(
+    ("part", "copied", "warns"),
+    [
+        ({}, [0, 1, 2], True),
+        ({"rules": 6, "transform": {"left_fields": ["n"]}}, [0, 1, 2], True),
+        ({"source": {"topic": "t", "partition": 0, "offset": 1}}, [1, 2], True),
+        ({"skip_tombstones": True}, [0, 2], False),
+        ({"filter": {"field": "n", "op": "ne", "value": 1}}, [0, 2], False),
+    ],
+)
+async def test_a_filter_warns_of_the_tombstones_that_it_copies(part, copied, warns):
+    async with running(topics__default_partitions=1) as client:
+        await send(client, record(b"a", b'{"n":0}'))
+        await send(client, record(b"a", b'{"n":1}', headers=TOMBSTONE), record(b"a", b'{"n":2}'))
+        created = await put(client, "s", {"source": {"topic": "t"}, "into": {"topic": "out"}} | part)
+        for response in (created, await until_read(client, "s")):
+            assert ("live records (1 record, first at offset 1 " in str(response.get("warnings"))) == warns
+        assert [row["n"] for row in await records(client, "out")] == copied
+
+
+async def test_groups_can_skip_tombstones_too():
+    async with running() as client:
+        await send(client, record(b"a", b"{}"), record(b"a", b"{}", headers=TOMBSTONE))
+        body = GROUPS | {"source": {"topic": "t"}, "into": {"topic": "out"}, "skip_tombstones": True}
+        assert (await put(client, "s", body, query="?dry_run=1"))["rows"][-1]["value"]["count"] == 1
+
+
+def blames_filter(body, values, partitions=1):
+    spec = read_stream(body)
+    query = ContinuousQuery(spec, CODEC)
+    query.watermark.track((0, partition) for partition in range(partitions))
+    for value in values:
+        query.feed(batch([value]))
+        query.take()
+    return "the filter dropped" in why_windows_stay_open(spec, query)
+
+
+@pytest.mark.parametrize("rules", [2, 8])
+@pytest.mark.parametrize(("window", "end_ms"), list(zip(WINDOWS, (10, 4, 5), strict=True)))
+def test_the_filter_is_blamed_only_while_a_dropped_record_would_have_closed_a_window(window, end_ms, rules):
+    body = ERRORS | {"window": window | {"time_field": "at", "allowed_lateness_ms": 3}, "rules": rules}
+    error = {"error": 1, "at": 0}
+    assert blames_filter(body, [error, {"at": end_ms + 3}, {"at": 0}, {}])
+    assert not blames_filter(body, [error, {"at": end_ms + 2}])
+    assert not blames_filter(body, [{"at": 500}])
+    assert not blames_filter(body, [error, {"at": 500}, {"error": 1, "at": 500}], partitions=2)
+    assert not blames_filter(body | {"into": {"kv": "running"}}, [error, {"at": 500}])
+
+
+@pytest.mark.parametrize(("idle_ms", "remedy"), [(0, "idle_ms above 0"), (600_000, "wait until idle_ms")])
+async def test_the_status_names_the_remedy_for_a_window_that_the_filter_keeps_open(idle_ms, remedy):
+    async with running() as client:
+        await produce(client, "clicks", {"error": 1, "at": 0}, {"at": 500})
+        await put(client, "s", ERRORS | {"idle_ms": idle_ms})
+        assert remedy in (await until_read(client, "s"))["waits_for"]

@@ -1,0 +1,90 @@
+"""Continuous queries together stay within the node's memory."""
+
+import pytest
+import trio
+
+from ayder.runtime.memory import MemoryMeter
+from ayder.streams.continuous.memory_guard import MemoryGuard
+from ayder.streams.continuous.steps import StepTooLarge
+from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, until_read
+from tests.support.in_process import running
+from tests.support.waiting import until
+
+MIB = 1 << 20
+KEYS = 600
+
+
+def leave_free(client, free_bytes):
+    """Simulate a node on which the queries' state can grow to this size before it reaches the margin."""
+    streams = client.node.streams
+    streams.memory.limit_bytes = 1000 * MIB
+    streams.memory.own_bytes = lambda: 900 * MIB - free_bytes + streams.memory_bytes
+
+
+@pytest.mark.parametrize(("limit_mib", "allowed_mib"), [(1000, 900), (64_000, 63_744)])
+async def test_the_margin_is_a_tenth_of_the_limit_up_to_a_maximum(limit_mib, allowed_mib):
+    await MemoryGuard(MemoryMeter(limit_mib * MIB, lambda: allowed_mib * MIB)).require_margin(iter(()))
+    with pytest.raises(StepTooLarge):
+        await MemoryGuard(MemoryMeter(limit_mib * MIB, lambda: allowed_mib * MIB + 1)).require_margin(iter(()))
+
+
+async def test_no_more_queries_fail_than_must():
+    sizes, failed = dict.fromkeys("abc", 40), []
+    guard = MemoryGuard(MemoryMeter(100, lambda: sum(sizes.values())))
+
+    def release(name):
+        yield
+        del sizes[name]
+
+    async def grow(name):
+        try:
+            await guard.require_margin(release(name))
+        except StepTooLarge:
+            failed.append(name)
+
+    async with trio.open_nursery() as nursery:
+        for name in "abc":
+            nursery.start_soon(grow, name)
+    assert len(failed) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("phase", ["grows", "loads"])
+@pytest.mark.parametrize("body", [COUNT, JOIN | {"left": COUNT["source"]}], ids=["groups", "join"])
+async def test_a_query_that_does_not_fit_fails_and_resumes_without_loss(body, phase):
+    async with running() as client:
+        await produce(client, "clicks", *({"user": n, "k": n, "at": 0} for n in range(KEYS)))
+        await produce(client, "r", {"k": -1, "at": 0})
+        leave_free(client, MIB if phase == "loads" else 0)
+        await put(client, "s", body | {"into": {"topic": "out"}, "idle_ms": 0})
+        if phase == "loads":
+            await until_read(client, "s")
+            await client.post("/streams/s/pause")
+            await until(lambda: not client.node.streams.running)
+            leave_free(client, 0)
+            await client.post("/streams/s/resume")
+        stream = client.node.broker.state.streams.by_name["s"]
+        await until(lambda: stream.state == "failed")
+        assert "within 100 MiB of its limit of 1,000 MiB" in stream.reason
+
+        leave_free(client, MIB)
+        await client.post("/streams/s/resume")
+        for topic in ("clicks", "r"):
+            await produce(client, topic, {"k": topic, "at": 5000})
+        await until_read(client, "s", lambda status: status["rows_out"] >= KEYS)
+        rows = await records(client, "out")
+        assert sorted(int(row["key"].removeprefix("user=")) for row in rows) == list(range(KEYS))
+        assert {row.get("count", 1) for row in rows} == {1}
+
+
+@pytest.mark.slow
+async def test_a_query_keeps_running_on_a_full_node_until_it_grows_again():
+    async with running() as client:
+        await produce(client, "clicks", *({"user": n, "at": 0} for n in range(KEYS)))
+        await put(client, "s", COUNT | {"idle_ms": 0})
+        await until_read(client, "s")
+        leave_free(client, -MIB)
+        await produce(client, "clicks", *({"user": n, "at": 1} for n in range(KEYS)), {"at": 100})
+        await until_read(client, "s", lambda status: status["rows_out"] == KEYS)
+        await produce(client, "clicks", *({"user": n, "at": 100} for n in range(KEYS)))
+        await until(lambda: client.node.broker.state.streams.by_name["s"].state == "failed")
