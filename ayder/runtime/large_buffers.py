@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import mmap
 
+from ayder.runtime import platform
+
 
 def allocate(size_bytes: int) -> memoryview:
     """Return a writable buffer that takes up memory only where it has been written."""
@@ -13,4 +15,4 @@ def allocate(size_bytes: int) -> memoryview:
 def discard_prefix(buffer: bytes | memoryview, length: int) -> None:
     """Free the first ``length`` bytes of a buffer from ``allocate``, which must not be read again. Ignores other buffers."""
     if isinstance(buffer, memoryview) and isinstance(buffer.obj, mmap.mmap):
-        buffer.obj.madvise(mmap.MADV_DONTNEED, 0, length - length % mmap.PAGESIZE)
+        platform.discard_pages(buffer.obj, length)

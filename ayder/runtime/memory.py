@@ -20,7 +20,12 @@ class MemoryMeter:
     limit_bytes: int
     own_bytes: Callable[[], int] = platform.anonymous_bytes
     frontend_bytes: Callable[[], int] = lambda: 0
+    is_per_process: bool = False
+    """Whether each process has this limit for itself, so that frontends do not count."""
+
+    def counted_frontend_bytes(self) -> int:
+        return 0 if self.is_per_process else self.frontend_bytes()
 
     def used_bytes(self) -> int:
         """Return the memory in use, or 0 on a system without ``/proc``. This reads one small file."""
-        return self.own_bytes() + self.frontend_bytes()
+        return self.own_bytes() + self.counted_frontend_bytes()

@@ -18,6 +18,7 @@ from ayder.config.loading import DEV_TOKEN, token_hash
 from ayder.config.settings import Config, is_loopback
 from ayder.formats.x509 import common_validity
 from ayder.runtime import platform
+from ayder.runtime.memory import MemoryMeter
 from ayder.runtime.process import RESERVED_FILES
 from ayder.storage.filesystem.inodes import free_inodes
 
@@ -37,6 +38,13 @@ _Transport = Literal["https", "loopback", "http"]
 class ResourceLimit(TypedDict):
     limit: Annotated[int | None, "Null means unlimited"]
     wanted: Annotated[int, "Peak amount that the current settings may require"]
+
+
+class MemoryUse(TypedDict):
+    used_bytes: Annotated[_Count, "Memory in use, without mapped files"]
+    limit_bytes: _Count
+    restart_bytes: Annotated[_Count, "Estimated memory that a restart needs"]
+    uses: Annotated[dict[str, int], "Estimated bytes by use; `other` is the rest"]
 
 
 class Cpu(TypedDict):
@@ -120,6 +128,13 @@ def _limit(kind: int, *, hard: bool = False) -> int | None:
 def memory_limit() -> int:
     available = platform.memory_bytes()
     return min(available, _limit(resource.RLIMIT_DATA) or available)
+
+
+def memory_meter(limit: int) -> MemoryMeter:
+    """Return a meter that counts memory in the same way as ``limit``, the result of ``memory_limit``, does."""
+    if limit == _limit(resource.RLIMIT_DATA):
+        return MemoryMeter(limit, platform.data_segment_bytes, is_per_process=True)
+    return MemoryMeter(limit)
 
 
 def _wanted_memory(config: Config) -> int:

@@ -37,6 +37,8 @@ spec:
             - {name: AYDER_HTTP__MAX_CONNECTIONS_PER_ADDRESS, value: "1000000"} # all ingress traffic, with its streams, has one address
             - {name: AYDER_HTTP__WORKERS, value: auto} # counts the host's CPUs, because the pod has no limit
             - {name: AYDER_LOGGING__FORMAT, value: json}
+            # Limits the memory of idempotency keys, by forgetting those older than two minutes early.
+            # - {name: AYDER_TOPICS__IDEMPOTENCY_BUDGET_BYTES, value: "536870912"}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secret, mountPath: /run/ayder, readOnly: true}

@@ -150,6 +150,7 @@ def expected_metrics(cluster):
         "queue_dead_records_total": 2, "queue_removed_records_total": 5,
         "queue_lag_seconds": SECONDS, "queue_lease_seconds": SECONDS, "queue_oldest_seconds": SECONDS,
         "rocket_epochs_total": 1, "rocket_memory_bytes": SOME, "rocket_memory_limit_bytes": 64 << 20,
+        "memory_bytes": between(1e7, 1e10), "memory_restart_bytes": between(1e7, 1e10), "memory_limit_bytes": between(1e8, 1e14),
         "idempotency_memory_bytes": SOME, "idempotency_excess_limit_bytes": 32 << 20,
 
         "webhook_events_total": 4, "webhook_deliveries_total": 3, "schedules": 1, "schedule_occurrences_total": fired(cluster),

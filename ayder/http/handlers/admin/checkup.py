@@ -42,6 +42,7 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
             "prefix_warnings": context.prefix_warnings,
             "members": members,
             "feature_level": level,
+            "memory": await context.node.memory.describe(),
         }
         return json_response(body, headers=NO_STORE)
 

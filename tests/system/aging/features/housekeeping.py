@@ -2,7 +2,9 @@
 
 import trio
 
+from ayder.model.commands import SetIdempotencyBudget
 from tests.system.aging.application import HOUR_MS, Feature
+from tests.system.aging.features.records import Records
 
 BULK_BYTES = 2 << 20
 SMALL_WINDOW = 8
@@ -12,7 +14,7 @@ SMALL_WINDOW = 8
 class Housekeeping(Feature):
     def steps(self):
         steps = [self.fill_and_empty, self.outlive_idempotency_keys, self.misconfigure_a_queue, self.set_the_clock, self.idle]
-        return dict.fromkeys([*steps, self.abandon_a_job, self.grow_old], 0.3)
+        return dict.fromkeys([*steps, self.abandon_a_job, self.grow_old, self.limit_idempotency_keys], 0.3)
 
     async def wait_for_metric(self, name, condition):
         self.note("  waiting for", name)
@@ -72,6 +74,22 @@ class Housekeeping(Feature):
         await self.wait_for_metric("ayder_kv_keys", lambda count: count < before["ayder_kv_keys"] - 2 * SMALL_WINDOW)
         await self.api("DELETE", "/broker/topics/once")
         self.app.effects.update(["topic_idempotency", "kv_idempotency"])
+
+    async def limit_idempotency_keys(self):
+        """A budget frees the keys of idle partitions on every node, until the leader restores its own setting."""
+        await self.api("POST", "/admin/feature-level/raise")
+        await self.client.topic("limited").send("x")
+        await self.app.pass_time(1)
+        before = await self.app.metrics()
+        broker = self.app.nodes.running[self.app.nodes.leader_name].node.broker
+        await broker.proposer.execute(SetIdempotencyBudget(1))
+        while broker.state.catalogue.key_limits.budget_bytes:
+            await trio.sleep(1)
+        assert (await self.app.metrics())["ayder_idempotency_memory_bytes"] < before["ayder_idempotency_memory_bytes"]
+        for feature in self.app.features:
+            if isinstance(feature, Records):
+                feature.requests.clear()  # they can no longer be retried
+        await self.api("DELETE", "/broker/topics/limited")
 
     async def misconfigure_a_queue(self):
         """Delay a record for longer than its topic keeps it."""

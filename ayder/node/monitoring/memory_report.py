@@ -1,0 +1,88 @@
+"""Reports what uses a node's memory, and warns if the node might not be able to start again.
+
+A node that starts, or that catches up from a snapshot, decodes a whole checkpoint. It should therefore have as much free memory
+as its next checkpoint is large.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.broker.cleaning.sealing import Sealer
+from ayder.broker.state.machine import StateMachine
+from ayder.broker.state.queues import Queue
+from ayder.broker.time_slices import TimeSlice
+from ayder.node.monitoring.host_info import MemoryUse
+from ayder.node.monitoring.metrics import Metrics
+from ayder.runtime import platform
+from ayder.runtime.memory import MemoryMeter
+
+_TRIM_INTERVAL_S: Final = 60.0
+_RECORD_BYTES: Final = 34
+"""Memory of one unfinished record of a queue."""
+_FAILURE_BYTES: Final = 200
+"""Memory of one failure reason, apart from its text."""
+
+
+@attrs.define(eq=False)
+class MemoryReport:
+    meter: MemoryMeter
+    _state: StateMachine
+    _sealer: Sealer
+    _uses: Mapping[str, Callable[[], int]]
+    """For each use of memory outside the replicated state, a cheap function that estimates its bytes."""
+    _next_trim_at: float = attrs.field(default=-math.inf, init=False)
+
+    async def describe(self) -> MemoryUse:
+        uses = {name: estimate() for name, estimate in self._uses.items()}
+        uses["idempotency_keys"] = self._state.catalogue.key_sweeper.total_bytes()
+        uses["kv"] = self._state.kv.memory_bytes
+        uses["queues"] = await self._all_queue_bytes()
+        uses["frontends"] = self.meter.counted_frontend_bytes()
+        used_bytes = self.meter.used_bytes()
+        uses["other"] = max(0, used_bytes - sum(uses.values()))
+        return MemoryUse(used_bytes=used_bytes, limit_bytes=self.meter.limit_bytes, restart_bytes=self.restart_bytes(), uses=uses)
+
+    async def _all_queue_bytes(self) -> int:
+        total = 0
+        time_slice = TimeSlice()
+        for queue in list(self._state.queues.by_id.values()):
+            total += _queue_bytes(queue)
+            await time_slice.next_if_over()
+        return total
+
+    def restart_bytes(self) -> int:
+        checkpoint_bytes = self._sealer.checkpoint_bytes or self._state.restored_bytes
+        key_bytes = self._state.catalogue.key_sweeper.total_bytes()  # they can outgrow a checkpoint long before the next one
+        return self.meter.used_bytes() + max(checkpoint_bytes, key_bytes)
+
+    def warnings(self) -> list[str]:
+        limit_bytes = self.meter.limit_bytes
+        if self.restart_bytes() > limit_bytes and trio.current_time() >= self._next_trim_at:
+            self._next_trim_at = trio.current_time() + _TRIM_INTERVAL_S
+            platform.release_free_memory()  # otherwise the warning would outlast the state that caused it
+        needed_bytes = self.restart_bytes()
+        if needed_bytes <= limit_bytes:
+            return []
+        problem = f"a restart may not fit in memory: it needs up to {needed_bytes >> 20} MiB of {limit_bytes >> 20} MiB"
+        advice = "Add memory, or set topics.idempotency_budget_bytes if `ayder doctor` shows that idempotency keys use much of it"
+        return [f"{problem}. {advice}"]
+
+    def supply_metrics(self, metrics: Metrics) -> None:
+        metrics.supply("ayder_memory_limit_bytes", lambda: self.meter.limit_bytes)
+        metrics.supply("ayder_memory_restart_bytes", self.restart_bytes)
+
+
+def _queue_bytes(queue: Queue) -> int:
+    total = 0
+    for records in queue.in_flight.values():
+        total += records.size * _RECORD_BYTES
+        if records.failures:
+            *_, newest_reason = next(reversed(records.failures.values()))  # it stands for all of them
+            total += len(records.failures) * (_FAILURE_BYTES + len(newest_reason))
+    return total
