@@ -149,8 +149,23 @@ def node_archive(
     new_nonce = partial(secrets.token_hex, 4)
     schedule = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
     log = LogWriter(
-        catalog, broker.store, schedule, clock_ms=clock_ms, new_nonce=new_nonce, known=lambda: broker.state.erasures.known
+        catalog,
+        broker.store,
+        schedule,
+        clock_ms=clock_ms,
+        new_nonce=new_nonce,
+        known=lambda: broker.state.erasures.known,
+        topics_without_records=partial(_topics_without_records, broker.state),
     )
     archive_eraser = ArchiveEraser(node, catalog, log.erasures, new_nonce)
     uploader = SnapshotUploader(node, catalog, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce)
     return ArchiveWriter(node, log, archive_eraser, uploader, config.interval_ms / 1000, supervisor)
+
+
+def _topics_without_records(state: StateMachine) -> list[int]:
+    """Return the ids of the topics that are deleted or have never had a record. Runs in a worker thread."""
+    catalogue = state.catalogue
+    all_ids = range(1, catalogue.next_topic_id)
+    topics = catalogue.by_id.copy().values()
+    written = {topic.topic_id for topic in topics if any(partition.next_offset for partition in topic.partitions)}
+    return [topic_id for topic_id in all_ids if topic_id not in written]

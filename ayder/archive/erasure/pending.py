@@ -20,7 +20,6 @@ from ayder.model.commands import Erase, decode_block
 from ayder.model.entries import LogEntry, LogIndex
 from ayder.model.erasure import DIGEST_BYTES, Erasure, deleted_keys
 from ayder.model.errors import CorruptLog
-from ayder.model.records import topic_of
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
@@ -88,12 +87,14 @@ def erasures_in(entry: LogEntry, history_id: HistoryId, correction_ms: int) -> l
     ]
 
 
-def archived_erasure(erasure: Erasure, history_id: HistoryId, correction_ms: int) -> ArchivedErasure:
+def archived_erasure(
+    erasure: Erasure, history_id: HistoryId, correction_ms: int, more_topics: Collection[int] = ()
+) -> ArchivedErasure:
     """Build the archive's record of an erasure from the node's state, for use when its log entry will not be archived.
 
-    The result names only the topics that had records at the time of the erasure.
+    The result names the topics that had records at the time of the erasure, and ``more_topics``.
     """
-    topics = tuple(dict.fromkeys(map(topic_of, erasure.ends)))
+    topics = tuple(sorted({*erasure.topic_ids, *more_topics}))
     return _to_archived(history_id, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
 
 
