@@ -15,8 +15,9 @@ import trio
 
 from ayder.model.entries import EntryKind, LogEntry, LogIndex, Term
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.raft.consensus import Consensus, Role, TooFewVoters
+from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
+from ayder.raft.majority_check import TooFewVoters
 
 _Result = TypeVar("_Result")
 _RETRY_S: Final = 0.01

@@ -6,7 +6,7 @@ from itertools import combinations
 import pytest
 
 from ayder.model.entries import EntryKind
-from ayder.raft.consensus import TooFewVoters
+from ayder.raft.majority_check import TooFewVoters
 from tests.raft.group import Group
 
 ELECTION_TICKS = 10

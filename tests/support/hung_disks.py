@@ -27,3 +27,23 @@ def full_disk(node):
         yield
     finally:
         disk.full = False
+
+
+@contextmanager
+def disk_on_reserve(node):
+    """Make every append count as one that fitted only into the reserved space, until the block exits."""
+    calls = node.driver._write_calls
+    append = calls.append
+
+    def append_into_reserve(*args, **kwargs):
+        placements = append(*args, **kwargs)
+        calls.using_reserve = True
+        return placements
+
+    calls.append = append_into_reserve
+    node.driver.space_recovered = lambda: None
+    try:
+        yield
+    finally:
+        del calls.append, node.driver.space_recovered
+        node.driver.space_recovered()

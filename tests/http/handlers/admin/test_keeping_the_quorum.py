@@ -1,10 +1,12 @@
 """No membership or transfer request stops a cluster in which one member is down, or has a disk that is full or hangs."""
 
+from contextlib import ExitStack
+
 import pytest
 import trio
 
 from tests.support.growing import FIRST, growing
-from tests.support.hung_disks import full_disk, hung_disk
+from tests.support.hung_disks import disk_on_reserve, full_disk, hung_disk
 from tests.support.ports import free_ports
 from tests.support.soak import in_soak
 from tests.support.three_nodes import cluster_of, eligible, leads, name_of, three_nodes
@@ -226,3 +228,69 @@ async def test_added_members_inherit_the_scheme_of_the_node_that_adds_them(own, 
             await cluster.leader.post("/ha/membership/add", addition)
         nodes = (await cluster.leader.get("/ha/nodes"))["nodes"]
         assert [node["http_url"].partition(":")[0] for node in nodes] == [own, scheme, scheme]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "full", "removed", "status"),
+    [
+        (3, [1], [0], 409),
+        (3, [1], [2], 409),
+        (3, [1], [1], 200),
+        (3, [1], [1, 2], 200),
+        (3, [1, 2], [1], 200),
+        (5, [1], [3], 200),
+        (5, [1, 2], [3], 409),
+        (5, [1, 2], [1, 3, 4], 409),
+    ],
+)
+async def test_a_member_that_writes_into_its_reserve_cannot_replace_a_healthy_one(size, full, removed, status, virtual_time):
+    async with cluster_of(size) as cluster:
+        leader, clients = cluster.leader, [cluster.leader, *cluster.followers]
+        names = [await eligible(client) for client in clients]
+        request = {"node_ids": [names[number] for number in removed]}
+        with ExitStack() as faults:
+            for number in full:
+                faults.enter_context(disk_on_reserve(clients[number].node))
+            await leader.call("PUT", "/kv/a/b", b"1", ok=200)
+            await trio.sleep(0.1)
+            assert "disk is full" in str((await clients[full[0]].get("/ready"))["warnings"])
+            removal = await leader.call("POST", "/ha/membership/remove", request)
+        assert removal.status == status
+        if status == 409:
+            assert "a full disk" in removal.json()["message"]
+            assert len(leader.node.driver.consensus.voters) == size
+            await leader.call("PUT", "/kv/a/b", b"2", ok=200)
+            assert (await leader.call("POST", "/ha/membership/remove", request)).status == 200
+
+
+@pytest.mark.slow
+async def test_a_leader_whose_disk_is_full_does_not_count_itself(virtual_time):
+    async with three_nodes() as cluster:
+        cluster.leader.node.driver.is_disk_full = lambda: True
+        removal = await cluster.leader.call("POST", "/ha/membership/remove", {"node_id": name_of(cluster.followers[0])})
+        assert f"a full disk is reported by {name_of(cluster.leader)};" in removal.json()["message"]
+
+
+@pytest.mark.slow
+async def test_a_member_that_is_down_can_be_removed_while_another_writes_into_its_reserve(virtual_time):
+    async with three_nodes() as cluster:
+        full, down = cluster.followers
+        with disk_on_reserve(full.node):
+            await cluster.stop(await eligible(down))
+            await trio.sleep(5)
+            assert (await ask(cluster, "/ha/membership/remove", node_id=name_of(down))).status == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [2, 3])
+async def test_a_refusal_advises_a_removal_only_if_that_would_succeed(size, virtual_time):
+    async with three_nodes() as cluster:
+        leader, (failed, other) = cluster.leader, cluster.followers
+        if size == 2:
+            await leader.post("/ha/membership/remove", {"node_id": name_of(other)})
+        with full_disk(failed.node):
+            refusal = await leader.call("POST", "/ha/membership/remove", {"node_id": name_of(leader)})
+            removal = await leader.call("POST", "/ha/membership/remove", {"node_id": name_of(failed)})
+        assert refusal.status == 409
+        assert ("remove" in refusal.json()["message"]) == (removal.status == 200) == (size == 3)
