@@ -2,23 +2,42 @@
 
 It lists unmarked tests that used more than a second of CPU time, and tests that took more than a third of their timeout. Neither
 fails the run, because both depend on the machine.
+
+``--cpu-times FILE`` records the CPU time of every test, with its fixtures and processes, and lists the costliest. A process counts
+for the test during which it is waited for, so the nodes of a module's fixture count for the module's last test.
 """
 
 import os
+import time
+from pathlib import Path
 
 import pytest
 
+from tests.support.forked import Forked
+
 MAX_CPU_S = 1.0
 TIMEOUT_MARGIN = 3
+_LISTED = 20
 _EXEMPT = ("slow", "chaos", "soak")
 
 
 def _cpu_s():
     """Return the CPU time of this process and of the child processes that it has waited for."""
-    return sum(os.times()[:4])
+    return time.process_time() + sum(os.times()[2:4]) + Forked.ended_cpu_s
 
 
 _started_at = pytest.StashKey[float]()
+_set_up_at = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser):
+    parser.addoption("--cpu-times", type=Path, metavar="FILE", help="write the CPU time of each test to this file")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item):
+    item.stash[_set_up_at] = _cpu_s()
+    return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -37,6 +56,8 @@ def pytest_runtest_makereport(item, call):
             report.excessive_cpu_s = cpu_s
         if 0 < _timeout_s(item) < report.duration * TIMEOUT_MARGIN:
             report.near_timeout_s = report.duration
+    elif call.when == "teardown":
+        report.total_cpu_s = _cpu_s() - item.stash[_set_up_at]
     return report
 
 
@@ -46,7 +67,19 @@ def _timeout_s(item):
     return float(item.config.getoption("timeout") or os.environ.get("PYTEST_TIMEOUT") or item.config.getini("timeout") or 0)
 
 
-def pytest_terminal_summary(terminalreporter):
+def _record_cpu_times(terminalreporter, path):
+    reports = [report for reports in terminalreporter.stats.values() for report in reports if hasattr(report, "total_cpu_s")]
+    reports.sort(key=lambda report: report.total_cpu_s, reverse=True)
+    lines = [f"{report.total_cpu_s:7.2f}\t{report.nodeid.partition('@')[0]}\n" for report in reports]
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(lines))
+    terminalreporter.section(f"{sum(report.total_cpu_s for report in reports):.0f} s of CPU time, by test in {path}")
+    terminalreporter.write("".join(lines[:_LISTED]))
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if path := config.getoption("cpu_times"):
+        _record_cpu_times(terminalreporter, path)
     reports = [report for outcome in ("passed", "failed") for report in terminalreporter.stats.get(outcome, [])]
     for attribute, title in [
         ("excessive_cpu_s", "over a second of CPU time: make these tests cheaper, or mark them slow"),

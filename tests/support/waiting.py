@@ -9,6 +9,9 @@ import time
 import trio
 import trio.testing
 
+HANG_S = 120
+"""How long a test waits for another process or thread before it reports a hang. No correct run comes near it."""
+
 _NEVER_HELD = "the condition never held"
 
 
@@ -34,7 +37,7 @@ async def until(condition, complaint=_NEVER_HELD, seconds=30, *, interval=0.005)
     return value
 
 
-def wait_for(condition, complaint=_NEVER_HELD, seconds=60, *, interval=0.02):
+def wait_for(condition, complaint=_NEVER_HELD, seconds=HANG_S, *, interval=0.02):
     """Poll ``condition`` in real time. The arguments are those of ``until``."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):
