@@ -4,6 +4,7 @@ import logging
 import os
 import select
 import sys
+import threading
 
 import pytest
 
@@ -40,6 +41,24 @@ def test_audit_lines_are_dropped_last_and_the_rest_keeps_its_order(pipe, is_bloc
 
     writer.add(b"again\n", is_audit=False)
     assert pipe.read(writer) == ["again"]
+
+
+def test_a_line_waits_for_a_full_pipe_that_does_not_block(pipe, monkeypatch):
+    os.set_blocking(pipe.writer, False)
+    was_refused, write = threading.Event(), os.write
+
+    def watched_write(descriptor, data):
+        try:
+            return write(descriptor, data)
+        except BlockingIOError:
+            was_refused.set()
+            raise
+
+    monkeypatch.setattr(os, "write", watched_write)
+    writer = LineWriter(pipe.writer, Dropped())
+    writer.add(b"late\n", is_audit=False)
+    assert was_refused.wait(LIMIT_S)
+    assert pipe.read(writer) == ["late"]
 
 
 def test_lines_for_a_reader_that_has_exited_are_counted():

@@ -3,8 +3,8 @@
 It lists unmarked tests that used more than a second of CPU time, and tests that took more than a third of their timeout. Neither
 fails the run, because both depend on the machine.
 
-``--cpu-times FILE`` records the CPU time of every test, with its fixtures and processes, and lists the costliest. A process counts
-for the test during which it is waited for, so the nodes of a module's fixture count for the module's last test.
+``--cpu-times FILE`` records the CPU time of every test, with its fixtures and processes, and lists the costliest. A process
+counts for the test during which it is waited for, so the nodes of a module's fixture count for the module's last test.
 """
 
 import os

@@ -45,6 +45,8 @@ def small_slices(monkeypatch):
     monkeypatch.setattr("ayder.http.connection.server_state.MAX_CHECKS_PER_ITERATION", SLICE)
     monkeypatch.setattr("ayder.http.connection.server_state.MAX_CHECKS_WHEN_BEHIND", SLICE)
     monkeypatch.setattr("ayder.runtime.poller.MAX_CALLBACKS_PER_ITERATION", SLICE)
+    # During a write, the poller polls repeatedly until its time slice ends, which it never does in virtual time.
+    monkeypatch.setattr("ayder.runtime.poller._MAX_CONSECUTIVE_ITERATIONS", 1)
     monkeypatch.setattr("ayder.http.fan_out.groups._SENDS_PER_SLICE", SLICE)
 
 

@@ -1,9 +1,11 @@
-"""A cluster is upgraded from release 0.6.0, rolled back, and upgraded again to feature level 6, under continuous writes."""
+"""A cluster is upgraded from release 0.6.0, rolled back, and upgraded again to the newest level, under continuous writes."""
 
 import json
 
 import pytest
 
+from ayder.model.commands import NEWEST_LEVEL
+from ayder.streams.rules import NEWEST
 from tests.support.releases import old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
@@ -36,7 +38,7 @@ def send_tombstone(cluster):
         client.topic("users").send(b"", key="ann", tombstone=True)
 
 
-def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_6(tmp_path):
+def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.6.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
@@ -65,10 +67,10 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_6(tmp_path):
                 replace(cluster, name, THIS_CHECKOUT)
                 cluster.wait_founded(60)
             assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 5
-            wait_for(lambda: levels(cluster, cluster.names) == {6}, "the level did not reach every node", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {NEWEST_LEVEL}, "the level did not reach every node", 30)
             cluster.call_until_done("PUT", "/streams/upgraded", definition("upgraded"))
             send_tombstone(cluster)
             assert rules_and_undecodable(cluster, "mixed") == (6, 3)
-            assert rules_and_undecodable(cluster, "upgraded") == (7, 0)
+            assert rules_and_undecodable(cluster, "upgraded") == (NEWEST.version, 0)
             load.wait_for_progress()
         load.check()

@@ -393,7 +393,10 @@ async def test_a_job_that_becomes_due_while_its_delay_is_being_stored_goes_first
         queues, topic = client.node.queues, client.node.broker.topic("t")
         options = ReceiveOptions(1, 1000, 60_000)
         assert queues.receive_nowait(queues.find(topic, "g"), topic, options).count == 1
+        dispatcher = queues.dispatcher(queues.find(topic, "g"), topic)
+        assert dispatcher.next_unread(client.node.driver.clock_ms()) is not None
         clocks.pass_ms(5)
+        assert dispatcher.next_unread(client.node.driver.clock_ms()) is None, "the path for single records must wait too"
         assert queues.receive_nowait(queues.find(topic, "g"), topic, options) is None
         assert values(await receive(client)) == ["urgent", "low"]
 

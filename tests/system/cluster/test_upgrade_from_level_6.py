@@ -1,4 +1,4 @@
-"""A cluster and its tasks are upgraded from release 0.7.0 and rolled back, under continuous writes."""
+"""A cluster and its tasks are upgraded from 0.7.0 or 0.8.0, rolled back, and upgraded to level 7, under continuous writes."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from tests.support.releases import ROOT, old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.stable_leader import start_with_stable_leader
-from tests.system.cluster.upgrades import Load, levels, restart
+from tests.system.cluster.upgrades import Load, levels, replace, restart
 from tests.system.differential.task_application import application_in
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -24,13 +24,14 @@ def replace_release(cluster, load, code, *, sender, worker):
     assert [sender.get(job) for job in jobs] == list(cluster.names)
 
 
-def test_a_rolling_upgrade_and_its_rollback(tmp_path):
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, tmp_path):
     (tmp_path / "old").mkdir()
-    source = released_source("0.7.0", tmp_path / "old")
+    source = released_source(release, tmp_path / "old")
     with Cluster(tmp_path) as cluster:
         cluster.mistakes = dict.fromkeys(cluster.names, old_code(source))
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {6}, "release 0.7.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {6}, "the old release did not reach its level", 30)
         urls = ",".join(f"http://127.0.0.1:{port}" for port in cluster.client_ports.values())
 
         with Load(cluster) as load, application_in(source, urls) as old, application_in(ROOT, urls) as new:
@@ -43,6 +44,16 @@ def test_a_rolling_upgrade_and_its_rollback(tmp_path):
 
             replace_release(cluster, load, THIS_CHECKOUT, sender=old, worker=new)
             new.deploy()
-            assert cluster.call_until_done("POST", "/admin/feature-level/raise").json["feature_level"] == 6
+            assert levels(cluster, cluster.names) == {6}
             replace_release(cluster, load, old_code(source), sender=new, worker=old)
+
+            for name in cluster.names:
+                replace(cluster, name, THIS_CHECKOUT)
+                cluster.wait_founded(60)
+            assert cluster.call_until_done("POST", "/admin/feature-level/raise").json["feature_level"] == 7
+            wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
+            job = old.enqueue("echo", "at level 7")
+            old.drain()
+            assert old.get(job) == "at level 7"
+            load.wait_for_progress()
         load.check()
