@@ -20,7 +20,7 @@ import attrs
 
 from ayder.broker.local_state.group_activity import GroupActivity
 from ayder.broker.local_state.skipped_copies import SkippedCopies
-from ayder.broker.reading.record_times import Place, append_times
+from ayder.broker.reading.record_times import Place, RecordTimes
 from ayder.broker.rocket.partitions import RocketPartition
 from ayder.broker.rocket.topics import ROCKET, RocketTopics
 from ayder.broker.state.groups import AT_START
@@ -69,6 +69,7 @@ class GroupLag:
     _rocket: RocketTopics
 
     def __attrs_post_init__(self) -> None:
+        self._times = RecordTimes(self._store)
         self._seen = 0
         """Number of groups, among those not reported individually, visited since their total lag was last published."""
         self._sum = Lag()
@@ -116,17 +117,14 @@ class GroupLag:
                 if isinstance(partition, RocketPartition):
                     lag.ms = max(lag.ms, self._driver.clock_ms() - partition.log_time_of(first))
                 else:
-                    lag.oldest.append(Place(partition.uid, first))
+                    lag.oldest.append(Place(group, partition.uid, first))
         return lag
 
     async def find_ages(self, lags: Iterable[Lag]) -> None:
-        """Look up the append time of each lag's oldest records, in one worker thread call, and set its ``ms``."""
-        pending, places, time_slice = [lag for lag in lags if lag.oldest], set[Place](), TimeSlice()
-        for lag in pending:
-            places.update(lag.oldest)
-            await time_slice.next_if_over()
-        times = await append_times(self._store.find_run, places)
-        now_ms = self._driver.clock_ms()
+        """Look up the append time of each lag's oldest records, in at most one worker thread call, and set its ``ms``."""
+        pending = [lag for lag in lags if lag.oldest]
+        times = await self._times.of(place for lag in pending for place in lag.oldest)
+        now_ms, time_slice = self._driver.clock_ms(), TimeSlice()
         for lag in pending:
             lag.ms = max(lag.ms, now_ms - min(times.get(place, now_ms) for place in lag.oldest))
             lag.oldest = []

@@ -27,7 +27,7 @@ import attrs
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.queues.delays import delivery_of
 from ayder.broker.reading.read_threads import read_in_thread
-from ayder.broker.reading.record_times import PAUSE_S, Place, append_times
+from ayder.broker.reading.record_times import PAUSE_S, Place, RecordTimes
 from ayder.broker.state.in_flight import InFlightRecords, RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
@@ -105,12 +105,16 @@ class _PartitionLag:
     def needs_scan(self) -> bool:
         return self.scan is not None and not self.scan.is_final and self.scan.end < self.next_offset
 
+    @property
+    def oldest(self) -> Place:
+        return Place((self.queue.queue_id, "oldest"), self.uid, self.floor)
+
     def places(self) -> Iterator[Place]:
         """Yield the records that count as due since they were appended, so that their append times can be looked up."""
         if self.untimed is not None:
-            yield Place(self.uid, self.untimed)
+            yield Place((self.queue.queue_id, "untimed"), self.uid, self.untimed)
         if self.scan is not None and self.scan.end == self.scan.start:
-            yield Place(self.uid, self.scan.start)
+            yield Place((self.queue.queue_id, "unread"), self.uid, self.scan.start)
 
     def due_times(self, appended: dict[Place, int]) -> Iterator[int]:
         yield from (appended[place] for place in self.places() if place in appended)
@@ -127,6 +131,7 @@ class QueueLag:
         self._state = state
         self._driver = driver
         self._store = store
+        self._times = RecordTimes(store)
         self._scans: dict[int, dict[int, _UnreadScan]] = {}
         """By queue id and partition uid."""
         self._correction_ms = 0
@@ -141,12 +146,11 @@ class QueueLag:
             await time_slice.next_if_over()
         if unscanned := [part for part in parts if part.needs_scan()]:
             await read_in_thread(partial(_Scanner(self._store, self._correction_ms).scan_all, unscanned))
-        places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
-        appended = await append_times(self._store.find_run, places)
+        appended = await self._times.of(place for part in parts for place in (part.oldest, *part.places()))
         now_ms, ages = self._driver.clock_ms(), dict.fromkeys(queues, QueueAges(None, 0))
         for part in parts:
             oldest_ms, lag_ms = ages[part.queue]
-            if (floor_ms := appended.get(Place(part.uid, part.floor))) is not None:
+            if (floor_ms := appended.get(part.oldest)) is not None:
                 oldest_ms = max(oldest_ms or 0, now_ms - floor_ms)
             first_due_ms = min(part.due_times(appended), default=now_ms)
             ages[part.queue] = QueueAges(oldest_ms, max(lag_ms, now_ms - first_due_ms))
