@@ -17,6 +17,7 @@ import struct
 import time
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from heapq import merge
 
@@ -38,6 +39,7 @@ from ayder.model.errors import DamagedSegment
 from ayder.model.runs import Run
 from ayder.storage.filesystem.files import Files, open_file, write_exactly
 from ayder.storage.interface import Packing
+from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.footer import (
     BLOCKS,
     COMPACTED,
@@ -53,8 +55,8 @@ from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_heade
 from ayder.storage.segments.packing import Body, ChunkWriter, pack_records
 from ayder.storage.segments.retained import Retained, count_retained
 from ayder.storage.segments.run_index import BASE_OFFSET, LENGTH, POSITION, RUN_ENTRY_WORDS, PackedRuns, first_after
-from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
-from ayder.storage.segments.segment import PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
+from ayder.storage.segments.sealed import PagedRuns, PartitionEnd, SealedSegment
+from ayder.storage.segments.segment import CHUNKS_START, PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
 
 _BLOCK_HEADER = struct.Struct("<B3xI")
 _COMMAND_HEADER = struct.Struct("<BBHI")
@@ -110,6 +112,21 @@ class _IndexedRuns:
         return self._words[_STEP * number + BASE_OFFSET]
 
 
+def _covered_chunks(segment: SealedSegment, mask: Mask) -> Iterator[Chunk]:
+    """Yield the chunks of a packed segment that ``mask`` covers. If the index locates every chunk, no others are read."""
+    ends = []
+    with suppress(DamagedSegment):
+        if not segment.is_derived and segment.run_bytes == segment.trailer.frames_end - CHUNKS_START:
+            ends = segment.directory()
+    if not ends:
+        yield from (chunk for chunk in segment.chunks() if mask.covers(chunk.uid, chunk.base_offset))
+    for end in ends:
+        for entry in map(PagedRuns(segment, end.first_run, end.runs).entry, range(end.runs)):
+            if not mask.covers(end.uid, entry.base_offset):
+                break
+            yield segment.chunk(end.uid, entry, segment.read(entry.length, entry.position))
+
+
 def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
     """Return whether the file still holds data that ``mask`` selects for erasure, even in records that retention has deleted.
 
@@ -118,7 +135,7 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
     if segment.trailer.packed:
         if not mask:
             return False
-        chunks = (chunk for chunk in segment.chunks() if mask.covers(chunk.uid, chunk.base_offset))
+        chunks = _covered_chunks(segment, mask)
         return any(mask.erased_among(chunk.uid, chunk.base_offset, chunk.keys()) for chunk in chunks)
     indexed = _IndexedRuns(segment)
     since_pause = 0
