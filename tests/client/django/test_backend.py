@@ -42,4 +42,4 @@ def test_the_backend(package, tmp_path):
             command, cwd=Path(__file__).parent, env=os.environ | variables, capture_output=True, text=True, timeout=450
         )
     assert done.returncode == 0, done.stderr
-    assert "Ran 45 tests" in done.stderr
+    assert "Ran 46 tests" in done.stderr

@@ -24,6 +24,7 @@ from ayder.client.django.loading import load
 from ayder.client.kv import Keys
 from ayder.client.tasks import TaskFailed, Tasks
 from ayder.client.tasks.command import ApplicationError
+from ayder.client.tasks.statistics import Recorder
 from project.api import PACKAGE, TaskResultDoesNotExist, default_task_backend, signals, work
 from project.tasks import add, describe_context, fail, greet, nightly, query, query_async, with_session
 
@@ -196,6 +197,15 @@ class BackendTests(SimpleTestCase):
             failing_import = patch("ayder.client.django.loading.autodiscover_modules", side_effect=error)
             with failing_import, self.assertRaisesMessage(ApplicationError, "broken"):
                 call_command(command)
+
+    def test_the_statistics_name_an_exception_that_does_not_propagate(self):
+        tasks = default_task_backend.tasks
+        self.addCleanup(tasks.store.hooks.remove, tasks.around(lambda _job: suppress(KeyError)))
+        fail.enqueue("raise")
+        fail.enqueue("exit")
+        with patch.object(Recorder, "record") as record:
+            work("--threads")
+        assert [call.args[5] for call in record.mock_calls if call.args[0] == fail.module_path] == ["KeyError", "SystemExit"]
 
     def test_a_hook_sees_the_exception_of_a_task(self):
         seen = []
