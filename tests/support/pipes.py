@@ -21,4 +21,5 @@ class FullPipe:
         while self._filler_bytes:
             self._filler_bytes -= len(os.read(self.reader, self._filler_bytes))
         assert writer.drain(LIMIT_S)
+        os.set_blocking(self.reader, False)  # fail instead of hanging if nothing was written
         return os.read(self.reader, 1 << 16).decode().splitlines()

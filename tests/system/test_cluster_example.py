@@ -1,6 +1,8 @@
 """The three-node script in ``examples/cluster`` runs as documented, verifies its records, and cleans up."""
 
 import os
+import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -92,3 +94,21 @@ def test_the_readme_lists_every_script() -> None:
     for script in scripts:
         assert f"]({script.name})" in text
         assert os.access(script, os.X_OK)
+
+
+@pytest.mark.slow
+@pytest.mark.chaos
+def test_the_cluster_of_the_main_readme_accepts_a_write_after_a_kill(tmp_path):
+    port = free_ports(PORTS)[0]
+    section = (FOLDER.parents[1] / "README.md").read_text().partition("## Run a cluster")[2]
+    section = re.sub(r"\b111(\d)\b", lambda match: str(port + int(match[1])), section)
+    start, kill_and_write, *_ = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
+
+    command = [sys.executable, "-m", *shlex.split(start, comments=True)]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as cluster:
+        assert any(line.startswith("token:") for line in cluster.stdout)
+        response = subprocess.check_output(["sh", "-ec", kill_and_write], cwd=tmp_path, text=True)
+        assert '"ok":true,"offset":0' in response
+        assert any("restarting it" in line for line in cluster.stdout)
+        cluster.terminate()
+        cluster.communicate()
