@@ -11,8 +11,8 @@ from tests.support.in_process import running
         ("PUT", "/kv/theme", "/kv/{namespace}/{key}"),
         ("POST", "/broker/topics/t/records", "/produce"),
         ("POST", "/broker/topics/t/0/records", "/produce"),
-        ("DELETE", "/broker/topics/t/records", "use GET"),
-        ("PUT", "/broker/topics/t/produce", "use POST"),
+        ("DELETE", "/broker/topics/t/records", "OPTIONS"),
+        ("PUT", "/broker/topics/t/produce", "POST"),
     ],
 )
 async def test_the_error_names_the_path_for_writes(method, path, ending):
