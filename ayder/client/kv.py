@@ -118,7 +118,7 @@ class Keys(Resource[W]):
         return _Copy(Following(self._session.policy, idle_timeout, follow=True), self._path, prefix)
 
     @call
-    def keep_latest(self, topic: str, *, name: str | None = None) -> Plan[bool]:
+    def keep_latest(self, topic: str, *, name: str | None = None, decode: bool = False) -> Plan[bool]:
         """Make this namespace a table of the latest record of each key in ``topic``. A tombstone deletes its key.
 
         The cluster keeps the table up to date with a continuous query. Repeating the call changes nothing, so a service can make
@@ -127,6 +127,7 @@ class Keys(Resource[W]):
         Args:
             topic: The topic, which must exist.
             name: The name of the continuous query. Default: that of the namespace.
+            decode: Store Avro and Protobuf values as JSON, which SQL can read.
 
         Returns:
             Whether the query was created by this call.
@@ -134,7 +135,10 @@ class Keys(Resource[W]):
         Raises:
             Conflict: A different continuous query has that name.
         """
-        definition = {"source": {"topic": topic}, "into": {"kv": self.namespace, "by_record_key": True}}
+        into = {"kv": self.namespace, "by_record_key": True}
+        if decode:
+            into["decoded"] = True
+        definition = {"source": {"topic": topic}, "into": into}
         path = f"/streams/{path_segment(name or self.namespace)}"
         response = yield from self._session.policy.execute(Call("PUT", path, json_of, body=as_bytes(definition)))
         for warning in response.get("warnings", ()):

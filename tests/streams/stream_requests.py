@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import trio
 
 from tests.support.in_process import Client
+from tests.support.waiting import until
 
 COUNT: dict[str, Any] = {
     "source": {"topic": "clicks", "partition": 0},
@@ -44,6 +47,17 @@ async def until_read(client: Client, name: str, done: Callable[[Any], bool] = la
             if status["steps"] and status["lag"] == 0 and done(status):
                 return status
             await trio.sleep(0.02)
+
+
+@asynccontextmanager
+async def suspended(client):
+    """Keep the node from running any query's task."""
+    streams = client.node.streams
+    with patch.object(type(streams), "_has_work", return_value=False):
+        streams.poke()
+        await until(lambda: not streams.running)
+        yield
+    streams.poke()
 
 
 async def table(client: Client, namespace: str) -> dict[str, Any]:

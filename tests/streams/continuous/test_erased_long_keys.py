@@ -11,7 +11,7 @@ import trio.testing
 from ayder.kv.commands import namespace_prefix
 from ayder.streams.continuous.steps import table_key_of_fields
 from tests.streams.erased_keys import frequent_polling  # noqa: F401  (a fixture)
-from tests.streams.stream_requests import put, until_read
+from tests.streams.stream_requests import put, suspended, until_read
 from tests.support.lives import living
 from tests.support.soak import in_soak
 from tests.support.waiting import until
@@ -155,7 +155,7 @@ async def test_a_query_that_is_deleted_just_after_an_erasure_first_removes_the_r
         await put(client, "q", {"source": {"topic": "t"}, "into": {"kv": "users", "partition_by": "id"}})
         await until_read(client, "q")
 
-        async with trio.open_nursery() as nursery, client.node.streams.suspended():
+        async with trio.open_nursery() as nursery, suspended(client):
             await client.post("/broker/erase", {"keys": keys, "topics": ["t"]})
             nursery.start_soon(client.call, "DELETE", "/streams/q")
             await trio.testing.wait_all_tasks_blocked()

@@ -6,7 +6,7 @@ import trio
 from ayder.http.handlers.streams import continuous
 from ayder.streams.continuous import runner
 from ayder.streams.continuous.join import ContinuousJoin
-from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, until_read
+from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, suspended, until_read
 from tests.support.in_process import running
 from tests.support.three_nodes import name_of, three_nodes
 from tests.support.waiting import until
@@ -51,7 +51,7 @@ async def test_a_skip_is_stored_before_the_response(kind, tmp_path):
     settings = {"storage__log": "aof", "storage__data_dir": tmp_path}
     async with running(**settings) as client:
         await lose_two_records(client, QUERIES[kind])
-        async with client.node.streams.suspended():
+        async with suspended(client):
             await client.post("/streams/s/resume?skip_lost=1")
             assert (await client.post("/streams/s/pause"))["changed"]
             assert (await client.get("/streams/s"))["lag"] == 0
@@ -75,7 +75,7 @@ async def test_records_that_are_lost_later_are_skipped_permanently():
     async with running() as client:
         await lose_two_records(client)
         await client.post("/streams/s/resume?skip_lost=1")
-        async with client.node.streams.suspended():
+        async with suspended(client):
             await produce(client, "t", EVENT)
             await trim(client, 4)
         await until_read(client, "s")

@@ -189,7 +189,7 @@ async def test_a_join_without_pairs_explains_why() -> None:
         assert "a number never equals a string" in (await client.post("/broker/join", join))["warnings"][0]
         await load(client, [{"id": 7, "since": "2020-01-01"}], "customers")
         assert "more than 60000 ms apart" in (await client.post("/broker/join", join | times))["warnings"][0]
-        assert "warnings" not in await client.post("/broker/join", join)
+        assert "warnings" not in await client.post("/broker/join", join | {"emit": {"left_fields": ["at"]}})
 
 
 async def test_money_and_large_numbers_are_exact() -> None:
