@@ -1,5 +1,7 @@
 """Builds single components on a broker that has no Raft driver, for tests that apply entries by hand."""
 
+from types import SimpleNamespace
+
 from ayder.broker.cleaning.log_cleaner import LogCleaner
 from ayder.broker.cleaning.retention import RetentionEnforcer
 from ayder.supervision import Supervisor
@@ -10,7 +12,7 @@ def cleaner_of(broker, checkpoints):
     return LogCleaner(
         config=broker.config,
         state=broker.state,
-        driver=None,
+        driver=SimpleNamespace(),
         store=broker.store,
         proposals=broker.proposals,
         proposer=broker.proposer,

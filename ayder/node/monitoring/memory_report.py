@@ -1,6 +1,6 @@
 """Reports what uses a node's memory, and warns if the node might not be able to start again.
 
-A node that starts, or that catches up from a snapshot, decodes a whole checkpoint. It should therefore have as much free memory
+A node that starts holds, at worst, both its checkpoint and the decoded state. It should therefore have as much free memory
 as its next checkpoint is large.
 """
 

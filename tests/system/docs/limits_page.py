@@ -141,6 +141,7 @@ TABLES = {
         setting("Newest keys of a partition or KV namespace that are remembered longer", "topics.idempotency_window_entries"),
         setting("Time that those keys are remembered", "topics.idempotency_window_ms"),
         setting("Memory for the other keys", "topics.idempotency_memory_bytes"),
+        setting("Memory for all keys (0: no limit)", "topics.idempotency_budget_bytes"),
     ],
     "Maximum size of a write": [
         Row("On a standalone node, by default", size(_ENTRY.standalone)),
