@@ -24,7 +24,7 @@ from typing import Any
 from ayder import __version__
 from bench import page
 from bench.cluster import machine_line
-from bench.node import PREVIOUS_RELEASE, PREVIOUS_VERSION, REPOSITORY, checkout, fresh_directory
+from bench.node import REPOSITORY, fresh_directory
 from bench.requirements import require
 from bench.sections import SECTIONS, Scale
 
@@ -65,14 +65,13 @@ def setup_table(root: Path) -> str:
     versions |= {name: importlib.metadata.version(package) for name, package in packages.items()}
     rows = [
         ("Release", f"{__version__}, at commit `{output_of('git', 'log', '-1', '--format=%h')}`"),
-        ("Baseline", f"Release {PREVIOUS_VERSION}"),
         ("Machine", f"{machine_line(root)}; {platform.system()}"),
         ("Software", ", ".join(f"{name} {version}" for name, version in versions.items())),
     ]
     return page.table(("Item", "Setup"), rows)
 
 
-def measure(name: str, root: Path, previous: Path, *, is_trial: bool, limit_s: float) -> dict[str, Any] | None:
+def measure(name: str, root: Path, *, is_trial: bool, limit_s: float) -> dict[str, Any] | None:
     """Return a section's result, or ``None`` after printing why there is none."""
     started = time.monotonic()
     print(f"== {name}", flush=True)
@@ -80,7 +79,7 @@ def measure(name: str, root: Path, previous: Path, *, is_trial: bool, limit_s: f
         with fresh_directory(root) as directory:
             signal.alarm(max(1, int(limit_s)))
             try:
-                section = SECTIONS[name](Scale(directory, previous, is_trial))
+                section = SECTIONS[name](Scale(directory, is_trial))
             finally:
                 signal.alarm(0)
     except (Exception, SystemExit, OutOfTime):
@@ -112,7 +111,7 @@ def main() -> None:
     names = options.only.split(",") if options.only else list(SECTIONS)
     if unknown := set(names) - SECTIONS.keys():
         parser.error(f"unknown sections: {', '.join(unknown)}")
-    programs = ("wrk", "nginx", "node", "redis-server", "redis-benchmark", "nats-server")
+    programs = ("cc", "wrk", "nginx", "node", "redis-server", "redis-benchmark", "nats-server")
     require(*programs, packages=("celery", "dramatiq", "duckdb", "hiredis", "redis"))
     deadline, root, output = time.monotonic() + 60 * options.minutes, options.data_root.resolve(), REPOSITORY
     if options.trial:
@@ -125,19 +124,18 @@ def main() -> None:
     saved, failed = root / "results.json", []
     results = json.loads(saved.read_text()) if options.only and saved.exists() else {}
     results["setup"] = {"text": setup_table(root)}
-    with checkout(root, PREVIOUS_RELEASE) as previous:
-        subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", REPOSITORY / "ayder", previous / "ayder"], check=True)
-        for name in names:
-            limit_s = min(deadline - time.monotonic(), SECTION_LIMIT_S)
-            if limit_s > 0 and (busy := busy_share()) > 0.2:
-                print(f"WARNING: other work uses {busy:.0%} of the CPUs. Do not publish the next section.")
-            result = measure(name, root, previous, is_trial=options.trial, limit_s=limit_s) if limit_s > 0 else None
-            if result is None:
-                failed.append(name)
-                continue
-            results[name] = result
-            saved.write_text(json.dumps(results))
-            write(output, results)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", REPOSITORY / "ayder"], check=True)
+    for name in names:
+        limit_s = min(deadline - time.monotonic(), SECTION_LIMIT_S)
+        if limit_s > 0 and (busy := busy_share()) > 0.2:
+            print(f"WARNING: other work uses {busy:.0%} of the CPUs. Do not publish the next section.")
+        result = measure(name, root, is_trial=options.trial, limit_s=limit_s) if limit_s > 0 else None
+        if result is None:
+            failed.append(name)
+            continue
+        results[name] = result
+        saved.write_text(json.dumps(results))
+        write(output, results)
     print(f"The results are in {output / page.PAGE}.")
     if failed:
         sys.exit(f"Not measured; repeat with --only {','.join(failed)}")

@@ -1,4 +1,4 @@
-"""Runs three nodes with default settings, and times their failovers."""
+"""Runs three nodes with default settings, and times their recovery from failures."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import http.client
 import json
 import os
 import time
+import zlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,7 +17,10 @@ from urllib.parse import urlsplit
 import attrs
 import trustme
 
+from bench import wrk
 from bench.node import AUTH, Node, free_port, fresh_directory
+from bench.records import Loader
+from tests.support.waiting import wait_for
 
 NAMES = ("n1", "n2", "n3")
 TARGET = "/broker/topics/bench/produce?partition=0"
@@ -161,6 +166,46 @@ def failover_times(nodes: Nodes, kills: int) -> list[float]:
         times.append(time.perf_counter() - began)
         nodes.nodes[leader].spawn()
     return sorted(times)
+
+
+def catch_up_time(nodes: Nodes, records: int) -> float:
+    """Kill a follower during writes, and write ``records`` more. Time its restart until it is ready and has applied them."""
+    leader, follower = nodes.leader_and_follower()
+    name = next(name for name, node in nodes.nodes.items() if node is follower)
+    before = _high_watermark(leader)
+    writes = wrk.start(leader.url, [TARGET], connections=8, seconds=1, METHOD="POST", BODY_LINE=wrk.LINE)
+    wait_for(lambda: _high_watermark(leader) > before)
+    follower.kill()
+    writes.result().checked()
+    Loader(leader.port, "bench", [0], lines=1000, connections=8).load(records)
+    total = _high_watermark(leader)
+
+    follower.spawn()
+    wait_for(lambda: nodes.healthy(name) and _high_watermark(follower) == total, "no catch-up", WAIT_S, interval=0.05)
+    seconds = time.perf_counter() - follower.started_at
+
+    with ThreadPoolExecutor() as pool:
+        (count, checksum), (_, expected) = pool.map(_count_and_checksum, (follower, leader))
+    assert count == total > records, "the follower lacks records"
+    assert checksum == expected, "the follower's records differ from the leader's"
+    return seconds
+
+
+def _high_watermark(node: Node) -> int:
+    page, _ = node.call("GET", "/broker/topics/bench/0/records?from=latest&consistency=local")
+    return json.loads(page)["high_watermark"]
+
+
+def _count_and_checksum(node: Node) -> tuple[int, int]:
+    """Read every record from this node's own log."""
+    count = checksum = 0
+    with closing(node.connect()) as connection:
+        connection.request("GET", "/broker/topics/bench/export?consistency=local", headers=AUTH)
+        response = connection.getresponse()
+        while piece := response.read(1 << 20):
+            count += piece.count(b"\n")
+            checksum = zlib.crc32(piece, checksum)
+    return count, checksum
 
 
 def first_acknowledged(ports: list[int]) -> None:

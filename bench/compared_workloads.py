@@ -11,11 +11,24 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 
-from bench import instructions, jobs, kv, produce, three_nodes, webhooks, whole_topics, wrk
+from bench import (
+    delivery_latency,
+    instructions,
+    jobs,
+    kv,
+    large_state,
+    packing_cost,
+    produce,
+    queries,
+    three_nodes,
+    webhooks,
+    wrk,
+)
 from bench.cluster import cluster
-from bench.node import Node, fresh_directory
+from bench.node import Node, fresh_directory, running_source
 from bench.records import Loader
 
 Figures = dict[str, float]
@@ -56,6 +69,83 @@ def workers(directory: Path) -> Iterator[Loads]:
     with Node(directory) as node, ExitStack() as stack:
         started = {name: stack.enter_context(jobs.queue_run(node, options)) for name, options in modes.items()}
         yield {name: lambda worker=worker: {"jobs/s": worker.drain(0.6)} for name, worker in started.items()}
+
+
+@contextmanager
+def tasks(directory: Path) -> Iterator[Loads]:
+    """Tasks draining a backlog, eight at once, with the worker and the node of the same version."""
+    modes = {
+        "processes": jobs.Options(8, "processes"),
+        "processes, with results": jobs.Options(8, "processes", keeps_results=True),
+        "threads": jobs.Options(8),
+    }
+    with Node(directory) as node, ExitStack() as stack:
+        started = {name: stack.enter_context(jobs.tasks(node, options)) for name, options in modes.items()}
+        yield {name: lambda worker=worker: {"jobs/s": worker.drain(0.3)} for name, worker in started.items()}
+
+
+@contextmanager
+def workflows(directory: Path) -> Iterator[Loads]:
+    """The time until the sender has the result of a task or a workflow."""
+    options = jobs.Options(8, "processes", keeps_results=True)
+    with Node(directory) as node, jobs.tasks(node, options, has_workflows=True) as worker:
+        worker.run_workflow("chord", 16)  # the sender connects
+        yield {
+            "enqueue().get()": lambda: {"ms": 1000 * worker.run_workflow("calls", 20) / 20},
+            "a chain of ten steps of 100 ms": lambda: {"s": worker.run_workflow("slow_chain", 10)},
+            "a chord of 300": lambda: {"s": worker.run_workflow("chord", 300)},
+        }
+
+
+@contextmanager
+def delivery(directory: Path) -> Iterator[Loads]:
+    """The time from sending a record until a waiting consumer has it, on three nodes."""
+    values = (b"%064d" % number for number in itertools.count())
+
+    def measure(trial: Callable[[bytes], float]) -> Figures:
+        return {"ms at p50": 1000 * median(trial(next(values)) for _ in range(20))}
+
+    with cluster(directory) as nodes, delivery_latency.ayder_trials(nodes.nodes[nodes.leader()]) as trials:
+        yield {name: partial(measure, trial) for name, trial in trials.items()}
+
+
+@contextmanager
+def packing(directory: Path) -> Iterator[Loads]:
+    """The CPU time to pack a record of the production case, outside a node."""
+    with three_nodes.ayder_cluster(directory, is_production=True) as (nodes, load):
+        name = nodes.leader()
+        leader = nodes.nodes[name]
+        # With few records, the fixed cost of each partition would count for more than it does in a real segment.
+        while (records := sum(produce.record_counts(leader))) < 60_000:
+            load(64, 1)
+        leader.call("POST", "/admin/snapshot")  # this seals the segment
+        for node in nodes.nodes.values():
+            node.kill()
+        pack = partial(packing_cost.seconds_to_pack, leader.data / "log", name, running_source())
+        yield {"packing": lambda: {"µs a record": 1e6 * pack() / records}}
+
+
+@contextmanager
+def sizing(directory: Path) -> Iterator[Loads]:
+    """Memory, start time and stalls with each kind of large state. This takes about ten minutes."""
+
+    def measure(label: str) -> Figures:
+        size = large_state.measure(directory, *large_state.STATES[label])
+        stall_s = max(size.turn_s, size.collection_s)
+        return {"MB": size.running_mb, "MB to start": size.start_mb, "s to start": size.start_s, "s of a stall": stall_s}
+
+    yield {label: partial(measure, label) for label in large_state.STATES}
+
+
+@contextmanager
+def large_operations(directory: Path) -> Iterator[Loads]:
+    """A scrape, reading one key, and the expiry of KV keys, with large state."""
+
+    def measure(operation: Callable[[Path, int], tuple[float, float]], count: int) -> Figures:
+        seconds, _ = operation(directory, count)
+        return {"s": seconds}
+
+    yield {operation.__name__: partial(measure, operation, count) for operation, count, _ in large_state.OPERATIONS.values()}
 
 
 @contextmanager
@@ -173,13 +263,18 @@ def client(directory: Path) -> Iterator[Loads]:
 
 @contextmanager
 def join(directory: Path) -> Iterator[Loads]:
-    """The node's CPU time for a join of Avro with Protobuf."""
-    records, encodings = 100_000, ("avro", "proto")
+    """The node's CPU time for joins of JSON, Avro and Protobuf."""
+    records = 100_000
     with Node(directory) as node:
-        whole_topics.load_join(node, directory, records, encodings)
-        measure = partial(whole_topics.measure_join, node, directory, encodings)
-        measure()  # imports the codecs
-        yield {"join": lambda: {"µs a record": measure().cpu_s / records * 1e6}}
+
+        def measure(encodings: tuple[str, str]) -> Figures:
+            seconds, _ = queries.measure_join(node, directory, encodings)
+            return {"µs a record": seconds / records * 1e6}
+
+        for encodings in queries.JOINS.values():
+            queries.load_join(node, directory, records, encodings)
+            measure(encodings)  # imports the codecs
+        yield {label: partial(measure, encodings) for label, encodings in queries.JOINS.items()}
 
 
 @contextmanager
@@ -219,6 +314,10 @@ def pauses(directory: Path) -> Iterator[Loads]:
 
 WORKLOADS = {
     "workers": Workload(workers),
+    "tasks": Workload(tasks, rounds=9),
+    "workflows": Workload(workflows),
+    "delivery": Workload(delivery, rounds=9),
+    "packing": Workload(packing, rounds=5),
     "production": Workload(production, rounds=5),
     "job-instructions": Workload(job_instructions, rounds=1, baseline="plain"),
     "requests": Workload(requests),
@@ -230,4 +329,6 @@ WORKLOADS = {
     "client": Workload(client, rounds=1),
     "join": Workload(join),
     "pauses": Workload(pauses, rounds=1),
+    "sizing": Workload(sizing, rounds=1),
+    "large-operations": Workload(large_operations, rounds=1),
 }

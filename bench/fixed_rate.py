@@ -5,7 +5,9 @@ Latency counts from the time at which a request or record was due, so a stall de
 
 from __future__ import annotations
 
+import subprocess
 import time
+from pathlib import Path
 from statistics import quantiles
 from typing import NamedTuple
 
@@ -13,6 +15,9 @@ from ayder.cli.bench.jobs import APP, ProduceJob
 from ayder.cli.bench.load import Load
 from ayder.cli.bench.numbered_records import NumberedRecords
 from ayder.client import Client
+from bench import raw_http
+from bench.cluster import TARGET
+from bench.node import AUTH
 
 VALUE = b"x" * 64
 CONNECTIONS = 64
@@ -25,6 +30,21 @@ class Paced(NamedTuple):
     records_per_s: float
     p50_ms: float
     p99_ms: float
+
+
+class SingleRequests:
+    """Sends minimal requests on 512 connections with ``fixed_rate.c``, which it compiles into ``directory``."""
+
+    def __init__(self, directory: Path, port: int) -> None:
+        self._program = directory / "fixed_rate"
+        self._port = port
+        subprocess.run(["cc", "-O2", "-Wall", Path(__file__).with_suffix(".c"), "-o", self._program], check=True)
+
+    def run(self, rate: int, seconds: float) -> list[float]:
+        """Return the fields of ``Paced``, and the share of a CPU that the generator used."""
+        numbers = self._port, 512, rate, round(rate * seconds)
+        output = subprocess.check_output([self._program, *map(str, numbers), raw_http.encode(TARGET, AUTH, VALUE)])
+        return [float(word) for word in output.split()]
 
 
 def over_http(url: str, records_per_s: int, batch: int, seconds: float) -> Paced:

@@ -5,11 +5,32 @@ A round counts only the middle of its run, when all clients have connected.
 
 from __future__ import annotations
 
+import os
 import time
+from pathlib import Path
 
 from bench import produce
-from bench.fronts import fronts_of, spent_s
 from bench.node import Node
+
+
+def frontends_of(node: Node) -> list[int]:
+    """Return the ids of the processes that the node started."""
+    parents = {}
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            parents[int(path.parent.name)] = int(path.read_text().rpartition(")")[2].split()[1])
+        except OSError:
+            continue  # it has ended
+    return [pid for pid, parent in parents.items() if parent == node.pid]
+
+
+def spent_s(pids: list[int]) -> float:
+    """Return the CPU seconds that the processes have used so far."""
+    ticks = 0
+    for pid in pids:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        ticks += int(fields[11]) + int(fields[12])
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def requests_of(node: Node) -> float:
@@ -19,7 +40,7 @@ def requests_of(node: Node) -> float:
 
 def measure(node: Node, workload: produce.Workload, connections: int) -> tuple[float, float, float]:
     """Return the request rate, and the microseconds per request of the node and of its frontends."""
-    frontends = fronts_of(node)
+    frontends = frontends_of(node)
     at_start = requests_of(node)
     running = produce.start(node, workload, connections, 2)
     deadline = time.monotonic() + 30

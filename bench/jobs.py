@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from bench import raw_http
 from bench.baselines import Redis
-from bench.node import AUTH, REPOSITORY, Node
+from bench.node import AUTH, Node, running_source
 from tests.support.waiting import wait_for
 
 PROGRAMS = "bench.workers"
@@ -38,8 +38,6 @@ class Options(NamedTuple):
     mode: str = "threads"
     """``threads``, ``processes`` or ``async``."""
     keeps_results: bool = False
-    source: Path = REPOSITORY
-    """The source tree of ayder's client."""
 
 
 class Worker:
@@ -100,7 +98,7 @@ class Worker:
 
     def run_workflow(self, shape: str, steps: int) -> float:
         """Return the seconds from sending a workflow until its sender has the result, which is checked."""
-        result = steps if shape == "chain" else steps * (steps + 1) // 2
+        result = steps * (steps + 1) // 2 if shape in ("chord", "fan_out") else steps
         os.killpg(self._process.pid, signal.SIGCONT)
         time.sleep(0.1)  # for the requests and timers that ended while it was suspended
         began = time.monotonic()
@@ -109,6 +107,19 @@ class Worker:
         time.sleep(0.1)  # for the deletion of the steps' results
         os.killpg(self._process.pid, signal.SIGSTOP)
         return seconds
+
+    def requests_while_waiting(self, node: Node, runs: int, seconds: float) -> int:
+        """Start workflows that wait for events. Once all of them wait, count the node's requests for ``seconds``."""
+        os.killpg(self._process.pid, signal.SIGCONT)
+        self._ask_producer(f"waiting {runs}", str(runs))
+        queue = f"/broker/queue/{self.queue}.default/workers"
+        wait_for(lambda: json.loads(node.call("GET", queue)[0])["delayed"] == runs, "the runs do not wait", interval=0.2)
+        time.sleep(seconds)  # for the worker's last statistics
+        before = node.metric("ayder_http_requests_total")
+        time.sleep(seconds)
+        count = node.metric("ayder_http_requests_total") - before - 1  # one is a scrape
+        os.killpg(self._process.pid, signal.SIGSTOP)
+        return round(count)
 
     def _reach(self, numbers: range, share: float) -> tuple[int, float]:
         """Wait until this share of the jobs has run, and return their count and the time."""
@@ -133,7 +144,7 @@ class Worker:
     def _spawn(self, command: Sequence[str], **streams: object) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             command,
-            cwd=self._options.source,
+            cwd=running_source(),
             env=self._environment,
             stderr=self._log,
             text=True,

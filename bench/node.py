@@ -27,10 +27,10 @@ from tests.support.server import Launch, Server, by_serve, hypercorn_environment
 
 REPOSITORY = Path(__file__).parents[1]
 AUTH = {"Authorization": "Bearer dev"}
-PREVIOUS_VERSION = "0.8.0"
-PREVIOUS_RELEASE = "783ef022"
+PREVIOUS_RELEASE = "783ef022"  # 0.8.0
 START_S = 120.0
 _ports = iter(range(random.SystemRandom().randrange(10_000, 30_000), 32_768))
+_sources = [REPOSITORY]
 SOURCE = "ayder/http/coalescing/_sockets.c"
 LIBRARY = "ayder/http/coalescing/_sockets.abi3.so"
 
@@ -50,14 +50,21 @@ def running(source: Path) -> Iterator[None]:
     changed = {"PYTHONPATH": f"{source}{os.pathsep}{REPOSITORY}", "PYTHONSAFEPATH": "1"}
     before = {name: os.environ.get(name) for name in changed}
     os.environ.update(changed)
+    _sources.append(source)
     try:
         yield
     finally:
+        _sources.pop()
         for name, value in before.items():
             if value is None:
                 del os.environ[name]
             else:
                 os.environ[name] = value
+
+
+def running_source() -> Path:
+    """Return the source tree that ``running`` has chosen, or else this one."""
+    return _sources[-1]
 
 
 def interpreter_line(source: Path = REPOSITORY) -> str:
@@ -193,11 +200,6 @@ class Node:
     def create_topic(self, name: str, partitions: int, **more: Any) -> None:
         self.call("POST", "/broker/topics", json.dumps({"name": name, "partitions": partitions, **more}).encode())
 
-    def end_offset(self, topic: str, partition: int = 0) -> int:
-        """The offset the partition's next record will get."""
-        described = json.loads(self.call("GET", f"/broker/topics/{topic}")[0])
-        return int(described["partitions"][partition]["high_watermark"])
-
     def metric(self, name: str) -> float:
         """Return the value of a metric that has no labels."""
         lines = self.call("GET", "/metrics")[0].decode().splitlines()
@@ -228,16 +230,3 @@ class Node:
     def cpu_s(self) -> float:
         """CPU time used so far by all threads, in seconds."""
         return time.clock_gettime(~self.pid << 3 | 2)  # what clock_getcpuclockid() returns on Linux
-
-    def disk_mb(self) -> float:
-        """Size of all its files, megabytes."""
-        return sum(path.stat().st_size for path in self.data.rglob("*") if path.is_file()) / 1e6
-
-    def forget_file_cache(self) -> None:
-        """Ask the kernel to drop its copies of the log, so that the next reads come from the disk."""
-        for path in (self.data / "log").glob("seg-*"):
-            fd = os.open(path, os.O_RDONLY)
-            try:
-                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-            finally:
-                os.close(fd)

@@ -18,6 +18,10 @@ def figure(value: float, digits: int = 3) -> str:
     return f"{round(value, places):,.{max(places, 0)}f}"
 
 
+def duration(seconds: float) -> str:
+    return f"{figure(seconds, 2)} s" if seconds else "0 s"
+
+
 def ms(value: float) -> str:
     return f"{figure(value, 2)} ms"
 
@@ -43,21 +47,24 @@ def fill(path: Path, texts: Mapping[str, str]) -> None:
 def readme_table(headlines: Mapping[str, str]) -> str:
     """Return the README's table."""
     rows = [
-        (
-            "**Production**: three nodes, TLS, the Python client's request, 20 topics",
-            "**{production}**",
-            "NATS: {production_synced}",
-            "NATS: {production_default}",
-        ),
-        ("The same in a longer run, once records are packed and idempotency keys expire", "{sustained}", "", ""),
+        ("**Production, sustained**: three nodes, TLS, the Python client's request, 20 topics", "**{sustained}**", "", ""),
+        ("The same in its first seconds", "{production}", "NATS: {production_synced}", "NATS: {production_default}"),
         ("Three nodes, no TLS, a typical request, one topic", "{plain}", "NATS: {plain_synced}", "NATS: {plain_default}"),
-        ("The highest rate: the same on 900 connections", "{highest}", "NATS: {highest_synced}", "NATS: {highest_default}"),
+        ("The same on 900 connections", "{highest}", "NATS: {highest_synced}", "NATS: {highest_default}"),
         (
-            "Jobs with `Queue.run`: one worker with a concurrency of 64, one node",
-            "{jobs}",
-            "BullMQ: {bullmq}; Dramatiq: {dramatiq}",
+            "Three nodes, minimal requests at a fixed rate of up to 50,000/s, 512 connections",
+            "{target_rate}",
+            "",
+            "The C program, as reported for three machines: 49,871/s, p99 3.46 ms",
+        ),
+        ("A killed follower catches up on 8 million records", "{catch_up}", "", "The C program, as reported: 40 to 50 s"),
+        (
+            "Jobs with `Queue.run`: one worker with a concurrency of 8, one node",
+            "{jobs_8}",
+            "BullMQ: {bullmq_8}; Dramatiq: {dramatiq_8}",
             "",
         ),
+        ("The same with a concurrency of 64", "{jobs_64}", "BullMQ: {bullmq_64}; Dramatiq: {dramatiq_64}", ""),
         (
             "Tasks with their defaults (child processes, stored results), eight at once",
             "{tasks}",

@@ -1,9 +1,8 @@
 -- Workers of a queue for wrk; prints one JSON line. Each answer with records is followed by a request that acknowledges them.
 -- Settings come from the environment:  TOKEN   QUEUE (path of the queue)   RECEIVE (query of a receive)
---   TOGETHER  1: the request that acknowledges asks for the next records too
 local headers = { ["Authorization"] = "Bearer " .. (os.getenv("TOKEN") or "dev"), ["Content-Type"] = "application/json" }
 local queue = os.getenv("QUEUE")
-local target, together = queue .. "/receive?" .. (os.getenv("RECEIVE") or ""), os.getenv("TOGETHER") == "1"
+local target = queue .. "/receive?" .. (os.getenv("RECEIVE") or "")
 local receive, held = nil, {}
 acked, empty = 0, 0  -- global, so that `done` can read them
 
@@ -13,13 +12,13 @@ end
 
 -- The head of a request is made once for each length of its body, and receipts are found without patterns: otherwise this
 -- program would need more of the processor than the node.
-local heads = { ack = {}, both = {} }
+local heads = {}
 
-local function with_head(kind, path, body)
-  local head = heads[kind][#body]
+local function with_head(path, body)
+  local head = heads[#body]
   if head == nil then
     head = string.sub(wrk.format("POST", path, headers, body), 1, -#body - 1)
-    heads[kind][#body] = head
+    heads[#body] = head
   end
   return head .. body
 end
@@ -27,8 +26,7 @@ end
 function request()
   local receipts = table.remove(held)
   if receipts == nil then return receive end
-  if together then return with_head("both", target, '{"ack":[' .. receipts .. "]}") end
-  return with_head("ack", queue .. "/ack", '{"receipts":[' .. receipts .. "]}")
+  return with_head(queue .. "/ack", '{"receipts":[' .. receipts .. "]}")
 end
 
 local name, quoted = '"receipt":', 34  -- a receipt has 32 characters
@@ -38,7 +36,7 @@ function response(status, _, body)
   local _, last = string.find(body, '"acked":', 1, true)
   if last then
     acked = acked + tonumber(string.match(body, "^%d+", last + 1))
-    if not together then return end
+    return
   end
   local found, count = {}, 0
   _, last = string.find(body, name, 1, true)

@@ -26,31 +26,29 @@ from bench import (
     frontends,
     jobs,
     kv,
-    packing_cost,
+    large_state,
     produce,
+    queries,
     restart,
-    sql,
     sqs,
     three_nodes,
     waiting_clients,
     webhooks,
-    whole_topic,
-    whole_topics,
     wrk,
 )
-from bench.cluster import cluster, failover_times
-from bench.node import PREVIOUS_VERSION, REPOSITORY, Node, fresh_directory, running
-from bench.page import CHART, figure, ms, table, us
+from bench.cluster import catch_up_time, cluster, failover_times
+from bench.node import Node, fresh_directory
+from bench.page import CHART, duration, figure, ms, table, us
 from bench.records import Loader
 
 TARGET_RATE = 50_000
+RATE_STEP = 2500
 
 
 class Scale(NamedTuple):
-    """How much to measure. ``root`` is an empty directory for data, and ``previous`` has the previous release's source."""
+    """How much to measure. ``root`` is an empty directory for data."""
 
     root: Path
-    previous: Path
     is_trial: bool
 
     def rounds(self, usual: int) -> int:
@@ -139,27 +137,6 @@ def sustained(scale: Scale) -> Section:
     return Section(text, {"sustained": f"{figure(later.requests_per_s)}/s"})
 
 
-def packing(scale: Scale) -> Section:
-    with three_nodes.ayder_cluster(scale.root, is_production=True) as (nodes, load):
-        name = nodes.leader()
-        leader = nodes.nodes[name]
-        # With few records, the fixed cost of each partition would count for more than it does in a real segment.
-        while (records := sum(produce.record_counts(leader))) < scale.records(60_000):
-            load(64, scale.seconds(5))
-        leader.call("POST", "/admin/snapshot")  # this seals the segment
-        for node in nodes.nodes.values():
-            node.kill()
-
-        def pack(source: Path) -> list[float]:
-            with running(source):
-                return [1e6 * packing_cost.seconds_to_pack(leader.data / "log", name, source) / records]
-
-        found = in_turns(scale.rounds(9), {source: partial(pack, source) for source in (REPOSITORY, scale.previous)})
-    (ours,), (previous,) = found.values()
-    head = ("Records", "CPU time to pack a record", "In the baseline", "÷ baseline")
-    return Section(table(head, [(figure(records), us(ours), us(previous), f"{ours / previous:.2f}")]))
-
-
 def plain(scale: Scale) -> Section:
     with (
         three_nodes.systems(scale.root, is_production=False) as loads,
@@ -194,9 +171,8 @@ def job_rates(scale: Scale) -> Section:
                 workers["`Queue.run` of `AsyncClient`"] = jobs.queue_run(node, jobs.Options(concurrency, "async"))
             rates = drain_in_turns(scale, workers, rounds=5)
             rows += [(concurrency, name, figure(rate), f"{rate / rates['BullMQ']:.2f}") for name, rate in rates.items()]
-            if concurrency == 64:
-                names = {"jobs": "`Queue.run`", "bullmq": "BullMQ", "dramatiq": "Dramatiq"}
-                headlines = {key: f"{figure(rates[name])}/s" for key, name in names.items()}
+            names = {"jobs": "`Queue.run`", "bullmq": "BullMQ", "dramatiq": "Dramatiq"}
+            headlines |= {f"{key}_{concurrency}": f"{figure(rates[name])}/s" for key, name in names.items()}
     return Section(table(("Concurrency", "Worker", "Jobs/s", "÷ BullMQ"), rows), headlines)
 
 
@@ -223,25 +199,19 @@ def tasks(scale: Scale) -> Section:
 
 def task_overhead(scale: Scale) -> Section:
     rows = []
-    with ExitStack() as stack:
-        node = stack.enter_context(Node(stack.enter_context(fresh_directory(scale.root))))
-        with running(scale.previous):
-            old_node = stack.enter_context(Node(stack.enter_context(fresh_directory(scale.root))))
+    with Node(scale.root) as node:
         for mode in ("processes", "threads"):
             with (
                 jobs.tasks(node, jobs.Options(8, mode), "--no-statistics") as without_statistics,
                 jobs.tasks(node, jobs.Options(8, mode)) as default,
-                running(scale.previous),
-                jobs.tasks(old_node, jobs.Options(8, mode, source=scale.previous)) as previous,
             ):
-                # The default is in the middle, so that its turn is always next to those that it is compared with.
-                rates: dict[jobs.Worker, list[float]] = {without_statistics: [], default: [], previous: []}
+                rates: dict[jobs.Worker, list[float]] = {without_statistics: [], default: []}
                 for number in range(scale.rounds(9)):
                     for worker in list(rates)[:: -1 if number % 2 else 1]:
                         rates[worker].append(worker.drain(scale.seconds(0.3)))
-            ratios = [ratio_with_range(rates[default], rates[other]) for other in (without_statistics, previous)]
-            rows.append((f"8 {mode}", figure(median(rates[default])), *ratios))
-    return Section(table(("Mode", "Jobs/s", "÷ `--no-statistics`", "÷ baseline"), rows))
+            ratio = ratio_with_range(rates[default], rates[without_statistics])
+            rows.append((f"8 {mode}", figure(median(rates[default])), ratio))
+    return Section(table(("Mode", "Jobs/s", "÷ `--no-statistics`"), rows))
 
 
 def ratio_with_range(ours: Sequence[float], theirs: Sequence[float]) -> str:
@@ -255,7 +225,7 @@ def workflows(scale: Scale) -> Section:
     options, rows = jobs.Options(8, "processes", keeps_results=True), []
 
     def add_row(label: str, ours_s: float, other: str, theirs_s: float) -> None:
-        rows.append((label, f"{figure(ours_s, 2)} s", other, f"{figure(theirs_s, 2)} s", f"{theirs_s / ours_s:.2f}"))
+        rows.append((label, duration(ours_s), other, duration(theirs_s), f"{theirs_s / ours_s:.2f}"))
 
     def timed(worker: jobs.Worker, shape: str, steps: int) -> list[float]:
         return [worker.run_workflow(shape, steps)]
@@ -276,6 +246,21 @@ def workflows(scale: Scale) -> Section:
         tasks_s = steps / ours.drain_jobs(steps)
         add_row(f"A fan-out of {steps:,}", ours.run_workflow("fan_out", steps), "As many tasks with results", tasks_s)
     return Section(table(("Workflow", "Time", "Compared with", "Its time", "Speed ÷ that"), rows))
+
+
+def workflow_waits(scale: Scale) -> Section:
+    options, runs, period_s = jobs.Options(8, "processes", keeps_results=True), scale.records(2000), scale.seconds(10)
+    with Node(scale.root) as node, jobs.tasks(node, options, has_workflows=True) as worker:
+        worker.run_workflow("chord", 16)  # the sender connects
+        call_s = median(worker.run_workflow("calls", 20) / 20 for _ in range(scale.rounds(3)))
+        chain_s = median(worker.run_workflow("slow_chain", 10) for _ in range(scale.rounds(3)))
+        rows = [
+            ("`enqueue().get()` of one task", ms(1000 * call_s)),
+            ("A chain of ten steps of 100 ms", f"{figure(chain_s)} s"),
+            (f"Requests of the idle worker in {period_s:g} seconds", worker.requests_while_waiting(node, 0, period_s)),
+            (f"The same while {runs:,} runs wait for events", worker.requests_while_waiting(node, runs, period_s)),
+        ]
+    return Section(table(("Measurement", "Result"), rows))
 
 
 def fairness(scale: Scale) -> Section:
@@ -301,9 +286,13 @@ def fairness_cost(scale: Scale) -> Section:
 
 
 def waiting(scale: Scale) -> Section:
-    systems = {"ayder": waiting_clients.Ayder(REPOSITORY), "nginx with nchan": waiting_clients.Nchan()}
-    columns = {name: waiting_clients.measure(system, scale.records(15_000)) for name, system in systems.items()}
-    return Section("\n".join(waiting_clients.table(columns)))
+    systems = {"ayder": waiting_clients.Ayder(), "nginx with nchan": waiting_clients.Nchan()}
+    columns = [waiting_clients.measure(scale.root, system, scale.records(15_000)) for system in systems.values()]
+    rows = [
+        (label, *(form.format(figures[key]) if key in figures else "" for figures in columns))
+        for label, key, form in waiting_clients.ROWS
+    ]
+    return Section(table(("Measurement", *systems), rows))
 
 
 def requests(scale: Scale) -> Section:
@@ -394,44 +383,50 @@ def offered(rate: int, reached: float) -> str:
 
 
 def target_rate(scale: Scale) -> Section:
-    seconds, rounds = scale.seconds(1), scale.rounds(3)
+    seconds, rounds = scale.seconds(3), scale.rounds(3)
     with cluster(scale.root) as nodes:
-        url = nodes.leader_and_follower()[0].url
-        fixed_rate.over_http(url, 1000, 1, scale.seconds(1))
+        leader, _ = nodes.leader_and_follower()
+        generator = fixed_rate.SingleRequests(scale.root, leader.port)
+        generator.run(5000, scale.seconds(1))
+        rate = TARGET_RATE
+        while True:
+            reached, p50, p99, cpu_share = medians(generator.run(rate, seconds) for _ in range(rounds))
+            if reached >= fixed_rate.SUSTAINED * rate or rate == RATE_STEP:
+                break
+            rate = max(1, int(reached / RATE_STEP)) * RATE_STEP
+        assert cpu_share < 0.8, "the load generator may be the limit"
+        loads = {
+            "Batches of 100": partial(fixed_rate.over_http, leader.url, TARGET_RATE, 100, scale.seconds(1)),
+            "`producer.send()` in one thread": partial(fixed_rate.through_producer, leader.url, TARGET_RATE, scale.seconds(1)),
+        }
+        batched = in_turns(rounds, loads)
 
-        def sustains(batch: int) -> bool:
-            """Try a short run first, because one that falls far behind takes long to finish."""
-            probe = fixed_rate.over_http(url, TARGET_RATE, batch, seconds / 3)
-            if probe.records_per_s < 0.8 * TARGET_RATE:
-                return False
-            found[batch] = medians(fixed_rate.over_http(url, TARGET_RATE, batch, seconds) for _ in range(rounds))
-            return found[batch][0] >= fixed_rate.SUSTAINED * TARGET_RATE
+    single = "Single requests" if rate == TARGET_RATE else "Single requests, at the highest rate that is sustained"
+    headline = f"{offered(rate, reached)}/s, p99 {ms(p99)}"
+    rows = [(single, offered(rate, reached), ms(p50), ms(p99))]
+    rows += [(label, offered(TARGET_RATE, records), *map(ms, times)) for label, (records, *times) in batched.items()]
+    rows.append(("Single requests to the C program, as reported", "49,871", "", "3.46 ms"))
+    text = table(("Sent as", "Records/s", "p50", "p99"), rows)
+    return Section(
+        f"{text}\n\nThe generator of single requests used {100 * cpu_share:.0f} % of one CPU.", {"target_rate": headline}
+    )
 
-        found: dict[int, list[float]] = {}
-        smallest = next(filter(sustains, (1, 2, 3, 4, 5, 7, 10, 15, 20, 50)), None)
-        labels = {} if smallest is None else {smallest: f"HTTP, batches of {smallest}, the smallest that sustain the rate"}
-        results = {label: found[batch] for batch, label in labels.items()}
-        results |= in_turns(
-            rounds,
-            {
-                "HTTP, batches of 100": partial(fixed_rate.over_http, url, TARGET_RATE, 100, seconds),
-                "`producer.send()` in one thread": partial(fixed_rate.through_producer, url, TARGET_RATE, seconds),
-            },
-        )
-    rows = [(label, offered(TARGET_RATE, rate), ms(p50), ms(p99)) for label, (rate, p50, p99) in results.items()]
-    return Section(table(("Sent as", "Records/s", "p50", "p99"), rows))
+
+def catch_up(scale: Scale) -> Section:
+    records = scale.records(8_000_000)
+    with cluster(scale.root) as nodes:
+        result = duration(catch_up_time(nodes, records))
+    rows = [("ayder", f"{records:,}", result), ("The C program, as reported", "8 million", "40 to 50 s")]
+    return Section(table(("System", "Records", "Time until the cluster is healthy"), rows), {"catch_up": result})
 
 
 def delivery(scale: Scale) -> Section:
     values = (b"%064d" % number for number in itertools.count())
     with ExitStack() as stack:
         nats = stack.enter_context(delivery_latency.nats_trials(scale.root))
-        trials = {}
-        for system, source in (("ayder", REPOSITORY), (PREVIOUS_VERSION, scale.previous)):
-            with running(source):
-                leader, _ = stack.enter_context(cluster(scale.root)).leader_and_follower()
-            consumers = stack.enter_context(delivery_latency.ayder_trials(leader))
-            trials |= {(system, name): trial for name, trial in consumers.items()}
+        leader, _ = stack.enter_context(cluster(scale.root)).leader_and_follower()
+        consumers = stack.enter_context(delivery_latency.ayder_trials(leader))
+        trials = {("ayder", name): trial for name, trial in consumers.items()}
         trials |= {("JetStream", name): trial for name, trial in nats.items()}
         samples: dict[tuple[str, str], list[float]] = {key: [] for key in trials}
         for _ in range(scale.rounds(40)):
@@ -442,11 +437,8 @@ def delivery(scale: Scale) -> Section:
     rows, p50 = [], {key: median(found) for key, found in samples.items()}
     for (system, name), found in samples.items():
         times = ms(p50[system, name]), ms(quantiles(found, n=100, method="inclusive")[98])
-        if system == "ayder":
-            rows.append((system, name, "Yes", *times, f"{p50[system, name] / p50[PREVIOUS_VERSION, name]:.2f}"))
-        elif system == "JetStream":
-            rows.append((system, name, "No", *times, ""))
-    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99", "p50 ÷ baseline"), rows)
+        rows.append((system, name, "Yes" if system == "ayder" else "No", *times))
+    text = table(("System", "Consumer", "Syncs before it acknowledges", "p50", "p99"), rows)
     return Section(text, {"long_poll": ms(p50["ayder", "Long poll"]), "jetstream": ms(p50["JetStream", "Push consumer"])})
 
 
@@ -467,13 +459,13 @@ def recovery(scale: Scale) -> Section:
         for _ in range(scale.rounds(3)):
             node.kill()
             starts.append(restart.first_record(node, 0))
-    failover = f"{figure(median(pauses), 2)} s"
+    failover = duration(median(pauses))
     rows = [
         (
             "From SIGKILL of the leader's process to the next acknowledged write",
             f"{failover}; at most {figure(max(pauses), 2)} s",
         ),
-        (f"From a restart after SIGKILL, with {records:,} records, to the first read", f"{figure(median(starts), 2)} s"),
+        (f"From a restart after SIGKILL, with {records:,} records, to the first read", duration(median(starts))),
         ("Peak memory of that node, with 64 connections", f"{figure(peak_mb)} MB"),
         ("CPU of the busiest member of an idle cluster", f"{figure(100 * idle, 2)} %"),
     ]
@@ -551,43 +543,72 @@ def with_frontends(scale: Scale) -> Section:
     return Section(table(("Request", "One process", "Node", "Frontends", "Estimated requests/s with three frontends"), rows))
 
 
-def queries(scale: Scale) -> Section:
-    records, rounds, groups, found = scale.records(400_000), scale.rounds(3), scale.records(80_000), {}
+def whole_topics(scale: Scale) -> Section:
+    records, rounds = scale.records(400_000), scale.rounds(3)
     with fresh_directory(scale.root) as directory, Node(directory) as node:
-        node.create_topic("orders", whole_topic.PARTITIONS)
-        whole_topic.load(node, file := directory / "orders.ndjson", 0, records, groups)
-
-        def aggregate() -> tuple[float, float]:
-            (ours_s, _, ours), (theirs_s, theirs) = whole_topic.in_ayder(node), whole_topic.in_duckdb(file)
-            assert [total for _, total in ours] == [total for _, total in theirs]
-            return ours_s, theirs_s
-
-        def with_sql() -> tuple[float, float]:
-            (_, ours_s), (_, theirs_s) = sql.compare(node, file)
-            return ours_s, theirs_s
-
-        found = in_turns(rounds, {"Built-in aggregate": aggregate, "The same sums with `ayder sql`": with_sql})
-    for label, encodings in {"Join of JSON": ("json", "json"), "Join of Avro with Protobuf": ("avro", "proto")}.items():
+        file = directory / "orders.ndjson"
+        queries.load_orders(node, file, records, records // 5)
+        loads = {"Built-in aggregate": queries.measure_aggregate, "The same sums with `ayder sql`": queries.measure_sql}
+        found = in_turns(rounds, {label: partial(load, node, file) for label, load in loads.items()})
+    for label, encodings in queries.JOINS.items():
         with fresh_directory(scale.root) as directory, Node(directory) as node:
-            whole_topics.load_join(node, directory, records, encodings)
-            found[label] = medians(whole_topics.measure_join(node, directory, encodings)[1:3] for _ in range(rounds))
+            queries.load_join(node, directory, records, encodings)
+            found[label] = medians(queries.measure_join(node, directory, encodings) for _ in range(rounds))
     rows = [
-        (label, f"{records:,}", f"{figure(ours, 2)} s", f"{figure(theirs, 2)} s", figure(ours / theirs, 2))
+        (label, f"{records:,}", duration(ours), duration(theirs), figure(ours / theirs, 2))
         for label, (ours, theirs) in found.items()
     ]
     return Section(table(("Query", "Records", "CPU time", "DuckDB's", "× DuckDB"), rows))
 
 
+def lookups(scale: Scale) -> Section:
+    orders, users = scale.records(50_000), scale.records(100_000)
+    with Node(scale.root) as node:
+        queries.load_orders(node, scale.root / "orders.ndjson", orders, users)
+        queries.load_users(node, users)
+        sources = {"A topic that is read once": "users", "A table (`kv.NAME`)": "kv.users"}
+        loads = {label: partial(queries.measure_pipeline, node, source, orders) for label, source in sources.items()}
+        found = in_turns(scale.rounds(3), loads)
+    (_, topic_s), _ = found.values()
+    rows = [(label, duration(start_s), duration(rest_s), f"{rest_s / topic_s:.2f}") for label, (start_s, rest_s) in found.items()]
+    return Section(table(("Joined with", "CPU time to start", "For the backlog", "Backlog ÷ the topic's"), rows))
+
+
+def sizing(scale: Scale) -> Section:
+    rows = []
+    for label, (kind, usual) in large_state.STATES.items():
+        count = scale.records(usual)
+        size = large_state.measure(scale.root, kind, count)
+        memory = f"{figure(size.running_mb)} MB", f"{size.checkpoint_mb:.0f} MB", f"{size.start_mb / size.running_mb:.1f}"
+        rows.append((f"{count:,} {label}", *memory, *map(duration, (size.start_s, size.turn_s, size.collection_s))))
+    head = ("State", "Memory", "Checkpoint", "Peak at a start ÷ memory", "Start", "Longest turn", "Longest garbage collection")
+    return Section(table(head, rows))
+
+
+def large_operations(scale: Scale) -> Section:
+    rows = []
+    for label, (measure, usual, other) in large_state.OPERATIONS.items():
+        count = scale.records(usual)
+        seconds, other_s = measure(scale.root, count)
+        rows.append((label.format(count), duration(seconds), other, figure(seconds / other_s, 2)))
+    return Section(table(("Operation", "Time", "Compared with", "÷ that"), rows))
+
+
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        target_rate,
+        catch_up,
+        sizing,
+        large_operations,
+        workflow_waits,
+        lookups,
         tasks,
         task_overhead,
         workflows,
         fairness,
         fairness_cost,
         delivery,
-        packing,
         sustained,
         production,
         plain,
@@ -599,8 +620,7 @@ SECTIONS: dict[str, Callable[[Scale], Section]] = {
         workloads,
         python_client,
         with_frontends,
-        queries,
-        target_rate,
+        whole_topics,
         waiting,
     )
 }

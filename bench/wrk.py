@@ -94,19 +94,10 @@ def fire(url: str, targets: Sequence[str], *, connections: int, seconds: float, 
     return start(url, targets, connections=connections, seconds=seconds, **environment).result()
 
 
-def queue(url: str, path: str, *, limit: int, connections: int, seconds: float, together: bool = False) -> Seen:
-    """Workers that receive up to ``limit`` records and acknowledge them; a receive that finds none counts as failed.
-
-    ``together``: the request that acknowledges gets the next ones.
-    """
-    environment = {"QUEUE": path, "RECEIVE": f"limit={limit}", "TOGETHER": str(int(together))}
+def queue(url: str, path: str, *, limit: int, connections: int, seconds: float) -> Seen:
+    """Workers that receive up to ``limit`` records and acknowledge them; a receive that finds none counts as failed."""
+    environment = {"QUEUE": path, "RECEIVE": f"limit={limit}"}
     return Run(url, [], connections, seconds, environment, QUEUE_LUA).result()
-
-
-def produce(url: str, *, connections: int, seconds: float, topic: str = "bench", partition: int = 0) -> Seen:
-    """Produce one 64-byte record per minimal request."""
-    target = f"/broker/topics/{topic}/produce?partition={partition}"
-    return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=VALUE)
 
 
 def produce_app(url: str, *, connections: int, seconds: float, is_idempotent: bool = False, query: str = "") -> Seen:

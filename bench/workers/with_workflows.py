@@ -1,5 +1,7 @@
 """The application of ``with_tasks.py``, with workflows. As a program, it runs them."""
 
+import time
+
 from bench.workers.common import WORKFLOW_TIMEOUT_S, run_producer
 from bench.workers.with_tasks import tasks
 
@@ -34,8 +36,31 @@ def fan_out(steps: int) -> int:
     return sum(part.get() for part in parts)
 
 
+@tasks.task(name="slow_increment")
+def slow_increment(number: int) -> int:
+    time.sleep(0.1)
+    return number + 1
+
+
+@tasks.workflow(name="slow_chain")
+def slow_chain(steps: int) -> int:
+    number = 0
+    for _ in range(steps):
+        number = slow_increment.enqueue(number).get()
+    return number
+
+
+@tasks.workflow(name="wait")
+def wait(number: int) -> None:
+    tasks.wait_for_event(f"event-{number}", timeout=3600)
+
+
 def run_workflow(shape: str, steps: int) -> int:
-    workflow = {"chain": chain, "chord": chord, "fan_out": fan_out}[shape]
+    if shape == "calls":
+        return sum(increment.enqueue(0).get(timeout=WORKFLOW_TIMEOUT_S) for _ in range(steps))
+    if shape == "waiting":
+        return len([wait.enqueue(number) for number in range(steps)])
+    workflow = {"chain": chain, "slow_chain": slow_chain, "chord": chord, "fan_out": fan_out}[shape]
     return workflow.enqueue(steps).get(timeout=WORKFLOW_TIMEOUT_S)
 
 

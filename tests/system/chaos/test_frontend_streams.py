@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from bench.fronts import fronts_of
+from bench.frontends import frontends_of
 from tests.support.event_streams import Subscriber, has
 from tests.support.server import Server
 from tests.system.chaos.http_client import Blocking, Connection, NotSent, Unanswered
@@ -70,7 +70,7 @@ async def produce(port: int, readers: Readers) -> None:
 async def kill_frontends(server: Server, chance: random.Random) -> None:
     while True:
         await trio.sleep(chance.uniform(0.5, 2))
-        fronts = fronts_of(server)  # type: ignore[arg-type]
+        fronts = frontends_of(server)  # type: ignore[arg-type]
         if fronts:
             os.kill(chance.choice(fronts), signal.SIGKILL)
 

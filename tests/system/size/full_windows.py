@@ -1,7 +1,7 @@
 """Fills idempotency windows directly, because 80 topics would take ten million requests.
 
-While the patch is installed, the first key of a partition is preceded by enough others to fill its window. They depend only on the
-log entry, so the members of a cluster agree. They are not in the log, so write a checkpoint before a node restarts.
+While the patch is installed, the first key of a partition is preceded by enough others to fill its window. They depend only on
+the log entry, so the members of a cluster agree. They are not in the log, so write a checkpoint before a node restarts.
 """
 
 import random

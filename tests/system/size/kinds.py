@@ -1,11 +1,12 @@
 """The size test's table: a class for each kind of state that the limits allow to grow large.
 
-To add a row, write a subclass of ``Kind`` and list it in ``KINDS``. Its operations run in the order of their definitions, those of
-``Kind`` first, on a node that has been filled and restarted. The benchmark of large state uses the same classes.
+To add a row, write a subclass of ``Kind`` and list it in ``KINDS``. Its operations run in the order of their definitions,
+those of ``Kind`` first, on a node that has been filled and restarted. The sizing benchmark uses the same classes.
 """
 
 import json
 import random
+from typing import ClassVar
 
 import trio
 
@@ -40,7 +41,7 @@ class Kind:
     in_ci: int
     in_soak: int
     """The larger of the two counts that are compared. No turn of the event loop may be too long at ``in_soak`` items."""
-    exceptions = {}
+    exceptions: ClassVar = {}
     """The counts that may grow for this kind, by the name of an inherited operation. Give the reason in a comment."""
 
     def __init__(self, api, count):
@@ -116,7 +117,7 @@ class PackedRecords(Kind):
     """Each key has ten records, which are close together."""
 
     in_ci, in_soak = 40_000, 2_000_000
-    exceptions = {"after_start": (), "erasure_elsewhere": ()}  # records are in no checkpoint
+    exceptions: ClassVar = {"after_start": (), "erasure_elsewhere": ()}  # records are in no checkpoint
 
     async def fill(self):
         chance = random.Random(0)
@@ -160,7 +161,7 @@ class Topics(Kind):
     """Each has packed records, a retention limit, a lagging group and a queue."""
 
     in_ci, in_soak = 200, 9990
-    exceptions = {
+    exceptions: ClassVar = {
         "scrape": IN_LOOP,  # topics have metrics of their own
         "erasure_elsewhere": COUNTS,  # a checkpoint copies each partition's offsets
         # Retention, the traffic history and the warnings look at each topic or queue.
@@ -201,7 +202,7 @@ class Topics(Kind):
 
 class Groups(Kind):
     in_ci, in_soak = 2000, 99_000
-    exceptions = {"scrape": IN_LOOP}  # groups have metrics of their own
+    exceptions: ClassVar = {"scrape": IN_LOOP}  # groups have metrics of their own
 
     async def fill(self):
         await self.api.create_topic("events")
@@ -561,7 +562,7 @@ class DistinctValues(Query):
 
 class JoinRecords(Query):
     in_ci, in_soak = 2000, 1_400_000
-    definition = {
+    definition: ClassVar = {
         "left": {"topic": "sales"},
         "right": {"topic": "refunds"},
         "on": {"left_key": "user", "right_key": "user"},
@@ -572,7 +573,7 @@ class JoinRecords(Query):
 
 class TableRows(Query):
     in_ci, in_soak = 2000, 500_000
-    definition = {"source": {"topic": "sales"}, "into": {"kv": "latest", "by_record_key": True}}
+    definition: ClassVar = {"source": {"topic": "sales"}, "into": {"kv": "latest", "by_record_key": True}}
     window_closes = None
 
 

@@ -1,7 +1,7 @@
 """Counts what a node in this process does, in a way that does not depend on the speed of the machine.
 
-Work is counted in executed lines of ayder's source. Unlike a count of calls, this also sees a loop that calls nothing. It does not
-see the time spent inside C functions or in garbage collection, which the benchmark of large state measures.
+Work is counted in executed lines of ayder's source. Unlike a count of calls, this also sees a loop that calls nothing. It does
+not see the time spent inside C functions or in garbage collection, which the benchmark of large state measures.
 """
 
 import sys

@@ -1,7 +1,7 @@
 """Three nodes with large state get through an operator's routine within 2 GiB each, with no unplanned election and no loss.
 
-``SIZE_SCALE=0.02 pytest -m soak -s tests/system/size/test_large_cluster.py`` runs it with a share of the state. The full size needs
-about 5 GB of memory and 8 GB of disk. The election timeout is the default one, so the machine must not be overloaded.
+``SIZE_SCALE=0.02 pytest -m soak -s tests/system/size/test_large_cluster.py`` runs it with a share of the state. The full size
+needs about 5 GB of memory and 8 GB of disk. The election timeout is the default one, so do not overload the machine.
 """
 
 import contextlib

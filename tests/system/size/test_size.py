@@ -1,6 +1,6 @@
 """A node with large state is as safe as a new one. Run with ``-s`` to see every measurement.
 
-Each row of ``kinds.py`` fills one node to N items and another to 10 N, and runs the same operations on both. There are four rules:
+Each row of ``kinds.py`` fills one node to N items and another to 10 N, and runs the same operations on both. The rules are:
 
 1. A checkpoint, a backup and a start need at most twice a checkpoint's size in further memory.
 2. No turn of the event loop grows so fast that it would take a quarter of the election timeout at the row's full size.
