@@ -1,7 +1,7 @@
 // What the page of a task's job adds from the KV store: how the job ended, its result, its progress and a workflow's steps.
 
 import { get } from "./api.js";
-import { dateTime, h, keyText, plural, zone } from "./dom.js";
+import { dateTime, h, keyText, plural } from "./dom.js";
 import { firstLine, positionText, stateBadge, taskName } from "./jobs.js";
 import { jobUrl } from "./location.js";
 import { errorNotice, Table } from "./parts.js";
@@ -62,7 +62,7 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     const run = await readRun(store, stepsPrefix(id || fallbackId(resultId, record)));
     if (run) {
       outcome.isWaiting = !hasEnded(job) && hasOpenWait(run);
-      const isRedriven = job.state === "finished" && run.head.job !== resultId;
+      const isRedriven = run.head.first_job === resultId;
       properties.push(...runProperties(application, run.head, { isWaiting: outcome.isWaiting, isRedriven }));
       outcome.parts.unshift(uncoveredNotice(run.head));
       outcome.parts.push(await stepParts(store, run));
@@ -113,11 +113,10 @@ const hasOpenWait = ({ head, round, ended }) => head.until > 0 && !head.has_ende
 function runProperties(application, head, { isWaiting, isRedriven }) {
   if (head.has_ended) return [];
   const event = textOrNull(head.event);
-  const until = head.until * 1000;
   const successor = isRedriven && jobLink(parseJobId(application, head.job));
   return [
     isWaiting && ["Waits for", event ? ["the event ", h("code", {}, keyText(event))] : "the end of a sleep"],
-    isWaiting && ["Until", `${dateTime(until)} ${zone(until)}`],
+    isWaiting && ["Until", dateTime(head.until * 1000)],
     ["Version", String(head.code_version ?? 1)],
     successor && ["Redriven as", successor],
   ];

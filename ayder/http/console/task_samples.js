@@ -1,10 +1,11 @@
 // Reads bounded samples of a queue's jobs, as `inspection/samples.py` and `periodic_runs.py` in the Python client do.
 
 import { get, nullIfMissing } from "./api.js";
-import { positionText, taskField } from "./jobs.js";
+import { positionText, STATES, taskField } from "./jobs.js";
 import { periodicTask } from "./task_store.js";
 
 export const PAGE = 1000;
+const UNFINISHED = "unfinished";
 const MAX_PAGES = 10;
 const MAX_SINGLE_READS = 20;
 const PREVIEW_BYTES = 256;
@@ -14,6 +15,14 @@ export const queuePath = ({ topic, group }) => ["broker", "queue", topic, group]
 
 const readJob = (queue, { partition, offset }, options) => get([...queuePath(queue), "jobs", partition, offset], options);
 
+const unfinishedIn = (queue) => queue.ready + queue.in_flight + queue.delayed;
+
+/** One list cannot miss a job that changes its state, but only separate ones reach the jobs behind a long backlog. */
+export function readUnfinishedSamples(queue, signal) {
+  const states = unfinishedIn(queue) <= PAGE ? [UNFINISHED] : Object.keys(STATES);
+  return Promise.all(states.map((state) => readSample(queue, state, signal)));
+}
+
 /**
  * Return the `jobs` in a state with their tasks, and whether the sample `isPartial`. An `error` affects only this sample.
  *
@@ -21,7 +30,7 @@ const readJob = (queue, { partition, offset }, options) => get([...queuePath(que
  */
 export async function readSample(queue, state, signal) {
   const sample = { state, jobs: [], isPartial: false };
-  const counts = { ...queue.states, dead: queue.dead_letters };
+  const counts = { ...queue.states, [UNFINISHED]: unfinishedIn(queue), dead: queue.dead_letters };
   if (counts[state] === 0) return sample;
   try {
     const listed = await list(queue, sample, signal);
@@ -42,10 +51,11 @@ export async function readSample(queue, state, signal) {
 
 async function list(queue, sample, signal) {
   const isDead = sample.state === "dead";
+  const state = sample.state === UNFINISHED ? null : sample.state;
   const jobs = [];
   let page = {};
   for (let pages = 0; pages < MAX_PAGES; pages += 1) {
-    const query = { state: sample.state, limit: PAGE, cursor: page.next_cursor, newest_first: isDead ? 1 : null };
+    const query = { state, limit: PAGE, cursor: page.next_cursor, newest_first: isDead ? 1 : null };
     page = await get([...queuePath(queue), "jobs"], { query, signal });
     jobs.push(...page.jobs);
     if (page.next_cursor === null) return jobs;

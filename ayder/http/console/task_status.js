@@ -1,9 +1,8 @@
 // Combines an application's queues, jobs, schedules and statistics, by the same rules as `ayder tasks status`.
 
 import { get, nullIfMissing } from "./api.js";
-import { STATES } from "./jobs.js";
 import { findProblems, hasNoWorker, workersHaveStopped } from "./task_problems.js";
-import { currentRuns, PAGE, queuePath, readSample } from "./task_samples.js";
+import { currentRuns, PAGE, queuePath, readSample, readUnfinishedSamples } from "./task_samples.js";
 import { isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
 import { periodicTask, taskQueue, recognise } from "./task_store.js";
 
@@ -15,10 +14,12 @@ const EXCEPTION = /^[A-Za-z_][\w.]*(?=:|$)/;
 export async function listApplications(signal) {
   const [listed, schedules] = await Promise.all([listAll(["broker", "queues"], signal), listAll(["schedules"], signal)]);
   const queues = await Promise.all(listed.map((queue) => recognise(queue, signal)));
-  const byApplication = Map.groupBy(queues.filter(taskQueue), (queue) => taskQueue(queue).application);
-  return [...byApplication.keys()].sort().map((name) => ({
+  const names = new Set(queues.filter(taskQueue).map((queue) => taskQueue(queue).application));
+  // Once an application is known, all queues with its name are its own, whatever their settings.
+  const candidates = queues.map((queue) => ({ ...queue, hasTasks: true }));
+  return [...names].sort().map((name) => ({
     name,
-    queues: byApplication.get(name),
+    queues: candidates.filter((queue) => taskQueue(queue)?.application === name),
     schedules: schedules.filter((schedule) => periodicTask(schedule)?.application === name),
   }));
 }
@@ -62,7 +63,7 @@ async function readUnfinishedJobs(info, schedules, earlier, signal) {
   const wasCostly = earlier?.unfinished.samples.some(({ isCostly }) => isCostly);
   if (wasCostly && isRecent(earlier.unfinished)) return earlier.unfinished;
 
-  const samples = await Promise.all(Object.keys(STATES).map((state) => readSample(info, state, signal)));
+  const samples = await readUnfinishedSamples(info, signal);
   const jobs = samples.flatMap((sample) => sample.jobs);
   return {
     samples,
@@ -131,11 +132,12 @@ function groupDead(queue) {
 
 /** Count the unfinished jobs that no worker holds, by queue, task and state. The most waiting jobs come first. */
 function backlogOf(queues) {
-  const groupsOf = (queue, state) => {
-    const { jobs, isPartial } = queue.unfinished.samples.find((sample) => sample.state === state);
-    const byTask = Map.groupBy(jobs, ({ task }) => task);
-    return [...byTask].map(([task, { length }]) => ({ queue, task, state, count: length, isPartial }));
-  };
+  const groupsOf = (queue, state) =>
+    queue.unfinished.samples.flatMap(({ jobs, isPartial }) => {
+      const inState = jobs.filter((job) => job.state === state);
+      const byTask = Map.groupBy(inState, ({ task }) => task);
+      return [...byTask].map(([task, { length }]) => ({ queue, task, state, count: length, isPartial }));
+    });
   const largestFirst = (one, other) => other.count - one.count;
   return BACKLOG_STATES.flatMap((state) => queues.flatMap((queue) => groupsOf(queue, state)).sort(largestFirst));
 }

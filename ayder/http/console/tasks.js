@@ -63,7 +63,7 @@ class ApplicationSection {
     this.notRun = limited(notRunTable());
     this.notRunPart = h("div.not-run", {}, h("h3", {}, "Not run in the last day"), this.notRun.element);
     this.backlog = limited(backlogTable());
-    this.backlogPart = h("div.task-backlog", {}, h("h3", {}, "Backlog"), this.backlog.element);
+    this.backlogPart = h("div.task-backlog", {}, h("h3", {}, "Queued jobs"), this.backlog.element);
     this.queues = limited(queueTable());
     this.workers = limited(workerTable());
     this.figures = h("div.task-figures", {}, this.chart, this.tasks.element, h("p.quiet", {}, FIGURES_NOTE));

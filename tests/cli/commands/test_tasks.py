@@ -163,7 +163,7 @@ def test_status_says_when_it_has_examined_only_some_jobs(cli, shop, monkeypatch)
     monkeypatch.setattr(inspected_jobs, "PAGE", 2)
     monkeypatch.setattr("ayder.client.tasks.inspection.samples.MAX_PAGES", 1)
     shop.client.topic(shop.topic).send_batch([{"task": "echo"}] * 5)
-    assert "note: only 2 of the waiting jobs of queue default were examined" in cli("tasks", "status", shop.name).lines
+    assert "note: only 2 of the unfinished jobs of queue default were examined" in cli("tasks", "status", shop.name).lines
     assert len(cli("tasks", "jobs", shop.name, "-o", "json").documents) == 5
 
 

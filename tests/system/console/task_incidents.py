@@ -106,7 +106,8 @@ def recent_pause(app):
 
 @incident(("stuck", "default", None))
 def job_that_is_retried_for_ever(app):
-    app.queue.configure(max_attempts=10_000, dead_letter=None)
+    app.tasks.deploy("intact")
+    app.client.api("PUT", app.queue.path, {})  # this removes its dead-letter topic
     app.mail.enqueue()
     for _ in range(10):
         app.settle("nack", wait_for(app.receive), delay_ms=0)

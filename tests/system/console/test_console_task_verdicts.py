@@ -55,7 +55,7 @@ def command(node, app, monkeypatch, capfd):
 
 
 @pytest.fixture
-def check(browser, node, app, command):
+def check(browser, app, command):
     def check_both(expected, token="dev"):
         code, output = command("status", "--check", "--strict", "-o", "json", token=token)
         status = json.loads(output)
@@ -64,7 +64,6 @@ def check(browser, node, app, command):
         )
         assert code == int(bool(expected))
 
-        sign_in(browser, node, token)
         console = browser.evaluate(f"{READ_VERDICT}({app.name!r})")
         assert Counter(map(tuple, console["problems"])) == Counter(expected)
         assert console["shown"] == len(expected)
@@ -95,15 +94,25 @@ def show(browser, node, app, command):
     return show_in_both
 
 
-@pytest.mark.parametrize("name", INCIDENTS)
-def test_both_find_the_problems_of_an_incident(app, check, name):
-    cause, expected = INCIDENTS[name]
-    cause(app)
-    check(expected)
+class TestIncidents:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def browser(cls, chromium, node):
+        """Load the console only once for the whole table."""
+        with chromium.visitor() as visitor:
+            sign_in(visitor, node)
+            yield visitor
+
+    @pytest.mark.parametrize("name", INCIDENTS)
+    def test_both_find_the_same_problems(self, app, check, name):
+        cause, expected = INCIDENTS[name]
+        cause(app)
+        check(expected)
 
 
 @pytest.mark.parametrize("kind", ["unreadable", "periodic_unreadable"])
-def test_neither_calls_an_application_healthy_without_its_statistics(app, check, kind):
+def test_neither_calls_an_application_healthy_without_its_statistics(browser, node, app, check, kind):
+    sign_in(browser, node, "viewer")
     if kind == "periodic_unreadable":
         app.add_periodic(cron=NEVER)
     check([(kind, None, None)], token="viewer")

@@ -137,7 +137,7 @@ def _redriven_runs(store: Store, jobs: Mapping[JobId, StoredJob]) -> dict[JobId,
         heads = {job: store.head(prefix) for job, prefix in find_workflows(store, finished).items()}
     except Forbidden:
         return {}
-    return {job: f"it was redriven as {head.job}" for job, head in heads.items() if head.job not in ("", str(job))}
+    return {job: f"it was redriven as {head.job}" for job, head in heads.items() if head.first_job == str(job)}
 
 
 def _exit_if_unchanged(explanations: Mapping[JobId, str]) -> None:

@@ -121,7 +121,7 @@ def _periodic_row(periodic: Document, now_ms: float) -> Row:
 
 
 def _backlog_row(group: Document) -> Row:
-    return {"BACKLOG OF": group["task"], "QUEUE": group["queue"], "STATE": group["state"], "COUNT": _count(group)}
+    return {"QUEUED JOBS OF": group["task"], "QUEUE": group["queue"], "STATE": group["state"], "COUNT": _count(group)}
 
 
 def _count(group: Document) -> object:

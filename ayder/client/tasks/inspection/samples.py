@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ayder.client.errors import Forbidden
-from ayder.client.tasks.inspection.jobs import Document, needs_record, read_page, with_task
+from ayder.client.tasks.inspection.jobs import PAGE, Document, needs_record, read_page, with_task
 from ayder.client.tasks.store import Store
 
 STATES = ("waiting", "delayed", "leased", "retrying", "dead")
+UNFINISHED = "unfinished"
+"""In place of a state: all but the dead jobs."""
 MAX_PAGES = 10
 MAX_SINGLE_READS = 20
 """For jobs that take a request each, such as those whose previews do not name their tasks."""
@@ -37,14 +39,21 @@ class Sample:
 
 def read_samples(store: Store, queue: str, info: Mapping[str, Any], task: str | None) -> list[Sample]:
     """Given the node's description of a queue, sample each state that may have jobs. Keep only those of ``task``, if given."""
-    counts = {**info.get("states", {}), "dead": info["dead_letters"]}
-    samples = [Sample(queue, state) for state in STATES if counts.get(state) != 0]
+    samples = [Sample(queue, state) for state in _states_to_list(info)]
     for sample in samples:
         try:
             _fill(store, sample, info["records"], task)
         except Forbidden:
             sample.is_forbidden = sample.is_partial = True
     return samples
+
+
+def _states_to_list(info: Mapping[str, Any]) -> list[str]:
+    """One list cannot miss a job that changes its state, but only separate ones reach the jobs behind a long backlog."""
+    unfinished = info["ready"] + info["in_flight"] + info["delayed"]
+    counts = {**info.get("states", {}), UNFINISHED: unfinished, "dead": info["dead_letters"]}
+    states = (UNFINISHED, "dead") if unfinished <= PAGE else STATES
+    return [state for state in states if counts.get(state) != 0]
 
 
 def _fill(store: Store, sample: Sample, tracked: Sequence[Document], task: str | None) -> None:
@@ -65,10 +74,11 @@ def _fill(store: Store, sample: Sample, tracked: Sequence[Document], task: str |
 
 def _list(store: Store, sample: Sample, max_pages: int) -> list[Document]:
     is_dead = sample.state == "dead"
+    state = None if sample.state == UNFINISHED else sample.state
     jobs = []
     cursor = None
     for _ in range(max_pages):
-        page = read_page(store, sample.queue, sample.state, cursor, newest_first=is_dead)
+        page = read_page(store, sample.queue, state, cursor, newest_first=is_dead)
         jobs += page["jobs"]
         cursor = page["next_cursor"]
         if cursor is None:

@@ -91,10 +91,10 @@ def _tasks(statistics: Statistics, jobs: Sequence[Document]) -> list[Document]:
 def _backlog(samples: Sequence[Sample]) -> list[Document]:
     """Count the unfinished jobs that no worker holds, by queue, task and state. The most waiting jobs come first."""
     groups: list[Document] = [
-        {"queue": sample.queue, "task": task, "state": sample.state, "count": count, "is_partial": sample.is_partial}
+        {"queue": sample.queue, "task": task, "state": state, "count": count, "is_partial": sample.is_partial}
         for sample in samples
-        if sample.state in _BACKLOG_STATES
-        for task, count in Counter(job["task"] for job in sample.jobs).items()
+        for (task, state), count in Counter((job["task"], job["state"]) for job in sample.jobs).items()
+        if state in _BACKLOG_STATES
     ]
     return sorted(groups, key=lambda group: (_BACKLOG_STATES.index(group["state"]), -group["count"]))
 
