@@ -6,7 +6,7 @@ import { firstLine, positionText, stateBadge, taskName } from "./jobs.js";
 import { jobUrl } from "./location.js";
 import { errorNotice, Table } from "./parts.js";
 import { isUnknownTask, readWorkers } from "./task_statistics.js";
-import { fallbackId, listKeys, parseJobId, parseObject, readKey, stepsPrefix } from "./task_store.js";
+import { fallbackId, listKeys, parseJobId, parseObject, readKey, stepsPrefix, WAKE_TASK } from "./task_store.js";
 import { valueView } from "./values.js";
 
 const MAX_ID_LENGTH = 128;
@@ -14,7 +14,6 @@ const SHOWN_STEPS = 50;
 const PREVIEW = 200;
 const SLEEP_STEP = "ayder.sleep";
 const EVENT_STEP = "ayder.wait_for_event";
-const WAKE_TASK = "ayder.wake";
 const NO_RESULT = "No result is stored. The job was cancelled or redriven, or its result has expired or is not kept.";
 const NO_STEP_RESULT = "A step's result is deleted when its workflow succeeds, and a cancelled step has none.";
 const CANCELLING = "Cancelling a workflow here does not cancel its steps. The command ayder tasks cancel does.";

@@ -2,6 +2,7 @@
 
 import { get, nullIfMissing } from "./api.js";
 import { positionText, STATES, taskField } from "./jobs.js";
+import { unfinishedCount } from "./queue_backlog.js";
 import { periodicTask } from "./task_store.js";
 
 export const PAGE = 1000;
@@ -15,11 +16,9 @@ export const queuePath = ({ topic, group }) => ["broker", "queue", topic, group]
 
 const readJob = (queue, { partition, offset }, options) => get([...queuePath(queue), "jobs", partition, offset], options);
 
-const unfinishedIn = (queue) => queue.ready + queue.in_flight + queue.delayed;
-
 /** One list cannot miss a job that changes its state, but only separate ones reach the jobs behind a long backlog. */
 export function readUnfinishedSamples(queue, signal) {
-  const states = unfinishedIn(queue) <= PAGE ? [UNFINISHED] : Object.keys(STATES);
+  const states = unfinishedCount(queue) <= PAGE ? [UNFINISHED] : Object.keys(STATES);
   return Promise.all(states.map((state) => readSample(queue, state, signal)));
 }
 
@@ -30,7 +29,7 @@ export function readUnfinishedSamples(queue, signal) {
  */
 export async function readSample(queue, state, signal) {
   const sample = { state, jobs: [], isPartial: false };
-  const counts = { ...queue.states, [UNFINISHED]: unfinishedIn(queue), dead: queue.dead_letters };
+  const counts = { ...queue.states, [UNFINISHED]: unfinishedCount(queue), dead: queue.dead_letters };
   if (counts[state] === 0) return sample;
   try {
     const listed = await list(queue, sample, signal);

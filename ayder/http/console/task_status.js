@@ -4,7 +4,7 @@ import { get, nullIfMissing } from "./api.js";
 import { findProblems, hasNoWorker, workersHaveStopped } from "./task_problems.js";
 import { currentRuns, PAGE, queuePath, readSample, readUnfinishedSamples } from "./task_samples.js";
 import { isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
-import { periodicTask, taskQueue, recognise } from "./task_store.js";
+import { declaredTasks, periodicTask, taskQueue, recognise } from "./task_store.js";
 
 const REREAD_MS = 60_000;
 const BACKLOG_STATES = ["waiting", "retrying", "delayed"];
@@ -89,7 +89,7 @@ function taskRows(statistics, queues, schedules) {
     if (!rows.has(name)) rows.set(name, { name, ...(statistics.tasks.get(name) ?? noFigures()), deadJobs: 0, unknownIn: [] });
     return rows.get(name);
   };
-  for (const name of [...statistics.tasks.keys(), ...statistics.workers.flatMap(({ tasks }) => tasks)]) row(name);
+  for (const name of [...statistics.tasks.keys(), ...statistics.workers.flatMap(declaredTasks)]) row(name);
   for (const schedule of schedules) {
     const { task } = periodicTask(schedule);
     Object.assign(row(task), { schedule, lastRun: statistics.lastRuns.get(task) });

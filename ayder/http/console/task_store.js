@@ -4,6 +4,7 @@ import { get, nullIfMissing } from "./api.js";
 import { sha256 } from "./sha256.js";
 import { fromBase64, parseExact, textOf } from "./values.js";
 
+export const WAKE_TASK = "ayder.wake";
 const GROUP = "workers";
 const MAX_ATTEMPTS = 10_000;
 const PRIORITIES = 16;
@@ -36,6 +37,9 @@ async function hasStatistics(application, signal) {
     return false;
   }
 }
+
+/** Return a worker's tasks without the one that ayder adds for events. */
+export const declaredTasks = ({ tasks }) => tasks.filter((task) => task !== WAKE_TASK);
 
 /** Say what a queue of tasks does with its `max_attempts`. */
 export const attemptsText = ({ max_attempts: limit }) =>

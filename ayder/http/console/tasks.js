@@ -14,6 +14,7 @@ import { queuePath } from "./task_samples.js";
 import { findJobForm } from "./task_search.js";
 import { percentile } from "./task_statistics.js";
 import { listApplications, readStatus } from "./task_status.js";
+import { declaredTasks } from "./task_store.js";
 
 const SHOWN_APPLICATIONS = 5;
 const SHOWN_ROWS = 500;
@@ -261,8 +262,9 @@ function queueTable() {
 
 function workerTable() {
   // The list is kept for each worker, so that it stays open when the table is refreshed.
-  const taskList = ({ name, tasks }) => {
-    const list = table.rows.get(name).querySelector("details") ?? h("details");
+  const taskList = (worker) => {
+    const tasks = declaredTasks(worker);
+    const list = table.rows.get(worker.name).querySelector("details") ?? h("details");
     return show(list, h("summary", {}, plural(tasks.length, "task")), tasks.map(keyText).join("\n"));
   };
   const table = new Table(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from ayder.client.tasks.events import WAKE_TASK
 from ayder.client.tasks.inspection.jobs import Document
 
 MAX_LISTED = 20
@@ -139,7 +140,7 @@ def _worker_row(worker: Document, now_ms: float) -> Row:
         "QUEUES": ", ".join(worker["queues"]),
         "SLOTS EACH": worker["slots"],
         "STARTED": _ago(worker["started_ms"], now_ms),
-        "TASKS": ", ".join(worker["tasks"]),
+        "TASKS": ", ".join(task for task in worker["tasks"] if task != WAKE_TASK),
     }
 
 
