@@ -136,6 +136,8 @@ class DeadLetterIndex:
         self._fetcher = fetcher
         self._partitions: dict[int, _PartitionIndex] = {}
         """By partition uid."""
+        self._pruned_for = 0
+        """The number of deleted topics when their partitions were last dropped from the index."""
 
     def forget(self, uids: Collection[int]) -> None:
         """Read these partitions again when they are next needed, because records in them have been erased."""
@@ -263,8 +265,10 @@ class DeadLetterIndex:
     async def _read(self, dead: Topic, budget: float = float("inf")) -> list[_PartitionIndex] | None:
         """Index the topic's new records, and return the index of each partition, or ``None`` after ``budget`` records."""
         indexes, time_slice = [], TimeSlice()
-        if dead.partitions[0].uid not in self._partitions:  # when a topic is first indexed, drop the deleted ones
-            self.forget([uid for uid in self._partitions if self._state.catalogue.partition(uid) is None])
+        catalogue = self._state.catalogue
+        if self._pruned_for != catalogue.deleted_count:
+            self._pruned_for = catalogue.deleted_count
+            self.forget([uid for uid in self._partitions if catalogue.partition(uid) is None])
         for partition in list(dead.partitions):
             index, end = self._partitions.setdefault(partition.uid, _PartitionIndex()), partition.next_offset
             index.trim(partition.log_start_offset)

@@ -41,6 +41,8 @@ _KEYED_ROW_GROUPS: Final = 1
 """Number of row groups that one ``scan_more`` call scans, without and with ordering by key. Either takes a few milliseconds."""
 _MAX_EXAMINED: Final = 4_000
 """Number of unavailable records after which a search for due records stops, to continue in the next call."""
+_MAX_DISCARDED: Final = 256
+"""Number of entries of finished records that one ``due_ms`` call removes from each heap."""
 _ANY_TIME: Final = -sys.maxsize
 """The ``until_ms`` of a heap entry for records whose due times are unknown. It is earlier than every due time."""
 _LEASE: Final = int(QueueOpKind.LEASE)
@@ -195,6 +197,10 @@ class SharedPartition:
         for rows in self.records.row_groups:
             self._index(rows)
 
+    def _limit_outdated(self, kind: Kind) -> None:
+        if len(self._heaps[kind]) > 4 * self.records.size + _HEAP_SLACK:
+            self._rebuild_heaps()
+
     # -- Watcher --------------------------------------------------------------------------------------------------
     def waits(self, first: int, count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
         if self._reserved:
@@ -203,8 +209,7 @@ class SharedPartition:
         turn_ms = self._searched_at_ms if is_released else until_ms  # released records go behind those that were already due
         for kind in _KINDS[were_delivered]:
             self._push(kind, turn_ms, first, count, until_ms)
-            if len(self._heaps[kind]) > 4 * self.records.size + _HEAP_SLACK:
-                self._rebuild_heaps()
+            self._limit_outdated(kind)
         self._on_change()
 
     def _push(self, kind: Kind, turn_ms: int, first: int, count: int, until_ms: int) -> None:
@@ -281,15 +286,18 @@ class SharedPartition:
         """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         if any(self._ready.values()):
             return 0
-        earliest_ms = None
-        for heap in self._heaps.values():
-            while heap:
-                turn_ms, first, count, _ = heap[0]
-                if next(self.records.pieces(first, count), None) is not None:
-                    earliest_ms = turn_ms if earliest_ms is None else min(earliest_ms, turn_ms)
-                    break
-                heappop(heap)  # none of its records is still in flight
-        return earliest_ms
+        for kind, heap in self._heaps.items():
+            self._limit_outdated(kind)  # retention may have finished a million records at once
+            self._discard_finished(heap)
+        return min([heap[0][0] for heap in self._heaps.values() if heap], default=None)
+
+    def _discard_finished(self, heap: list[tuple[int, int, int, int]]) -> None:
+        """Remove some leading entries whose records are all finished. One that remains only wakes a worker too early."""
+        for _ in range(min(len(heap), _MAX_DISCARDED)):
+            _, first, count, _ = heap[0]
+            if next(self.records.pieces(first, count), None) is not None:
+                return
+            heappop(heap)
 
     def may_have_due(self, now_ms: int) -> bool:
         """Return whether an in-flight record of either kind may be due."""
@@ -341,6 +349,7 @@ class SharedPartition:
     def _find_due(self, now_ms: int, limit: int, kind: Kind) -> None:
         """Move about ``limit`` due records of a kind to ``_ready``. After a long idle period, a million may be due."""
         self._searched_at_ms = now_ms
+        self._limit_outdated(kind)
         heap = self._heaps[kind]
         stop = self.examined + _MAX_EXAMINED
         ready = self._ready[kind][0][1] if self._ready[kind] else 0

@@ -174,7 +174,7 @@ class Throttle:
         """Yield the row groups that have an unexpired lease."""
         for records in self._queue.in_flight.values():
             if records.leased:
-                for rows in records.row_groups:
+                for rows in filter(RowGroup.may_have_leases, records.row_groups):  # a million records may be delayed
                     unexpired, _ = rows.count_hidden(now_ms)
                     if unexpired:
                         yield rows

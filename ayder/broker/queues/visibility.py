@@ -108,15 +108,21 @@ class _HiddenUnread:
                     self._delayed.append(_DelayedRecords())
                 self._delayed[-1].add(offset, due_ms)
 
-    def count(self, now_ms: int) -> tuple[int, int]:
+    async def count(self, now_ms: int) -> tuple[int, int]:
         """Return how many of the records will be skipped and how many are delayed, leaving out cancelled ones."""
         self._drop_read_and_due(now_ms)
         cancelled, expedited = self.records.cancelled, self.records.expedited  # an expedited record is set to run now
 
         skipped = len(self._skipped)
-        skipped -= sum(_index_of(self._skipped, offset) is not None for offset in cancelled)
         delayed = sum(part.count(now_ms) for part in self._delayed)
-        delayed -= sum(self._is_delayed(offset, now_ms) for offset in cancelled | expedited)
+        if not skipped and not delayed:
+            return 0, 0
+
+        time_slice = TimeSlice()
+        for offset in cancelled | expedited:
+            skipped -= offset in cancelled and _index_of(self._skipped, offset) is not None
+            delayed -= self._is_delayed(offset, now_ms)
+            await time_slice.next_if_over()
         return skipped, delayed
 
     def _drop_read_and_due(self, now_ms: int) -> None:
@@ -155,7 +161,7 @@ class VisibilityCounter:
                 continue
             unread = await self._examine(queue, partition)
             records, now_ms = unread.records, self._now_ms()
-            skipped, delayed = unread.count(now_ms)
+            skipped, delayed = await unread.count(now_ms)
             # Start by counting all in-flight records as visible. The loop below subtracts those that are leased or delayed.
             counts.visible += records.unread(partition.next_offset) + records.size - skipped - delayed
             counts.delayed += delayed

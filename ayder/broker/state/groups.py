@@ -74,6 +74,10 @@ class ConsumerGroups:
         if group not in self.committed:
             self._unshared.discard(group)
 
+    def clear(self) -> None:
+        for collection in (self.committed, self.committed_at, self._unshared):
+            collection.clear()
+
     def forget_topic(self, topic_id: int) -> None:
         gone = [(group, uid) for group, offsets in self.committed.items() for uid in offsets if topic_of(uid) == topic_id]
         for group, uid in gone:

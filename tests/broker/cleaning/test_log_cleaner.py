@@ -29,7 +29,7 @@ from tests.support.lives import sealed
 def enforce(log: Log, now_ms: int) -> list[Any]:
     """Run one retention check without waiting for the log."""
     retention = retention_of(log.broker, lambda: now_ms, Supervisor())
-    trims = retention._plan(retention._due(retention._limited(), now_ms))
+    trims = retention._plan(retention._due(trio.run(retention._limited), now_ms))
     if trims:
         log.block(encode_command(TrimPartitions(tuple(trims))))
     return trims
@@ -95,9 +95,9 @@ def test_the_oldest_run_lookup_is_cached_until_it_may_matter() -> None:
     log.take([Record(b"x")], "values")
     log.block(encode_command(SetRetention("t", 0, Retention(5000, None))))
     retention = retention_of(log.broker, lambda: 0, Supervisor())
-    assert retention._plan(retention._due(retention._limited(), 6000)) == []
-    assert retention._due(retention._limited(), 6500) == []
-    assert [trim.log_start_offset for trim in retention._plan(retention._due(retention._limited(), 7001))] == [1]
+    assert retention._plan(retention._due(trio.run(retention._limited), 6000)) == []
+    assert retention._due(trio.run(retention._limited), 6500) == []
+    assert [trim.log_start_offset for trim in retention._plan(retention._due(trio.run(retention._limited), 7001))] == [1]
 
 
 def test_weight_counts_the_bytes_that_a_page_returns() -> None:

@@ -93,6 +93,7 @@ async def test_a_new_term_begins_with_a_full_check(monkeypatch):
     async with running(topics__retention_check_ms=10) as client:
         retention, checks = client.node.cleaner.retention, []
         await until(lambda: retention._full_check_at_ms)
-        monkeypatch.setattr(retention, "_limited", lambda: checks.append(1) or [])
+        limited = retention._limited
+        monkeypatch.setattr(retention, "_limited", lambda: checks.append(1) or limited())
         client.node.broker.state.applied_term += 1
         await until(lambda: checks)

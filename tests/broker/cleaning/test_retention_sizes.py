@@ -3,6 +3,7 @@
 import random
 
 import pytest
+import trio
 
 from ayder.broker.cleaning import erasure
 from ayder.model.commands import CLOCK_LEVEL, CorrectClock, RaiseLevel, Retention, SetRetention, encode_command
@@ -94,7 +95,7 @@ def test_a_failure_in_one_partition_does_not_stop_the_trims_of_the_others(monkey
     retention, find_bytes = retention_of(log.broker, lambda: 0, supervisor), log.store.find_bytes
 
     def trimmed():
-        return [trim.uid for trim in retention._plan(retention._due(retention._limited(), 0))]
+        return [trim.uid for trim in retention._plan(retention._due(trio.run(retention._limited), 0))]
 
     with monkeypatch.context() as patched, caplog.at_level("CRITICAL", "ayder.supervision"):
         patched.setattr(log.store, "find_bytes", lambda uid, at: 1 // 0 if uid == UID else find_bytes(uid, at))

@@ -404,6 +404,7 @@ class Jobs(Feature):
         assert (await queue.get_job((message["partition"], message["offset"]))).state == "dead"
         origin = {"topic": TOPIC, "group": "temporary", "partition": "0", "offset": "0"}
         await self.client.topic("temporary.dead").send("forged", headers={f"ayder-dead-{name}": origin[name] for name in origin})
+        assert [job.offset async for job in queue.list_jobs("dead", newest_first=True)] == [message["offset"]]
         assert await queue.discard(all=True) == 1
         await self.expect_sent(entry := Entry(next(self.numbers), ""))
         await queue.cancel(entry)
