@@ -24,7 +24,7 @@ class Explanation(NamedTuple):
 
 DAMAGE = "Decay|LostLogFiles|LostDerivedFiles"
 LOST_DISK = "lose_a_disk|replace_a_member|damage_several_members"
-QUEUE_USERS = "Jobs|Workers|TaskCalls|Sqs|Webhooks|Routing|Schedules|IdleGroups|misconfigure_a_queue|abandon_a_job"
+QUEUE_USERS = "Jobs|Workers|TaskCalls|Events|Sqs|Webhooks|Routing|Schedules|IdleGroups|misconfigure_a_queue|abandon_a_job"
 EXPLANATIONS = (
     Explanation("cannot connect to", f"{NODE_DOWN}|replace_a_member"),
     Explanation("refused a peer connection", "replace_a_member"),

@@ -12,6 +12,7 @@ import pytest
 from ayder.http import routes
 from tests.support.soak import in_soak
 from tests.system.aging import swarm
+from tests.system.aging.features.events import Events
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
 from tests.system.aging.features.jobs import Jobs
 from tests.system.aging.features.operations import Restarts
@@ -75,3 +76,8 @@ def test_all_features_together_exercise_every_endpoint_and_task(tmp_path):
 @pytest.mark.parametrize(("seed", "steps"), [(107, 40), *(in_soak(seed, 160) for seed in SOAK_SEEDS[::5])])
 def test_the_blocking_client(seed, steps, tmp_path):
     run(Plan(seed, steps, features=(Jobs, Workers, TaskCalls, Restarts), uses_blocking_client=True), tmp_path)
+
+
+@pytest.mark.parametrize(("seed", "steps"), [(108, 40), *(in_soak(seed, 160) for seed in SOAK_SEEDS[::5])])
+def test_workflows_that_wait(seed, steps, tmp_path):
+    run(Plan(seed, steps, features=(Events, Restarts), uses_blocking_client=True), tmp_path)
