@@ -30,6 +30,12 @@ class BillingTests(TransactionTestCase):
         assert bill.enqueue("1").state() == "dead"
         assert Invoice.objects.count() == 0
 
+    def test_only_a_confirmed_checkout_is_billed(self):
+        self.client.post("/checkouts/1/confirmation")
+        for order_id in "12":
+            self.client.post(f"/checkouts/{order_id}", {"item": "tea", "card": "visa"})
+        assert Invoice.objects.get().order_id == "1"
+
 
 class RecallTests(TestCase):
     def setUp(self):

@@ -5,6 +5,7 @@ from django.shortcuts import get_object_or_404
 from django.views import View
 
 from shop.billing import send_order
+from shop.checkouts import check_out, confirm
 from shop.models import Order
 
 OrderForm = modelform_factory(Order, fields=["item", "card", "express"])
@@ -24,6 +25,23 @@ class OrderView(View):
 
     def get(self, request: HttpRequest, order_id: str) -> JsonResponse:
         return JsonResponse(describe(get_object_or_404(Order, id=order_id)))
+
+
+class CheckoutView(View):
+    def post(self, request: HttpRequest, order_id: str) -> JsonResponse:
+        """Place an order once the customer's bank has confirmed the payment."""
+        form = OrderForm(request.POST)
+        if not form.is_valid():
+            return JsonResponse(form.errors, status=400)
+        check_out.using(unique=order_id).enqueue(order_id, **form.cleaned_data)
+        return JsonResponse({}, status=202)
+
+
+class ConfirmationView(View):
+    def post(self, request: HttpRequest, order_id: str) -> JsonResponse:
+        """The bank's webhook. A real one must verify the bank's signature."""
+        confirm(order_id)
+        return JsonResponse({}, status=202)
 
 
 def describe(order: Order) -> dict[str, object]:

@@ -31,11 +31,13 @@ LIMIT_S = 120
 TASK_OPTIONS = {"timeout": 3, "backoff": [1], "max_attempts": 10_000}
 """With so many attempts, the speed of the machine decides no outcome."""
 BILLING_WORKER = "-m ayder.client.tasks worker shop.worker:tasks --queue billing --queue recalls --lease 10 --tracebacks"
+CHECKOUT_WORKER = "-m ayder.client.tasks worker shop.worker:tasks --queue checkouts --lease 10"
 REMOTE_LIMIT = HttpConfig().max_connections_per_address
 SCOPES = {
     "deploy": ["admin", "produce:shop.*", "consume:shop.*", "consume:orders.scanned", "kv:parcels"],
-    "web": ["produce:shop.billing", "read:shop.billing", "kv:shop.names"],
-    "billing": ["consume:shop.billing", "consume:shop.recalls", "produce:shop.*", "kv:shop.*"],
+    "web": ["produce:shop.billing", "produce:shop.checkouts", "read:shop.billing", "read:shop.checkouts", "kv:shop.*"],
+    "billing": ["consume:shop.billing", "consume:shop.recalls", "consume:shop.checkouts", "produce:shop.*", "kv:shop.*"],
+    "checkout": ["consume:shop.checkouts", "produce:shop.checkouts", "produce:shop.billing", "read:shop.billing", "kv:shop.*"],
     "shipping": ["consume:shop.shipping", "produce:orders.scanned", "read:orders.scanned", "kv:parcels"],
 }
 _OVER_TLS = attrs.evolve(by_serve, url=re.compile(r"listens on (https://\S+)"))
@@ -126,7 +128,8 @@ class Cluster:
 class Service:
     """One of the shop's long-running programs."""
 
-    def __init__(self, arguments, environment, log):
+    def __init__(self, arguments, environment, log, source=SHOP):
+        self._source = source
         self._command = [sys.executable, *arguments.split()]
         self.environment = environment
         self.log = log
@@ -145,7 +148,7 @@ class Service:
     def start(self):
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
-                self._command, cwd=SHOP, env=self.environment, stdout=output, stderr=output, start_new_session=True
+                self._command, cwd=self._source, env=self.environment, stdout=output, stderr=output, start_new_session=True
             )
 
 
@@ -162,7 +165,7 @@ class Shop:
         assert self.manage("deploy", "create_queues") == 0
 
         operator = Client(self.cluster.urls, token=self.cluster.tokens["deploy"], verify=self.cluster.tls, timeout=LIMIT_S)
-        closing.enter_context(operator)
+        self.operator = closing.enter_context(operator)
         self.billed = operator.topic("shop.shipping")
         self.billing_queue = operator.queue("shop.billing", "workers")
         self.shipping_queue = operator.queue("shop.shipping", "workers")
@@ -178,7 +181,7 @@ class Shop:
             "shipping": f"-m uvicorn shipping:app --port {shipping_port}",
         }
         self.services = {
-            name: closing.enter_context(Service(command, self._environment(name), directory / f"{name}.log"))
+            name: closing.enter_context(Service(command, self.environment(name), directory / f"{name}.log"))
             for name, command in commands.items()
         }
         self.orders = {}
@@ -186,7 +189,7 @@ class Shop:
         self.recalls = {}
         """For each recalled item, the cards that its refunds go to, by the order's id."""
 
-    def _environment(self, token):
+    def environment(self, token):
         return {
             **os.environ,
             **self.database.environment,
@@ -199,7 +202,7 @@ class Shop:
 
     def manage(self, token, *command):
         """Run a management command, and return its exit status."""
-        return subprocess.call([sys.executable, "manage.py", *command], cwd=SHOP, env=self._environment(token), timeout=LIMIT_S)
+        return subprocess.call([sys.executable, "manage.py", *command], cwd=SHOP, env=self.environment(token), timeout=LIMIT_S)
 
     def connect(self):
         variables = self.database.environment

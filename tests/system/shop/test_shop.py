@@ -16,11 +16,11 @@ import pytest
 
 from ayder.client import Conflict, OutcomeUnknown
 from tests.support.event_streams import read_events
-from tests.support.postgresql import postgresql, programs
 from tests.support.waiting import wait_for
 from tests.system.docs.pages import examples, text_of
 from tests.system.shop.deployment import (
     BILLING_WORKER,
+    CHECKOUT_WORKER,
     LIMIT_S,
     REMOTE_LIMIT,
     SCOPES,
@@ -53,15 +53,6 @@ REASONS = {
 RECALLS = {item: ["visa", "test-declined"] for item in ("restart", "lock", "quorum", "redeploy", "failover", "kill")}
 """An item to recall during each fault, with the cards that its refunds go to."""
 RECALLS["failing"] = ["visa", *REASONS]
-
-
-@pytest.fixture
-def database():
-    found = programs()
-    if found is None:
-        pytest.skip("PostgreSQL is not installed: initdb and psql are needed")
-    with postgresql(found) as server:
-        yield server
 
 
 @pytest.mark.slow
@@ -409,7 +400,7 @@ def test_the_tests_of_the_example_pass(database):
         command, cwd=SHOP, env=os.environ | database.environment, capture_output=True, text=True, timeout=LIMIT_S
     )
     assert done.returncode == 0, done.stderr
-    assert "Ran 5 tests" in done.stderr
+    assert "Ran 6 tests" in done.stderr
 
 
 def test_the_code_in_the_guide_comes_from_the_example():
@@ -420,6 +411,7 @@ def test_the_code_in_the_guide_comes_from_the_example():
     blocks = [example.code for example in examples(text_of(GUIDE)) if example.language == "python"]
     assert blocks
     assert [block for block in blocks if words(block) not in source] == []
+    assert f"python {CHECKOUT_WORKER}" in text_of(GUIDE)
     assert f"python {BILLING_WORKER}" in text_of(GUIDE)
 
 
