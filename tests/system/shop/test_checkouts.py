@@ -39,7 +39,7 @@ class Checkouts:
             module.write_text(module.read_text().replace(old, new))
         worker = Service(f"{CHECKOUT_WORKER} --concurrency 1", self.shop.environment("checkout"), source / "log", source)
         self._closing.enter_context(worker)
-        poll(lambda: "running the tasks" in worker.log.read_text(), "the worker did not start")
+        poll(lambda: f"-{worker.process.pid}-" in str(self.queue.info()["recent_workers"]), "the worker does not poll")
         return worker
 
     def post(self, path, **form):
