@@ -1,5 +1,5 @@
 #!/bin/sh
-# Joins: match orders with payments on several fields within a minute; outer joins, Avro and pagination.
+# Joins: match orders with payments on several fields within a minute; outer joins, pagination, and Avro with Protobuf.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -42,14 +42,33 @@ echo "5. fetch one row at a time, continuing from next_offsets and next_skip_row
 must '"next_offsets":{"left":0,"right":0},"next_skip_rows":1' "$(join "$on,\"emit\":{$emit,\"max_rows\":1}")"
 must '"next_offsets":{"left":2,"right":0},"next_skip_rows":0' "$(join "$on,\"emit\":{$emit,\"max_rows\":1,\"skip_rows\":1}")"
 
-echo "6. use Avro on the left side: a record with the string rome and the number 1"
-avro=avro-$$
-schema='{\"type\":\"record\",\"name\":\"Order\",\"fields\":[{\"name\":\"shop\",\"type\":\"string\"},{\"name\":\"id\",\"type\":\"long\"}]}'
-must '"ok":true' "$(printf '\010rome\002' | call --data-binary @- "$URL/broker/topics/$avro/produce?partition=0")"
-sides="\"left\":{\"topic\":\"$avro\",\"partition\":0,\"decode\":{\"type\":\"avro\",\"schema_text\":\"$schema\"}},
-    \"right\":{\"topic\":\"$payments\",\"partition\":0}"
-must '"key":"rome|1","key_parts":["rome",1]' "$(join "$on,\"emit\":{\"left_fields\":[\"id\"],\"right_fields\":[\"paid\"]}")"
+echo "6. create a topic of binary Avro and one of binary Protobuf, each with a schema of the same name"
+avro=avro_$$ protobuf=protobuf_$$
+must '"version":1' "$(call -X PUT "$URL/schemas/$avro" -d '{"type":"avro","schema":
+    {"type":"record","name":"Order","fields":[{"name":"id","type":"long"},{"name":"item","type":"string"}]}}')"
+must '"version":1' "$(call -X PUT "$URL/schemas/$protobuf" -d '{"type":"protobuf","schema":
+    "syntax = \"proto3\"; message Payment { int64 order_id = 1; string card = 2; }"}')"
+for name in $avro $protobuf; do
+    must '"created":true' "$(call "$URL/broker/topics" -d "{\"name\":\"$name\",\"schema\":{\"name\":\"$name\",\"encoding\":\"binary\"}}")"
+done
 
-for topic in $orders $payments $avro; do
+echo "7. send JSON, which the node encodes by each topic's schema"
+must '"ok":true' "$(call --data-binary @- "$URL/broker/transaction" <<RECORDS
+{"operations":[
+    {"produce":{"topic":"$avro","encode":true,"json":{"id":1,"item":"lamp"}}},
+    {"produce":{"topic":"$protobuf","encode":true,"json":{"order_id":1,"card":"visa"}}}]}
+RECORDS
+)"
+
+echo "8. join Avro with Protobuf"
+sides="\"left\":{\"topic\":\"$avro\"},\"right\":{\"topic\":\"$protobuf\"}"
+on='"on":{"left_key":"id","right_key":"order_id"}'
+emit='"left_fields":["item"],"right_fields":["card"]'
+must '"left":{"item":"lamp"},"right":{"card":"visa"}' "$(join "$on,\"emit\":{$emit}")"
+
+for topic in $orders $payments $avro $protobuf; do
     must '"deleted":true' "$(call -X DELETE "$URL/broker/topics/$topic")"
+done
+for schema in $avro $protobuf; do
+    must '"ok":true' "$(call -X DELETE "$URL/schemas/$schema")"
 done

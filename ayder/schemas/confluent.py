@@ -8,6 +8,8 @@ file, then within that message, and so on. An empty list means the first message
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
+from operator import itemgetter
 from typing import Final
 
 from ayder.schemas.errors import Undecodable
@@ -41,6 +43,12 @@ def schema_id_of(value: bytes) -> int:
         raise Undecodable("no Confluent header: expected a zero byte and a four-byte schema id")
     number: int = _HEADER.unpack_from(value)[1]
     return number
+
+
+def have_headers(values: Sequence[bytes]) -> bool:
+    """Return whether every value is long enough for a Confluent header, and starts with its zero byte."""
+    shortest = min(map(len, values), default=HEADER_BYTES)
+    return shortest >= HEADER_BYTES and not any(map(itemgetter(0), values))
 
 
 def without_header(value: bytes) -> bytes:
