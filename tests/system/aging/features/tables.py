@@ -1,11 +1,30 @@
-"""A table of each key's latest record, on a topic whose time limit waits for it."""
+"""A table of each key's latest record, on a topic whose time limit waits for it, and a SQL pipeline that joins it."""
+
+import json
+from concurrent.futures import Future
+from functools import partial
+from hashlib import sha256
+from unittest.mock import patch
+
+import trio
 
 from ayder.client import Message
+from ayder.client.sql.worker import Worker
 from tests.system.aging.application import HALF_HOUR_MS, Feature
 
 NAME = "accounts"
 KEYS = [f"account-{number}" for number in range(20)]
 MAX_PARTITIONS = 5
+
+
+def start_inline(_worker, work):
+    """Run DuckDB in the event loop, because virtual time does not wait for the client's own threads."""
+    future = Future()
+    try:
+        future.set_result(work())
+    except Exception as error:
+        future.set_exception(error)
+    return future
 
 
 class Tables(Feature):
@@ -18,7 +37,7 @@ class Tables(Feature):
         await self.write()
 
     def steps(self):
-        return {self.write: 5, self.fall_behind: 1, self.add_partition: 0.3, self.erase: 0.7, self.check: 2}
+        return {self.write: 5, self.fall_behind: 1, self.add_partition: 0.3, self.erase: 0.7, self.join: 0.4, self.check: 2}
 
     def new_secret(self):
         return f"balance-{next(self.app.numbers)}-"
@@ -30,7 +49,8 @@ class Tables(Feature):
                 messages.append(Message(b"", key, tombstone=True))
                 self.rows.pop(key, None)
             else:
-                self.rows[key] = f"{self.secrets[key]}{next(self.app.numbers)}" + "x" * self.random.choice([0, 0, 3000])
+                balance = f"{self.secrets[key]}{next(self.app.numbers)}" + "x" * self.random.choice([0, 0, 3000])
+                self.rows[key] = json.dumps({"balance": balance})
                 messages.append(Message(self.rows[key], key))
         await self.client.topic(NAME).send_batch(messages)
 
@@ -59,6 +79,35 @@ class Tables(Feature):
         secret, self.secrets[key] = self.secrets[key], self.new_secret()
         await self.app.wait_until_erased(erasure["id"], [secret.encode()])
         await self.check()
+
+    async def join(self):
+        """Look every key up through one pipeline, directly after each of several changes."""
+        name = f"lookups_{next(self.app.numbers)}"
+        source, output = self.client.topic(name), self.client.topic(f"{name}.out")
+        for topic in (source, output):
+            await topic.create(1)
+        # Only a hash is written, because an erasure of the table's topic does not reach the output.
+        query = f"select account, sha256(a._value) as digest from {name} left join kv.{NAME} a on account = a._key"
+
+        with patch.object(Worker, "start", start_inline):
+            async with self.app.connect() as client, trio.open_nursery() as nursery:
+                nursery.start_soon(partial(client.sql_into, query, into=output.name, group=name))
+                expected = []
+                for change in (self.write, self.random.choice([self.erase, self.app.restart]), self.write):
+                    await change()
+                    await source.send_batch([{"account": key} for key in KEYS])
+                    digests = {key: sha256(row.encode()).hexdigest() for key, row in self.rows.items()}
+                    expected += [{"account": key, "digest": digests.get(key)} for key in KEYS]
+                    await self.wait_for_records(output.name, len(expected))
+                nursery.cancel_scope.cancel()
+
+        assert [record.json() async for record in output.read()] == expected
+        for topic in (source, output):
+            await topic.delete()
+        await self.client.kv("ayder.sql").delete(f"{name}/{name}")
+
+    async def wait_for_records(self, topic, count):
+        await self.app.wait_for(f"/broker/topics/{topic}", lambda info: info["partitions"][0]["high_watermark"] >= count)
 
     async def check(self):
         status = await self.app.wait_for(f"/streams/{NAME}", lambda status: status["state"] == "failed" or not status["lag"])
