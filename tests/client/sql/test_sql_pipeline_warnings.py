@@ -70,6 +70,17 @@ def test_a_time_of_a_reference_topic_is_kept_through_its_value(pipe, ayder, capl
     assert pipe.output() == [{"t": "2026-03-02T07:30:00Z", "kept": ZONED}]
 
 
+def test_only_the_times_that_an_output_schema_stores_as_text_get_a_warning(pipe, ayder, caplog):
+    time = {"type": "long", "logicalType": "timestamp-millis"}
+    fields = [{"name": name, "type": kind} for name, kind in {"renamed": time, "b": "string", "c": time}.items()]
+    ayder.api("PUT", "/schemas/times", {"type": "avro", "schema": {"type": "record", "name": "R", "fields": fields}})
+    pipe.into.create(1, schema={"name": "times"})
+    ayder.kv(pipe.name).put("a", {"c": ZONED})
+    pipe.send({"a": ZONED, "b": ZONED})
+    pipe.run("select a as renamed, b, c from SRC s, kv.SRC r")
+    assert warned_fields(caplog) == ["b"]
+
+
 def test_a_decoded_time_has_no_text_to_keep(pipe, ayder, caplog):
     field = {"name": "t", "type": {"type": "long", "logicalType": "timestamp-millis"}}
     ayder.api("PUT", "/schemas/timed", {"type": "avro", "schema": {"type": "record", "name": "R", "fields": [field]}})

@@ -5,6 +5,7 @@ import json
 import pytest
 import trio
 
+from ayder.streams.continuous.supervisor import StreamSupervisor
 from tests.support.in_process import running
 
 
@@ -13,12 +14,14 @@ async def put_query(client, name, definition):
 
 
 @pytest.mark.slow
-async def test_a_writer_shows_its_unread_records_and_its_erasure_until_the_table_has_them(virtual_time):
-    async with running() as client:
+async def test_a_writer_shows_its_unread_records_and_its_erasure_until_the_table_has_them(virtual_time, monkeypatch, tmp_path):
+    async with running(storage__log="aof", storage__data_dir=str(tmp_path)) as client:
         await client.post("/broker/topics/users/produce?partition=1&key=ann", b"{}")
         await put_query(client, "latest", {"source": {"topic": "users"}, "into": {"kv": "users", "by_record_key": True}})
         await trio.sleep(5)
-        async with client.node.streams.suspended():
+        with monkeypatch.context() as patch:
+            patch.setattr(StreamSupervisor, "_has_work", lambda *_: False)
+            await trio.sleep(1)  # the query's task ends
             await client.post("/broker/topics/users/produce?partition=1&key=bob", b"{}")
             erasure = await client.post("/broker/erase", b'{"keys":["ann"],"topics":["users"]}')
             listing = await client.get("/kv/users?writers=1")
