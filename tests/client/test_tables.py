@@ -61,3 +61,10 @@ def test_a_table_whose_topic_was_recreated_warns_and_can_be_created_again(ayder:
     ayder.api("DELETE", "/streams/replaced")
     assert table.keep_latest("replaced")
     wait_for(lambda: table.get("ann").text == "new", "the row is outdated", 20)
+
+
+def test_a_table_can_store_decoded_values(ayder: Client):
+    ayder.topic("decoded").send('{"n":1}'.encode("utf-16"), key="a")
+    table = ayder.kv("decoded")
+    table.keep_latest("decoded", decode=True)
+    assert wait_for(lambda: table.get("a"), "the table has no row", 20).text == '{"n":1}'

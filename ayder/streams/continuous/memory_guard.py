@@ -5,11 +5,13 @@ each new leader that loads the same state. So a query measures the node's memory
 ``CHECK_INTERVAL_BYTES``, and fails if less than a margin is left. A query that is small or does not grow is unaffected.
 
 Queries free their state one at a time. One that finds the memory short first waits for that, so that no more fail than must.
+Python often keeps freed memory for reuse, so the node may still look full afterwards. The margin is therefore halved while the
+queries hold less state than they once did.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import trio
@@ -27,26 +29,37 @@ MAX_MARGIN_BYTES: Final = 256 << 20
 class MemoryGuard:
     """Decides whether a query may keep growing. Each node has one instance."""
 
-    def __init__(self, meter: MemoryMeter) -> None:
+    def __init__(self, meter: MemoryMeter, state_bytes: Callable[[], int]) -> None:
+        """``state_bytes`` returns the estimated memory of all queries."""
+        self._state_bytes = state_bytes
+        self._peak_state_bytes = 0
         self._meter = meter
         self._freeing = trio.Lock()
 
+    @property
+    def _margin_bytes(self) -> int:
+        return min(self._meter.limit_bytes * MARGIN_PERCENT // 100, MAX_MARGIN_BYTES)
+
+    def _is_short(self) -> bool:
+        state_bytes = self._state_bytes()
+        self._peak_state_bytes = max(self._peak_state_bytes, state_bytes)
+        reuses_memory = state_bytes < self._peak_state_bytes
+        margin_bytes = self._margin_bytes // 2 if reuses_memory else self._margin_bytes
+        return self._meter.used_bytes() > self._meter.limit_bytes - margin_bytes
+
     async def require_margin(self, release: Iterator[None]) -> None:
         """If the node is short of memory, free the caller's state by exhausting ``release``, and raise ``StepTooLarge``."""
-        limit_bytes = self._meter.limit_bytes
-        margin_bytes = min(limit_bytes * MARGIN_PERCENT // 100, MAX_MARGIN_BYTES)
-        allowed_bytes = limit_bytes - margin_bytes
-        if self._meter.used_bytes() <= allowed_bytes:
+        if not self._is_short():
             return
 
         async with self._freeing:
             platform.release_free_memory()
-            if self._meter.used_bytes() <= allowed_bytes:
+            if not self._is_short():
                 return
             await drain(release, node_scheduler())
         raise StepTooLarge(
-            f"the query needs more memory, but the node is within {margin_bytes >> 20:,} MiB of its limit of "
-            f"{limit_bytes >> 20:,} MiB; give the nodes more memory or pause another query, then resume this one, "
+            f"the query needs more memory, but the node is within {self._margin_bytes >> 20:,} MiB of its limit of "
+            f"{self._meter.limit_bytes >> 20:,} MiB; give the nodes more memory or pause another query, then resume this one, "
             "which loses nothing"
         )
 

@@ -23,14 +23,15 @@ def leave_free(client, free_bytes):
 
 @pytest.mark.parametrize(("limit_mib", "allowed_mib"), [(1000, 900), (64_000, 63_744)])
 async def test_the_margin_is_a_tenth_of_the_limit_up_to_a_maximum(limit_mib, allowed_mib):
-    await MemoryGuard(MemoryMeter(limit_mib * MIB, lambda: allowed_mib * MIB)).require_margin(iter(()))
+    await MemoryGuard(MemoryMeter(limit_mib * MIB, lambda: allowed_mib * MIB), int).require_margin(iter(()))
     with pytest.raises(StepTooLarge):
-        await MemoryGuard(MemoryMeter(limit_mib * MIB, lambda: allowed_mib * MIB + 1)).require_margin(iter(()))
+        await MemoryGuard(MemoryMeter(limit_mib * MIB, lambda: allowed_mib * MIB + 1), int).require_margin(iter(()))
 
 
-async def test_no_more_queries_fail_than_must():
-    sizes, failed = dict.fromkeys("abc", 40), []
-    guard = MemoryGuard(MemoryMeter(100, lambda: sum(sizes.values())))
+@pytest.mark.parametrize(("used_bytes", "failures"), [(95, 1), (96, 3)])
+async def test_other_queries_may_reuse_the_memory_of_a_failed_one_down_to_half_the_margin(used_bytes, failures):
+    sizes, failed = dict.fromkeys("abc", 30), []
+    guard = MemoryGuard(MemoryMeter(100, lambda: used_bytes), lambda: sum(sizes.values()))
 
     def release(name):
         yield
@@ -45,7 +46,7 @@ async def test_no_more_queries_fail_than_must():
     async with trio.open_nursery() as nursery:
         for name in "abc":
             nursery.start_soon(grow, name)
-    assert len(failed) == 1
+    assert len(failed) == failures
 
 
 @pytest.mark.slow
@@ -61,11 +62,12 @@ async def test_a_query_that_does_not_fit_fails_and_resumes_without_loss(body, ph
             await until_read(client, "s")
             await client.post("/streams/s/pause")
             await until(lambda: not client.node.streams.running)
-            leave_free(client, 0)
+            leave_free(client, -50 * MIB)
             await client.post("/streams/s/resume")
         stream = client.node.broker.state.streams.by_name["s"]
         await until(lambda: stream.state == "failed")
         assert "within 100 MiB of its limit of 1,000 MiB" in stream.reason
+        assert client.node.streams.memory_bytes == 0
 
         leave_free(client, MIB)
         await client.post("/streams/s/resume")
@@ -83,7 +85,7 @@ async def test_a_query_keeps_running_on_a_full_node_until_it_grows_again():
         await produce(client, "clicks", *({"user": n, "at": 0} for n in range(KEYS)))
         await put(client, "s", COUNT | {"idle_ms": 0})
         await until_read(client, "s")
-        leave_free(client, -MIB)
+        leave_free(client, -50 * MIB)
         await produce(client, "clicks", *({"user": n, "at": 1} for n in range(KEYS)), {"at": 100})
         await until_read(client, "s", lambda status: status["rows_out"] == KEYS)
         await produce(client, "clicks", *({"user": n, "at": 100} for n in range(KEYS)))
