@@ -121,7 +121,7 @@ def expected_metrics(cluster):
     status, (payload, kv_bytes) = cluster.wait_agreed(), stored_bytes(cluster)
     index, segments = status.commit_index, cluster.nodes["n1"].segments
     return dict.fromkeys(ZERO.split(), 0) | {
-        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 6),
+        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 7),
         "raft_commit_index": scraped_index(index), "raft_applied_index": scraped_index(index),
         "raft_peer_match_index": scraped_index(index, nodes=2),
         "raft_peer_sent_bytes_total": between(2 * payload, 1e7), "raft_peer_received_bytes_total": SOME,
@@ -160,7 +160,7 @@ def expected_metrics(cluster):
         "kv_user_keys": 30, "kv_user_bytes": kv_bytes, "kv_ttl_keys": 4, "kv_keys": between(30 + 2 * 25, 120),
         "kv_watchers": 2, "kv_changes_sent_total": 0, "kv_live_bytes": between(kv_bytes, 1e5), "kv_fill_ratio": between(0, 0.01),
         "kv_revision": cluster.client("n1").get("/kv/flags")["revision"], "kv_oldest_revision": 1,
-        "kv_overlay_bytes": 0, "kv_history_bytes": SOME, "kv_stored_index": between(50, index),
+        "kv_overlay_bytes": 0, "kv_expiry_lag_seconds": 0, "kv_history_bytes": SOME, "kv_stored_index": between(50, index),
     }  # fmt: skip
 
 

@@ -172,7 +172,7 @@ class BackgroundTasks:
         store = self._node.state.kv
         ring = store._ring
         unwritten = sum(run.size_bytes for generation in store._generations() for run in generation.history)
-        assert ring._size_bytes <= ring._max_bytes + unwritten, ("KV history exceeds its memory limit", self._node)
+        assert ring.size_bytes <= ring._max_bytes + unwritten, ("KV history exceeds its memory limit", self._node)
         assert store.overlay_bytes <= 1 << 20, ("unflushed KV data exceeds its limit", self._node)
         if self.streams is not None:
             assert all(len(asked) <= 8 for asked in self.streams.sender._requests.values()), (
@@ -195,5 +195,5 @@ def _assemble(node: SimNode) -> assembly.Node:
         parts = assembly._assemble(broker, data, start, saved, _StrictSupervisor(node))
         assembly._connect_components(parts, {})
     parts.kv_flusher._writer = Writer()  # type: ignore[assignment]
-    parts.streams._poked, parts.streams._task_ended = Event(), Event()  # their factories are bound to the real Trio
+    parts.streams._poked = Event()  # its factory is bound to the real Trio
     return parts
