@@ -105,8 +105,12 @@ async def test_join_events_are_erased_by_record_key_and_by_join_key(client: Clie
 
 
 @pytest.mark.slow
-async def test_pairing_resumes_at_the_right_partner_after_an_erasure(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The record has more partners than fit in a step. Some, including ones already paired, are erased between steps."""
+@pytest.mark.parametrize("erased_topic", ["l", "r"])
+async def test_pairing_resumes_at_the_right_partner_after_an_erasure(
+    client: Client, monkeypatch: pytest.MonkeyPatch, erased_topic: str
+) -> None:
+    """The record has more partners than fit in a step. It, or some of them, paired or not, are erased between steps."""
+    monkeypatch.setattr("ayder.streams.continuous.erasure.MAX_STEP_CHANGES", 3)
     monkeypatch.setattr("ayder.streams.continuous.join.MAX_STEP_CHANGES", 4)
     monkeypatch.setattr("ayder.streams.continuous.runner.MAX_STEP_CHANGES", 4)
     names = [ANN if number % 3 == 0 else f"u{number}" for number in range(30)]
@@ -125,14 +129,21 @@ async def test_pairing_resumes_at_the_right_partner_after_an_erasure(client: Cli
         return await step(*given, **options)
 
     monkeypatch.setattr(client.node.broker.proposer, "step", three_steps)
-    await produce(client, "r", {"k": 1, "n": "partner", "at": 0})
+    await produce_keyed(client, "r", "eve", {"k": 1, "n": "partner", "at": 0})
     with trio.fail_after(30):
         await stuck.wait()
     before = [row["left"]["n"] for row in await records(client, "joined")]
     assert 4 <= len(before) < 20
     monkeypatch.setattr(client.node.broker.proposer, "step", step)
-    await erase(client, "l")
-    expected = before + [number for number, name in enumerate(names) if name != ANN and number > before[-1]]
+    if erased_topic == "l":
+        await erase(client, "l")
+        expected = before + [number for number, name in enumerate(names) if name != ANN and number > before[-1]]
+    else:
+        await erased(client, (await client.post("/broker/erase", {"keys": ["eve"], "topics": ["r"]}))["id"])
+        _, _, _, *paired = unpack(client.node.broker.state.streams.by_name["j"].metadata)
+        assert paired == []
+        await produce(client, "r", {"k": 1, "at": 0})
+        expected = before + list(range(30))
     with trio.fail_after(30):
         while len(found := [row["left"]["n"] for row in await records(client, "joined")]) < len(expected):
             await trio.sleep(0.02)
