@@ -215,6 +215,18 @@ class DeadLetterIndex:
                 await time_slice.next_if_over()
         return located
 
+    def tracked_by(self, progress: Queue, uid: int, offsets: range) -> set[int] | None:
+        """Return the ``offsets`` of the dead letters whose redrives ``progress`` tracks, or ``None`` unless all are indexed."""
+        index = self._partitions.get(uid)
+        if index is None or index.read_to < offsets.stop:
+            return None
+        tracked = set[int]()
+        for (_, group), letters in index.by_queue.items():
+            if redrive_group(group) == progress.group:
+                begin, end = bisect_left(letters.offsets, offsets.start), bisect_left(letters.offsets, offsets.stop)
+                tracked.update(letters.offsets[begin:end])
+        return tracked
+
     def _readers(self, queue: Queue, dead: Topic, *, include_acknowledged: bool = False) -> list[Queue]:
         """Return the queues on the dead-letter topic. A dead letter is pending until any of them finishes it.
 

@@ -15,16 +15,15 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from itertools import groupby
-from operator import itemgetter
 from typing import Final, NamedTuple
 
 import attrs
 import trio
 
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.dead_letter_index import Position
+from ayder.broker.queues.dead_letter_index import DeadLetterIndex, Position
 from ayder.broker.queues.dead_letters import (
     GROUP,
     OFFSET,
@@ -51,6 +50,8 @@ _MAX_SKIPPED: Final = 100_000
 _BATCH_RECORDS: Final = 250
 """Small, because a batch is processed without yielding to the event loop."""
 _BATCH_BYTES: Final = 4 << 20
+_INDEXED_RECORDS: Final = 2_000
+"""Number of records over which one log entry advances the progress queue, if they need not be read."""
 _MIN_PAGE_RECORDS: Final = 16
 _MAX_BUFFERED: Final = 4_000
 """Approximate number of records that are read ahead in all partitions together."""
@@ -81,10 +82,7 @@ class RedriveOptions:
     discard_with: Callable[[Queue, Sequence[LeasedRecord]], Awaitable[None]] | None = None
     """Replaces the last step of a discard. It gets the progress queue and the leased dead letters, and may leave some pending."""
     listed: Sequence[Position] | None = None
-    """The sorted positions of the only dead letters that can be selected, if they are known.
-
-    The others are then read only if the progress queue has yet to advance over them, which happens once for each.
-    """
+    """The sorted positions of the only dead letters that can be selected, if they are known. Others need not be read."""
 
 
 _PLAIN: Final = RedriveOptions()
@@ -146,8 +144,9 @@ async def redrive(
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
     dispatcher = coordinator.dispatcher(progress, dead)
     request = _Redrive(
-        state, fetcher, coordinator.writer, dispatcher, queue.group, topic, progress, dead, chosen, cursor, options
-    )
+        state, fetcher, coordinator.writer, coordinator.dead_letters, dispatcher, queue.group, topic, progress, dead, chosen,
+        cursor, options,
+    )  # fmt: skip
     async with dispatcher.select_lock:  # concurrent redrives would take each other's leases
         return await request.run(limit)
 
@@ -159,6 +158,7 @@ class _Redrive:
     _state: StateMachine
     _fetcher: Fetcher
     _writer: DeadLetterWriter
+    _index: DeadLetterIndex
     _dispatcher: Dispatcher
     _group: str
     _topic: Topic
@@ -200,7 +200,8 @@ class _Redrive:
             while self._needs_page(number):
                 if self._skipped >= _MAX_SKIPPED:
                     return False
-                await self._read_page(number)
+                if self._options.listed is None or not await self._track_from_index(number):
+                    await self._read_page(number)
                 await self._time_slice.next_if_over()
         return True
 
@@ -244,7 +245,7 @@ class _Redrive:
             return
         page = await self._fetcher.fetch(partition, start, min(count, self._page_records, end - start), _BATCH_BYTES)
         self._read_to[number] = min(page.next_offset, end)
-        unread = list[tuple[int, bool]]()
+        unread, kept = list[int](), set[int]()
         log_times = [time_ms for piece in page.slices for time_ms in piece.cached.log_times_of(piece.first, piece.last)]
         for letter, log_time_ms in zip(leased_records(page, 0), log_times, strict=True):
             if letter.offset >= end or records.refusal(letter.offset, 0) == FINISHED:
@@ -252,8 +253,10 @@ class _Redrive:
             self._result.looked_at += 1
             origin = letter.origin
             if letter.offset >= records.frontier:
+                unread.append(letter.offset)
                 # Match on the group alone, because queues of other topics with this group name share the progress queue.
-                unread.append((letter.offset, GROUP in origin and redrive_group(origin[GROUP]) == self._progress.group))
+                if GROUP in origin and redrive_group(origin[GROUP]) == self._progress.group:
+                    kept.add(letter.offset)
             is_own = (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group)
             if is_own and self._is_available(number, letter.offset) and self._chosen(letter):
                 size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
@@ -265,7 +268,7 @@ class _Redrive:
                 )
         if not self._selected[number]:
             self._skipped += page.count
-        await self._track(number, unread)
+        await self._track(number, unread, kept)
 
     def _is_available(self, number: int, offset: int) -> bool:
         """Return whether a dead letter may be redriven, which by default means that no consumer of its topic has finished it."""
@@ -274,15 +277,24 @@ class _Redrive:
         uid, consumers = self._dead.partitions[number].uid, consuming_queues(self._state.queues, self._dead)
         return all(uid not in queue.in_flight or queue.in_flight[uid].unfinished_among([offset]) for queue in consumers)
 
-    async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
-        """Advance the progress queue over unread records, given as (offset, whether it is a dead letter of this group).
+    async def _track_from_index(self, number: int) -> bool:
+        """Advance the progress queue over some records without reading them, and return whether that was attempted."""
+        uid = self._dead.partitions[number].uid
+        unread = range(self._progress.in_flight[uid].frontier, self._ends[number])[:_INDEXED_RECORDS]
+        kept = self._index.tracked_by(self._progress, uid, unread) if unread else None
+        if kept is None:
+            return False
+        await self._track(number, unread, kept)
+        return True
 
-        This group's dead letters are parked (kept as unfinished), so that a later redrive can select them. The others are
-        skipped.
+    async def _track(self, number: int, unread: Sequence[int], kept: Container[int]) -> None:
+        """Advance the progress queue over the ``unread`` offsets, of which ``kept`` are dead letters of this group.
+
+        Those are parked (kept as unfinished), so that a later redrive can select them. The others are skipped.
         """
         ops = []
-        for is_kept, same in groupby(unread, key=itemgetter(1)):
-            offsets = [offset for offset, _ in same]
+        for is_kept, same in groupby(unread, key=kept.__contains__):
+            offsets = list(same)
             ops.append(QueueOp(QueueOpKind.PARK if is_kept else QueueOpKind.SKIP, number, offsets[0], len(offsets), 0, 0))
         if ops and not all(await self._submit(ops)):
             # Retention or a group reset moved the progress queue meanwhile, so read these records again.

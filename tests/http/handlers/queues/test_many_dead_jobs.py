@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from ayder.broker.queues import dead_letter_index
+from ayder.broker.queues import dead_letter_index, redrive
 from ayder.broker.queues.dead_letter_index import Position
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, values
 from tests.support.clocks import Clocks
@@ -82,7 +82,7 @@ async def test_only_the_listed_dead_letters_are_read_and_they_move_together(verb
     async with running() as client:
         await create(client)
         dead = await add_dead(client, 600)
-        await client.post(f"{QUEUE}/discard", ids(dead[-1:]))
+        assert (await client.post(f"{QUEUE}/discard", ids(dead[-1:])))["looked_at"] == 1
         listed, before = sorted(dead[5::30] + dead[6::30]), client.node.broker.applied_index
 
         first = await client.post(f"{QUEUE}/{verb}", ids(listed, limit=30))
@@ -91,6 +91,33 @@ async def test_only_the_listed_dead_letters_are_read_and_they_move_together(verb
         assert client.node.broker.applied_index - before <= 6
         assert sorted(await newest(client, 1000) + listed) == dead[:-1]
         assert values(await receive(client, "limit=100")) == [str(offset) for _, offset in listed if verb == "redrive"]
+
+
+@pytest.mark.parametrize("index", ["complete", "dropped", "being rebuilt"])
+async def test_a_listed_redrive_keeps_the_earlier_dead_letters_of_every_queue(index, monkeypatch):
+    """Queues with the same group name share their record of redrives. An erasure may drop the index during a redrive."""
+    monkeypatch.setattr(redrive, "_INDEXED_RECORDS", 3)
+    queues = ["/broker/queue/u/g", "/broker/queue/t/other", QUEUE]
+    async with running() as client:
+        await create(client)
+        for _ in range(2):
+            for topic in ("t", "u", "dead"):
+                await client.produce(topic, b"a", b"b")
+            for queue in queues:
+                await client.call("PUT", queue, {"max_attempts": 1, "dead_letter": "dead"}, ok=200)
+                await finish_all(client, "nack", queue, limit=10)
+        dead_letters, run = client.node.queues.dead_letters, redrive._Redrive.run
+
+        async def run_without_index(*arguments):
+            uids = dead_letters._partitions if index == "being rebuilt" else ()
+            dead_letters._partitions = {uid: dead_letter_index._PartitionIndex() for uid in uids}
+            return await run(*arguments)
+
+        if index != "complete":
+            monkeypatch.setattr(redrive._Redrive, "run", run_without_index)
+        assert (await client.post(f"{QUEUE}/redrive", ids([(0, 3)])))["redriven"] == 1
+        assert (await client.get("/broker/queue/dead/g.redrive"))["delayed"] == 7
+        assert [(await client.post(f"{queue}/redrive"))["redriven"] for queue in queues] == [4, 4, 3]
 
 
 def test_the_index_finds_each_retained_copy_of_a_job_in_one_bucket(monkeypatch):
