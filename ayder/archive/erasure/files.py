@@ -17,7 +17,7 @@ from ayder.kv.erasure import ViewWithout
 from ayder.kv.persistence.exports import ExportReader, export_pieces, needs_log
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
-from ayder.storage.filesystem.files import Files, read_file, write_pieces
+from ayder.storage.filesystem.files import Files, write_pieces
 from ayder.storage.interface import Packing
 from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.compaction import write_segment
@@ -27,7 +27,10 @@ from ayder.storage.segments.lookup import View
 from ayder.storage.segments.replacing import is_changed, replace_chunks, replace_payloads
 from ayder.storage.segments.salvage import survey
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
-from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark, write_checkpoint
+from ayder.storage.snapshots.checkpoints import (
+    checkpoint_parts,
+    read_checkpoint_file,
+)
 from ayder.storage.snapshots.snapshot_set import LOG, is_segment
 
 Replace = Callable[[str, Callable[[Files, str], object]], None]
@@ -47,8 +50,8 @@ def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Re
 
 def clear_kv_checksum(source: Files, root: str, name: str, replace: Replace) -> None:
     """Rewrite a checkpoint without its checksum of KV changes, which no longer matches once KV keys have been erased."""
-    index, state = read_checkpoint(read_file(source, root + name))
-    replace(name, lambda files, path: write_pieces(files, path, [write_checkpoint(index, state, 0)]))
+    checkpoint = read_checkpoint_file(source, root + name)
+    replace(name, lambda files, path: write_pieces(files, path, checkpoint_parts(checkpoint.log_index, checkpoint.state)))
 
 
 def _erase_segment(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:
@@ -91,18 +94,19 @@ def erase_damaged_segment(
     ``read`` fetches an archive object, and its errors propagate. Raises ``CorruptLog`` if the segment cannot be rewritten, or
     ``OSError``.
     """
+    checkpoint = read_checkpoint_file(ArchivedFiles(manifest, read), manifest.backup.set.checkpoint)
     read = cache(read)  # the records are read by partition, not in file order
     for piece in next(stored.pieces for part, stored in manifest.files if part.name == name):
         read(piece)  # fail here, or the survey would take an unreadable object for lost records
     files, names = ArchivedFiles(manifest, read), manifest.backup.set.segments
-    checkpoint = read_file(files, manifest.backup.set.checkpoint)
-    image, at = decode_image(read_checkpoint(checkpoint)[1]), names.index(name.removeprefix(f"{LOG}/"))
+    image = decode_image(checkpoint.state, checkpoint.discard_prefix)
+    at = names.index(name.removeprefix(f"{LOG}/"))
     export_name = max((part.name for part in manifest.backup.parts if part.name.endswith(".kvx")), default=None)
     with closing(FileHandles(files, LOG)) as handles:
         nearby = {other: SegmentReader(files, LOG, handles).open_sealed(other) for other in names[max(0, at - 1) : at + 2]}
         segment = nearby[names[at]]
         trailer, export = segment.trailer, None if export_name is None else ExportReader(export_name, files)
-        if not trailer.compacted and needs_log(export, trailer.end_index, read_keys_mark(checkpoint)):
+        if not trailer.compacted and needs_log(export, trailer.end_index, checkpoint.keys_mark):
             raise CorruptLog(f"{segment.name} is damaged, and the KV store cannot be rebuilt without its entries")
         found = survey(segment, log_starts_of(image), View(tuple(nearby.values()), ())).with_copies({})
         erasures = [*image.erasures, *mask.erasures_after(trailer, {end.uid: end.end_offset for end in found.ends})]
