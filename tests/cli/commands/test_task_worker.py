@@ -109,7 +109,7 @@ def test_status_names_five_problems(cli, project, node, client):
     project.send(client, "mail", queue="mail")
     cli("schedule", "run", f"{project.name}.periodic.jobs.report")
     project.start("worker", node, "--queue", "default", "--concurrency", "1")
-    expected = {"jobs.charge": (0, 1, 1), "jobs.render": (1, 0, 0), "jobs.report": (0, 0, 1)}
+    expected = {"jobs.charge": (0, 1, 1), "jobs.render": (1, 0, 0), "jobs.report": (0, 0, 1), "(unknown)": (0, 0, 0)}
     wait_for(lambda: counts() == expected, lambda: f"{counts()}\n{project.log}", LIMIT_S, interval=0.5)
 
     summary = [
@@ -119,8 +119,7 @@ def test_status_names_five_problems(cli, project, node, client):
         "  task jobs.charge failed in 2 of 2 attempts, most recently with ConnectionError",
         "  no worker knows task jobs.refund, which has 1 job in queue default",
     ]
-    # The unknown job changes its state now and then, so one listing can miss it.
-    wait_for(lambda: cli("tasks", "status", project.name).lines[:5] == summary, lambda: str(status()), interval=0.5)
+    assert cli("tasks", "status", project.name).lines[:5] == summary
     assert b"slowest task: jobs.render" in cli("tasks", "status", project.name, "--task", "jobs.render").out
     assert [(worker["queues"], worker["slots"]) for worker in status()["workers"]] == [(["default"], 1)]
     assert "secret" not in repr(list(client.kv(f"{project.name}.statistics").items()))
