@@ -131,7 +131,7 @@ class Store:
         if "writers" in parameters:
             return {"count": 1, "revision": self.listed_at, "last_erasure": 0}
 
-        after = b64decode(parameters.get("after_b64", "")).decode()
+        after = b64decode(parameters["after_b64"] or "").decode()
         self.listings += not after
         items = [self.item(key, value) for key, value in sorted(self.rows_at(self.listed_at).items()) if key > after]
         return {"items": items[:2], "next_after": items[1]["key"] if items[2:] else None, "revision": self.listed_at}
