@@ -144,9 +144,12 @@ class OrderWorld(WorkflowWorld):
         return super().actions() | {self.freeze: 2, self.deploy: 1, self.roll_back: 0.3, self.send_event: 1.5, self.redrive: 5}
 
     def deploy(self):
+        """Change a part that has begun, because the order would not notice a change to another."""
+        begun = sorted({number for _, number in self.successes}.difference(self.newest.versioned))
+        if not begun:
+            return
         change = self.random.choice(SAFE_CHANGES if self.is_safe else SAFE_CHANGES + UNSAFE_CHANGES)
-        changes = dict(self.newest.changes)
-        changes.setdefault(self.random.randrange(PARTS), change)
+        changes = self.newest.changes | {self.random.choice(begun): change}
         self.newest = Release(self, changes)
         self.running_releases = [self.running_releases[-1], self.newest]
 
