@@ -35,8 +35,12 @@ class Step(NamedTuple):
     fingerprint: str
 
     @property
+    def task(self) -> str:
+        return self.message.task
+
+    @property
     def is_wait(self) -> bool:
-        return self.message.task in (SLEEP_STEP, EVENT_STEP)
+        return self.task in (SLEEP_STEP, EVENT_STEP)
 
     @property
     def is_workflow(self) -> bool:
@@ -44,7 +48,7 @@ class Step(NamedTuple):
 
     @property
     def event(self) -> str:
-        return str(self.message.args[0]) if self.message.task == EVENT_STEP else ""
+        return str(self.message.args[0]) if self.task == EVENT_STEP else ""
 
 
 @dataclass(slots=True, eq=False)
@@ -119,4 +123,4 @@ def check_delays(workflow: str, steps: Iterable[Step], expires_in_s: float) -> N
     if longest.is_wait:
         raise WorkflowError(f"it would expire during a wait of {delay_s:.0f} s; raise its expires")
     text = "%s will expire in %.0f s, but its step %s is delayed for %.0f s; raise its expires"
-    logger.warning(text, workflow, expires_in_s, longest.message.task, delay_s)
+    logger.warning(text, workflow, expires_in_s, longest.task, delay_s)
