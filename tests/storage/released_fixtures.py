@@ -19,6 +19,7 @@ from tests.storage.write_fixture import (
     level_4_contents,
     level_5_contents,
     level_6_contents,
+    level_7_contents,
 )
 from tests.support.in_process import Client
 
@@ -68,3 +69,5 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert await level_5_contents(client) == expected["level 5"]
     if "level 6" in expected:
         assert await level_6_contents(client) == expected["level 6"]
+    if "level 7" in expected:
+        assert await level_7_contents(client) == expected["level 7"]

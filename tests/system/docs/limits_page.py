@@ -44,7 +44,8 @@ from ayder.schemas.protobuf import codec as protobuf
 from ayder.schemas.protobuf import protoc
 from ayder.schemas.protobuf import values as protobuf_values
 from ayder.streams import machine, scheduler, spec
-from ayder.streams.continuous import group_state, steps
+from ayder.streams.aggregation.aggregates import MAX_LISTED
+from ayder.streams.continuous import group_state, memory_guard, steps
 from ayder.streams.fields import elements, expressions
 from ayder.streams.queries import query_machine
 from tests.system.docs.pages import DOCS
@@ -212,6 +213,11 @@ TABLES = {
     "Continuous queries": [
         count("Continuous queries", MAX_STREAMS),
         setting("Open groups of a query", "streams.max_groups"),
+        count("Values in a group's `list`; older ones are dropped", MAX_LISTED),
+        Row(
+            "Memory that must be free for a query to grow",
+            f"{memory_guard.MARGIN_PERCENT}% of the node's limit, but at most {size(memory_guard.MAX_MARGIN_BYTES)}",
+        ),
         setting("Memory for a query's state", "streams.max_memory_bytes"),
         Row("One group, apart from its `distinct` and percentile values", size(group_state._MAX_GROUP_BYTES)),
         Row("Key that a query builds for an output record", size(steps.MAX_RECORD_KEY_BYTES)),
