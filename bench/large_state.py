@@ -17,7 +17,7 @@ from bench import timed_node
 from bench.node import Node, fresh_directory
 from tests.support.waiting import wait_for
 from tests.system.size import kinds
-from tests.system.size.api import Api
+from tests.system.size.api import Api, checkpoint_bytes
 
 STATES = {
     "partitions with full idempotency windows": (kinds.FullWindows, 640),
@@ -61,7 +61,8 @@ def measure(root: Path, kind: type[kinds.Kind], count: int) -> Size:
         timed_node.take_stalls(node.data)
         trio.run(state.fill)
         running_mb = node.rss_mb()
-        checkpoint_mb = trio.run(api.checkpoint) / 1e6
+        trio.run(api.checkpoint)
+        checkpoint_mb = checkpoint_bytes(node.data) / 1e6
         while_filling = timed_node.take_stalls(node.data)
 
         node.kill()

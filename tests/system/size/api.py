@@ -17,6 +17,11 @@ def batches(count, size=BATCH):
     return [range(first, min(first + size, count)) for first in range(0, count, size)]
 
 
+def checkpoint_bytes(data):
+    """Return the size of the newest checkpoint in a data directory."""
+    return max(data.glob("checkpoints/*.ckp")).stat().st_size
+
+
 class Api:
     """``send(method, target, body)`` returns the body of a response, and raises an exception unless it is a success.
 
@@ -78,9 +83,8 @@ class Api:
             await self.post("/broker/transaction?timeout_ms=60000", {"operations": [operation(number) for number in numbers]})
 
     async def checkpoint(self):
-        """Write a new checkpoint, and return its size in bytes."""
         await self.post("/broker/topics/other/produce?timeout_ms=60000", b"x")
-        return (await self.post("/admin/snapshot"))["bytes"]
+        await self.post("/admin/snapshot")
 
     async def pack(self):
         for _ in range(3):  # a segment is packed once all checkpoints cover it

@@ -43,6 +43,8 @@ class Kind:
     """The larger of the two counts that are compared. No turn of the event loop may be too long at ``in_soak`` items."""
     exceptions: ClassVar = {}
     """The counts that may grow for this kind, by the name of an inherited operation. Give the reason in a comment."""
+    decoded_bytes = 0
+    """Further memory that a checkpoint or a start may take for each item, if it is far smaller in a checkpoint than decoded."""
 
     def __init__(self, api, count):
         self.api = api
@@ -161,6 +163,7 @@ class Topics(Kind):
     """Each has packed records, a retention limit, a lagging group and a queue."""
 
     in_ci, in_soak = 200, 9990
+    decoded_bytes = 2000
     exceptions: ClassVar = {
         "scrape": IN_LOOP,  # topics have metrics of their own
         "erasure_elsewhere": COUNTS,  # a checkpoint copies each partition's offsets
@@ -185,12 +188,12 @@ class Topics(Kind):
     async def check(self):
         assert (await self.api.get(f"/broker/groups/t{self.count - 1}"))["lag"] == 189
 
-    @fixed
+    @grows_in("loop_lines")  # a listing scans the names, in slices
     async def list_pages(self):
         for listing in ("topics", "groups", "queues"):
             await self.api.get(f"/broker/{listing}?limit=10")
 
-    @fixed
+    @grows_in("loop_lines")  # it looks for the topic's groups and queues
     async def delete_one(self):
         await self.api.call("DELETE", "/broker/topics/t0")
 
@@ -202,6 +205,7 @@ class Topics(Kind):
 
 class Groups(Kind):
     in_ci, in_soak = 2000, 99_000
+    decoded_bytes = 500
     exceptions: ClassVar = {"scrape": IN_LOOP}  # groups have metrics of their own
 
     async def fill(self):
@@ -220,7 +224,7 @@ class Groups(Kind):
         await self.api.post("/broker/topics/events/produce", b"x")
         await self.api.post("/broker/commit", self.position(1, offset=2))
 
-    @fixed
+    @grows_in("loop_lines")  # a listing scans the names, in slices
     async def list_page(self):
         await self.api.get("/broker/groups?limit=10")
 
@@ -296,8 +300,10 @@ class Jobs(Kind):
             receipts += [job["receipt"] for job in page["messages"]]
         return receipts
 
-    def listed(self, count):
-        return {"jobs": [{"partition": 0, "offset": offset} for offset in range(self.count - count, self.count)]}
+    def listed(self, count, skip=0):
+        """Name the newest jobs, except for the last ``skip``."""
+        end = self.count - skip
+        return {"jobs": [{"partition": 0, "offset": offset} for offset in range(end - count, end)]}
 
     async def check(self):
         assert (await self.api.get(self.QUEUE))[self.counter] == self.count
@@ -401,9 +407,13 @@ class DeadLetters(Jobs):
     async def redrive_oldest(self):
         assert (await self.api.post(f"{self.QUEUE}/redrive", {"limit": 100}))["redriven"] == 100
 
+    @linear  # the first redrive of a dead letter reads those before it
+    async def redrive_listed(self, count=100, skip=0):
+        assert (await self.api.post(f"{self.QUEUE}/redrive", self.listed(count, skip)))["redriven"] == count
+
     @fixed
-    async def redrive_listed(self, count=100):
-        assert (await self.api.post(f"{self.QUEUE}/redrive", self.listed(count)))["redriven"] == count
+    async def redrive_more_listed(self):
+        await self.redrive_listed(skip=100)
 
     @linear
     async def retention(self):

@@ -17,7 +17,7 @@ import trio
 from tests.support.in_process import running
 from tests.support.soak import in_soak
 from tests.system.size import full_windows
-from tests.system.size.api import Api, FellBehind
+from tests.system.size.api import Api, FellBehind, checkpoint_bytes
 from tests.system.size.kinds import COUNTS, KINDS
 from tests.system.size.meter import LINES_PER_S, counting, tracking_memory
 
@@ -27,6 +27,8 @@ FACTOR = 10
 TOLERANCE = 2
 SLACK = {"loop_lines": 5000, "thread_lines": 10_000, "bytes_read": 300_000}
 """For a timer that fires during an operation on only one of the nodes."""
+SLACK_PER_ITEM = 50
+"""For linear work that one C function does for small state, and that is done in pieces for large state."""
 SLACK_MEMORY = 4 << 20
 """For buffers that the smaller state does not fill."""
 MAX_TURN = LINES_PER_S // 4
@@ -67,7 +69,8 @@ class Trial:
         settings = SETTINGS | {"storage__data_dir": directory}
         async with running(**settings) as self._client:
             await self._fill()
-            await self._measure_with_memory("checkpoint", self._checkpoint)
+            await self._measure_with_memory("checkpoint", self._api.checkpoint)
+            self.checkpoint_bytes = checkpoint_bytes(directory)
             await self._measure_with_memory("backup", self._backup)
 
         async with AsyncExitStack() as stack:
@@ -84,9 +87,6 @@ class Trial:
             full_windows.install(patch.setattr)
             await self._state.fill()
         await self._api.erase("other", "bob")  # the start must not repeat this work
-
-    async def _checkpoint(self):
-        self.checkpoint_bytes = await self._api.checkpoint()
 
     async def _backup(self):
         response = await self._client.ask("GET", "/admin/backup")
@@ -110,11 +110,12 @@ def breaches(kind, small, large):
     """Yield a description of each breach of the rules."""
     yield from small.late + large.late
     growing = kind.operations()
+    allowed_memory = 2 * large.checkpoint_bytes + kind.decoded_bytes * large.count + SLACK_MEMORY
     for name, before in small.costs.items():
         after = large.costs[name]
         print(f"{kind.__name__}.{name}: {before} -> {after}")
 
-        if after.memory > before.memory + 2 * large.checkpoint_bytes + SLACK_MEMORY:
+        if after.memory > before.memory + allowed_memory:
             yield f"{name} takes {after.memory:,} bytes of memory, with a checkpoint of {large.checkpoint_bytes:,}"
 
         turn_grows = after.turn > max(TOLERANCE * before.turn, SLICE_LINES)
@@ -124,9 +125,11 @@ def breaches(kind, small, large):
             yield f"{name} has a turn that grows from {before.turn:,} to {after.turn:,} lines, in {after.task}"
 
         for count in COUNTS:
-            growth = TOLERANCE * FACTOR if count in growing.get(name, COUNTS) else TOLERANCE
             few, many = getattr(before, count), getattr(after, count)
-            if many > growth * (few + SLACK[count] // TOLERANCE):
+            allowed = TOLERANCE * few + SLACK[count]
+            if count in growing.get(name, COUNTS):
+                allowed = FACTOR * allowed + SLACK_PER_ITEM * large.count
+            if many > allowed:
                 yield f"{name} grows from {few:,} to {many:,} {count}"
 
 
