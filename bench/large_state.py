@@ -24,11 +24,11 @@ STATES = {
     "topics, each with a group and a queue": (kinds.Topics, 9990),
     "consumer groups": (kinds.Groups, 99_000),
     "packed records": (kinds.PackedRecords, 500_000),
-    "delayed jobs": (kinds.DelayedJobs, 500_000),
+    "delayed jobs": (kinds.DelayedJobs, 300_000),
     "dead letters": (kinds.DeadLetters, 100_000),
     "KV keys": (kinds.KvKeys, 200_000),
     "groups of a continuous query": (kinds.QueryGroups, 200_000),
-    "records waiting in a join": (kinds.JoinRecords, 1_400_000),
+    "records waiting in a join": (kinds.JoinRecords, 500_000),
 }
 TTL_S = 4
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import random
+import secrets
 import shutil
 import socket
 import ssl
@@ -29,7 +29,7 @@ REPOSITORY = Path(__file__).parents[1]
 AUTH = {"Authorization": "Bearer dev"}
 PREVIOUS_RELEASE = "783ef022"  # 0.8.0
 START_S = 120.0
-_ports = iter(range(random.SystemRandom().randrange(10_000, 30_000), 32_768))
+_unused_ports = list(range(10_000, 32_768))
 _sources = [REPOSITORY]
 SOURCE = "ayder/http/coalescing/_sockets.c"
 LIBRARY = "ayder/http/coalescing/_sockets.abi3.so"
@@ -37,7 +37,8 @@ LIBRARY = "ayder/http/coalescing/_sockets.abi3.so"
 
 def free_port() -> int:
     """Return an unused port. It is below the ephemeral range, so no outgoing connection takes it before a server listens."""
-    for port in _ports:
+    while _unused_ports:
+        port = _unused_ports.pop(secrets.randbelow(len(_unused_ports)))  # forked processes must not choose alike
         with socket.socket() as sock, suppress(OSError):
             sock.bind(("127.0.0.1", port))
             return port

@@ -13,7 +13,7 @@ _PAD = b"x" * 38
 
 def line(number: int) -> bytes:
     """64 bytes of JSON."""
-    return b'{"n":%015d,"v":"%b"}' % (number, _PAD[:36])
+    return b'{"n":%d,"v":"%b"}' % (10**14 + number, _PAD[:36])
 
 
 class Loader:

@@ -104,7 +104,7 @@ def rates_of(name: str, found: Mapping[str, Sequence[float]]) -> dict[str, str]:
 
 def production(scale: Scale) -> Section:
     with three_nodes.systems(scale.root, is_production=True) as loads:
-        found = in_turns(scale.rounds(11), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
+        found = in_turns(scale.rounds(7), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
     return Section(table(BESIDE_NATS, beside_nats("Production", found)), rates_of("production", found))
 
 
@@ -187,7 +187,7 @@ def tasks(scale: Scale) -> Section:
             for name, start in systems.items():
                 workers[name] = start(jobs.Options(8, mode))
                 workers[f"{name} with results"] = start(jobs.Options(8, mode, keeps_results=True))
-            rates = drain_in_turns(scale, workers, rounds=9)
+            rates = drain_in_turns(scale, workers, rounds=5)
             for name, rate in rates.items():
                 dramatiq = rates["Dramatiq with results" if name.endswith("with results") else "Dramatiq"]
                 rows.append((f"8 {mode}", name, figure(rate), f"{rate / rates['`Queue.run`']:.2f}", f"{rate / dramatiq:.2f}"))

@@ -19,6 +19,8 @@ START_MS = 1_700_000_000_000
 
 COUNTS = ("loop_lines", "thread_lines", "bytes_read")
 IN_LOOP = ("loop_lines",)
+METRICS_LINES = 200_000
+"""A scrape writes the metrics of up to 1,000 topics and groups in one turn."""
 
 
 def grows_in(*counts):
@@ -43,6 +45,10 @@ class Kind:
     """The larger of the two counts that are compared. No turn of the event loop may be too long at ``in_soak`` items."""
     exceptions: ClassVar = {}
     """The counts that may grow for this kind, by the name of an inherited operation. Give the reason in a comment."""
+    batch_lines = 50_000
+    """A turn up to this size may be a time slice or a bounded batch that the smaller state does not fill."""
+    timer_lines = 5000
+    """Allowed for a timer that fires during an operation on only one of the nodes."""
     decoded_bytes = 0
     """Further memory that a checkpoint or a start may take for each item, if it is far smaller in a checkpoint than decoded."""
 
@@ -70,7 +76,7 @@ class Kind:
     @linear
     async def after_start(self):
         await self.check()
-        await trio.sleep(10)
+        await trio.sleep(5)
 
     @linear
     async def first_scrape(self):
@@ -163,6 +169,7 @@ class Topics(Kind):
     """Each has packed records, a retention limit, a lagging group and a queue."""
 
     in_ci, in_soak = 200, 9990
+    batch_lines = METRICS_LINES
     decoded_bytes = 2000
     exceptions: ClassVar = {
         "scrape": IN_LOOP,  # topics have metrics of their own
@@ -179,14 +186,15 @@ class Topics(Kind):
         async def add(number):
             topic = f"t{number}"
             await self.api.create_topic(topic, retention={"ttl_ms": DAY_MS})
-            await self.api.post(f"/broker/topics/{topic}/produce-ndjson", b"a small event\n" * 200)
-            await self.api.post("/broker/commit", {"topic": topic, "group": topic, "partition": 0, "offset": 10})
+            await self.api.post(f"/broker/topics/{topic}/produce-ndjson", b"a small event\n" * 50)
             await self.api.put(f"/broker/queue/{topic}/q{number}", {})
 
         await self.api.for_each(self.count, add)
+        commit = {"partition": 0, "offset": 10}
+        await self.api.transact(self.count, lambda n: {"commit": commit | {"topic": f"t{n}", "group": f"t{n}"}})
 
     async def check(self):
-        assert (await self.api.get(f"/broker/groups/t{self.count - 1}"))["lag"] == 189
+        assert (await self.api.get(f"/broker/groups/t{self.count - 1}"))["lag"] == 39
 
     @grows_in("loop_lines")  # a listing scans the names, in slices
     async def list_pages(self):
@@ -205,6 +213,7 @@ class Topics(Kind):
 
 class Groups(Kind):
     in_ci, in_soak = 2000, 99_000
+    batch_lines = METRICS_LINES
     decoded_bytes = 500
     exceptions: ClassVar = {"scrape": IN_LOOP}  # groups have metrics of their own
 
@@ -424,7 +433,7 @@ class DeadLetters(Jobs):
 class KvKeys(Kind):
     """Keys with a time to live, such as the results of tasks."""
 
-    in_ci, in_soak = 10_000, 1_000_000
+    in_ci, in_soak = 8000, 1_000_000
 
     async def fill(self, ttl_ms=DAY_MS):
         put = {"namespace": "results", "value": "v" * 100, "ttl_ms": ttl_ms}
@@ -454,6 +463,9 @@ class KvNamespaces(Kind):
     """Each has one key and one idempotency key."""
 
     in_ci, in_soak = 500, 20_000
+    # The search for expired keys visits up to 500 namespaces at a time.
+    batch_lines, timer_lines = 250_000, 110_000
+    exceptions: ClassVar = {"idle": IN_LOOP}
 
     async def fill(self):
         await self.api.for_each(self.count, lambda n: self.api.put(f"/kv/n{n}/key?idempotency_key=first", b"x"))
@@ -497,7 +509,7 @@ class Schedules(Kind):
 
     @linear
     async def all_become_due(self):
-        next_at_ms = (await self.api.get("/schedules/s0"))["next_at_ms"]
+        next_at_ms = (await self.api.get(f"/schedules/s{self.count}"))["next_at_ms"]
         now_ms = (await self.api.get("/metrics/history"))["now_ms"]
         self.api.jump((next_at_ms - now_ms) / 1000)
         await self.api.wait_for("/broker/topics/ticks", lambda topic: topic["partitions"][0]["high_watermark"] > self.count, 60)

@@ -14,26 +14,24 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from ayder.broker import time_slices
+from ayder.runtime import large_buffers
 from tests.support.in_process import running
 from tests.support.soak import in_soak
 from tests.system.size import full_windows
 from tests.system.size.api import Api, FellBehind, checkpoint_bytes
-from tests.system.size.kinds import COUNTS, KINDS
+from tests.system.size.kinds import COUNTS, KINDS, Groups
 from tests.system.size.meter import LINES_PER_S, counting, tracking_memory
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 
 FACTOR = 10
 TOLERANCE = 2
-SLACK = {"loop_lines": 5000, "thread_lines": 10_000, "bytes_read": 300_000}
-"""For a timer that fires during an operation on only one of the nodes."""
 SLACK_PER_ITEM = 50
 """For linear work that one C function does for small state, and that is done in pieces for large state."""
 SLACK_MEMORY = 4 << 20
 """For buffers that the smaller state does not fill."""
 MAX_TURN = LINES_PER_S // 4
-SLICE_LINES = 50_000
-"""A turn up to this size may be a time slice or a batch that the smaller state does not fill."""
 SETTINGS = {
     "storage__log": "aof",
     "storage__scrub_interval_hours": 0,  # scrubbing reads every file by design
@@ -77,8 +75,10 @@ class Trial:
             with counting(self._time) as self.costs["start"], tracking_memory(self.costs["start"]):
                 self._client = await stack.enter_async_context(running(**settings))
             self.costs["start"].turn = 0  # nobody waits for a node that has not started
-            for name in self._state.operations():
+            for name, growing in self._state.operations().items():
                 await self._measure(name, getattr(self._state, name))
+                if "bytes_read" in growing:
+                    await trio.sleep(5)  # the node verifies new files, which must not be charged to the next operation
 
     async def _fill(self):
         await self._api.create_topic("other")
@@ -99,7 +99,6 @@ class Trial:
                 await operation()
             except FellBehind as error:
                 self.late.append(f"{name} of {self.count:,} falls behind: {error}")
-        await trio.sleep(10)  # what follows in the background must not be charged to the next operation
 
     async def _measure_with_memory(self, name, operation):
         with counting(self._time) as self.costs[name], tracking_memory(self.costs[name]):
@@ -110,6 +109,7 @@ def breaches(kind, small, large):
     """Yield a description of each breach of the rules."""
     yield from small.late + large.late
     growing = kind.operations()
+    slack = {"loop_lines": kind.timer_lines, "thread_lines": 10_000, "bytes_read": 300_000}
     allowed_memory = 2 * large.checkpoint_bytes + kind.decoded_bytes * large.count + SLACK_MEMORY
     for name, before in small.costs.items():
         after = large.costs[name]
@@ -118,7 +118,7 @@ def breaches(kind, small, large):
         if after.memory > before.memory + allowed_memory:
             yield f"{name} takes {after.memory:,} bytes of memory, with a checkpoint of {large.checkpoint_bytes:,}"
 
-        turn_grows = after.turn > max(TOLERANCE * before.turn, SLICE_LINES)
+        turn_grows = after.turn > max(TOLERANCE * before.turn, kind.batch_lines)
         lines_per_item = (after.turn - before.turn) / (large.count - small.count)
         full_turn = after.turn + lines_per_item * (kind.in_soak - large.count)
         if turn_grows and full_turn > MAX_TURN:
@@ -126,11 +126,25 @@ def breaches(kind, small, large):
 
         for count in COUNTS:
             few, many = getattr(before, count), getattr(after, count)
-            allowed = TOLERANCE * few + SLACK[count]
+            allowed = TOLERANCE * few + slack[count]
             if count in growing.get(name, COUNTS):
                 allowed = FACTOR * allowed + SLACK_PER_ITEM * large.count
             if many > allowed:
                 yield f"{name} grows from {few:,} to {many:,} {count}"
+
+
+@pytest.fixture
+def find_breaches(tmp_path, virtual_time, monkeypatch):
+    virtual_time.patience_s = 3600  # no timer may fire because a thread is slow
+    monkeypatch.setattr(large_buffers, "allocate", lambda size: memoryview(bytearray(size)))  # tracemalloc sees no mappings
+
+    async def find(kind, count):
+        small, large = (Trial(kind, size, virtual_time) for size in (count // FACTOR, count))
+        await small.run(tmp_path / "small")
+        await large.run(tmp_path / "large")
+        return "\n".join(breaches(kind, small, large))
+
+    return find
 
 
 ROWS = [pytest.param(kind, kind.in_ci, id=kind.__name__) for kind in KINDS]
@@ -140,10 +154,14 @@ ROWS += [in_soak(kind, kind.in_soak, id=f"{kind.__name__}-full") for kind in KIN
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("kind", "count"), ROWS)
-async def test_costs_follow_the_work_and_not_the_state(kind, count, tmp_path, virtual_time):
-    virtual_time.patience_s = 3600  # no timer may fire because a thread is slow
-    small, large = (Trial(kind, size, virtual_time) for size in (count // FACTOR, count))
-    await small.run(tmp_path / "small")
-    await large.run(tmp_path / "large")
-    found = list(breaches(kind, small, large))
-    assert not found, "\n".join(found)
+async def test_costs_follow_the_work_and_not_the_state(kind, count, find_breaches):
+    found = await find_breaches(kind, count)
+    assert not found, found
+
+
+@pytest.mark.slow
+async def test_a_loop_that_never_pauses_is_found(find_breaches, monkeypatch):
+    monkeypatch.setattr(time_slices, "SLICE_S", 3600)
+    monkeypatch.setattr(Groups, "batch_lines", 0)
+    monkeypatch.setattr(Groups, "in_soak", 1_000_000)
+    assert "list_page has a turn that grows" in await find_breaches(Groups, 1000)
