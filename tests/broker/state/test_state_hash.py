@@ -36,6 +36,7 @@ COMMAND_HASHES = {
     "remove-queue-filter": "03fa54bc8a6bcec2",
     "remove-queue-limits": "2619fc49721f9fb9",
     "require-level": "38d53d6b5c2addc4",
+    "set-idempotency-budget": "ec5c08877fff0184",
     "set-idempotency-policy": "4a3bebeb29398804",
     "set-job-retention": "0a6ae7f580cba805",
     "set-queue-filter": "02921528775b9c82",
