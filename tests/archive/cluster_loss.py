@@ -16,7 +16,7 @@ from pathlib import Path
 import attrs
 
 from tests.support.server import Server
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster, NodeStatus
 
@@ -72,7 +72,7 @@ class Writer:
 def restore(url: str, directory: Path, *flags: str) -> str:
     """Run ``ayder restore`` as a subprocess and return its output."""
     words = [sys.executable, "-m", "ayder", "restore", url, "--data", str(directory), *flags]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -21,7 +21,6 @@ __all__ = ["BUCKET", "PROGRAM", "SETTINGS", "running_seaweed"]
 PROGRAM = shutil.which("weed")
 BUCKET = "copies"
 SETTINGS = {"archive__access_key_id": "key", "archive__secret_access_key": "secret of the test"}
-START_S = 60.0
 
 
 @contextmanager
@@ -69,4 +68,4 @@ def _wait(url: str, process: subprocess.Popen[bytes], log: Path) -> None:
     def log_tail() -> str:
         return log.read_text(errors="replace")[-4000:]
 
-    wait_for(responds, log_tail, START_S, interval=0.1)
+    wait_for(responds, log_tail, interval=0.1)

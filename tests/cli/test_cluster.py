@@ -11,6 +11,7 @@ import pytest
 
 from ayder.client.testing import running_cluster
 from tests.cli.conftest import Cli
+from tests.support.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,7 +32,7 @@ def test_no_record_is_lost_or_duplicated_when_the_leader_dies(cli: Cli, tmp_path
             producer.stdin.flush()
             assert json.loads(producer.stdout.readline())["ok"]
             leader.kill()
-            rest = producer.communicate(lines[len(lines) // 2 :], timeout=120)[0]
+            rest = producer.communicate(lines[len(lines) // 2 :], timeout=HANG_S)[0]
             assert producer.returncode == 0 and rest
         assert cli("consume", "t").out == lines
         result = cli("status")

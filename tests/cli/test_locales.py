@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import HANG_S
+
 pytestmark = pytest.mark.slow
 ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 
 
 def ayder(*words: str, environment: dict[str, str] = ASCII) -> str:
     command = [sys.executable, "-m", "ayder", *words]
-    done = subprocess.run(command, env=os.environ | environment, capture_output=True, timeout=60, check=False)
+    done = subprocess.run(command, env=os.environ | environment, capture_output=True, timeout=HANG_S, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.decode()
 

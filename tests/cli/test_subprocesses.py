@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ayder.cli.subprocesses import Supervisor, has_members, signal_group
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 ROOT = Path(__file__).parents[2]
 SUPERVISE = """
@@ -87,7 +87,7 @@ def test_the_group_dies_with_its_supervisor(tmp_path, monkeypatch):
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as process:
         assert process.stdout.readline() == b"in\n"
         process.kill()
-        assert process.communicate(timeout=30)[0] == b"", "the pipe closes when the last member of the group has exited"
+        assert process.communicate(timeout=HANG_S)[0] == b"", "the pipe closes when the last member of the group has exited"
 
 
 @contextmanager

@@ -8,6 +8,7 @@ import trio
 from ayder.client import AsyncClient, Client, Invalid, NotFound
 from ayder.client.erasures import Erasure
 from ayder.client.testing import Node
+from tests.support.waiting import HANG_S
 
 
 @pytest.mark.slow
@@ -22,7 +23,7 @@ def test_erased_records_and_keys_are_gone(ayder: Client) -> None:
     assert [entry.key for entry in customers.items()] == ["bob"]
     assert erasure.info["topics"] == ["erased.visits"]
     found = ayder.erasure(erasure.id)
-    assert found.wait(60) and found.done and all(found.members.values())
+    assert found.wait(HANG_S) and found.done and all(found.members.values())
     assert erasure.refresh()
     assert ayder.erase("ann", "*").id > erasure.id
 
@@ -48,6 +49,6 @@ def test_the_async_client_can_erase(ayder_node: Node) -> None:
         async with AsyncClient(ayder_node.url, token=ayder_node.token) as ayder:
             await ayder.topic("erased.async").send("home", key="ann", partition=0)
             erasure = await ayder.erase("ann", ["erased.async"])
-            assert await erasure.wait(60) and (await ayder.erasure(erasure.id)).done
+            assert await erasure.wait(HANG_S) and (await ayder.erasure(erasure.id)).done
 
     trio.run(main)

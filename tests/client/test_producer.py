@@ -11,6 +11,7 @@ import pytest
 from ayder.client import AsyncClient, Client, NotFound, OutcomeUnknown
 from ayder.client.requests import background as background_module
 from ayder.client.requests.plans import Reply
+from tests.support.waiting import HANG_S
 
 BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
 
@@ -84,7 +85,7 @@ def test_flush_does_not_wait_for_later_records(ayder, topic, monkeypatch):
         if b"first" in request.body:
             producer.send("second")
         elif b"second" in request.body:
-            assert is_flushed.wait(20)
+            assert is_flushed.wait(HANG_S)
         return exchange(request)
 
     monkeypatch.setattr(ayder.backend.http, "exchange", send_another)
@@ -133,7 +134,7 @@ producer.send("no flush")
 
 @pytest.mark.slow
 def test_every_process_stores_its_own_records_once_when_it_exits(ayder_node, topic):
-    subprocess.run([sys.executable, "-c", PROGRAM, ayder_node.url, topic.name], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", PROGRAM, ayder_node.url, topic.name], check=True, timeout=HANG_S)
     assert sorted(stored(topic)) == ["atexit", "forked in the block", "multiprocessing", "no flush", "parent"]
 
 

@@ -5,7 +5,7 @@ import pytest
 from ayder.client import Client, Conflict, Incomplete
 from ayder.client import kv_entries as entries
 from ayder.client.erasures import Erasure
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 
 @pytest.mark.slow
@@ -35,7 +35,7 @@ def test_a_copy_follows_the_table_and_starts_again_after_an_erasure(ayder: Clien
     assert take(3) == [("put", "bob"), ("listed", ""), ("delete", "ann")]
 
     wait_for_change("1", "cyd")
-    assert ayder.erase("bob", "followed").wait(60)
+    assert ayder.erase("bob", "followed").wait(HANG_S)
     assert take(3) == [("reset", ""), ("put", "cyd"), ("listed", "")]
 
 
@@ -51,20 +51,20 @@ def test_a_table_whose_topic_was_recreated_warns_and_can_be_created_again(ayder:
     topic, table = ayder.topic("replaced"), ayder.kv("replaced")
     topic.send("old", key="ann")
     table.keep_latest("replaced")
-    wait_for(lambda: table.get("ann"), "the table has no row", 20)
+    wait_for(lambda: table.get("ann"), "the table has no row")
     ayder.api("DELETE", "/broker/topics/replaced")
     topic.send("new", key="ann")
-    wait_for(lambda: ayder.api("GET", "/streams/replaced").json()["state"] == "failed", "the query is still running", 20)
+    wait_for(lambda: ayder.api("GET", "/streams/replaced").json()["state"] == "failed", "the query is still running")
     assert not table.keep_latest("replaced")
     assert "has failed" in caplog.text and "create it again" in caplog.text
 
     ayder.api("DELETE", "/streams/replaced")
     assert table.keep_latest("replaced")
-    wait_for(lambda: table.get("ann").text == "new", "the row is outdated", 20)
+    wait_for(lambda: table.get("ann").text == "new", "the row is outdated")
 
 
 def test_a_table_can_store_decoded_values(ayder: Client):
     ayder.topic("decoded").send('{"n":1}'.encode("utf-16"), key="a")
     table = ayder.kv("decoded")
     table.keep_latest("decoded", decode=True)
-    assert wait_for(lambda: table.get("a"), "the table has no row", 20).text == '{"n":1}'
+    assert wait_for(lambda: table.get("a"), "the table has no row").text == '{"n":1}'

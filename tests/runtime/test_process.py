@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import HANG_S
+
 PROGRAM = """
 import ctypes, threading
 from ayder.runtime.process import share_heaps
@@ -32,5 +34,5 @@ library.fflush(None)
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="only glibc has a heap for each thread")
 def test_threads_share_a_heap() -> None:
-    output = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=True).stdout
+    output = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=HANG_S, check=True).stdout
     assert 1 <= output.count("<heap nr=") <= 2, output

@@ -13,7 +13,8 @@ from ayder.node.monitoring.logs import set_up_logging
 from ayder.runtime import standard_error
 from ayder.runtime.standard_error import Dropped, LineWriter
 from tests.support.in_process import running
-from tests.support.pipes import LIMIT_S, FullPipe
+from tests.support.pipes import FullPipe
+from tests.support.waiting import HANG_S
 
 
 @pytest.fixture
@@ -57,7 +58,7 @@ def test_a_line_waits_for_a_full_pipe_that_does_not_block(pipe, monkeypatch):
     monkeypatch.setattr(os, "write", watched_write)
     writer = LineWriter(pipe.writer, Dropped())
     writer.add(b"late\n", is_audit=False)
-    assert was_refused.wait(LIMIT_S)
+    assert was_refused.wait(HANG_S)
     assert pipe.read(writer) == ["late"]
 
 
@@ -67,7 +68,7 @@ def test_lines_for_a_reader_that_has_exited_are_counted():
     counts = Dropped()
     writer = LineWriter(descriptor, counts)
     writer.add(b"lost\n", is_audit=True)
-    assert writer.drain(LIMIT_S)
+    assert writer.drain(HANG_S)
     os.close(descriptor)
     assert (counts.lines, counts.audit_lines) == (0, 1)
 

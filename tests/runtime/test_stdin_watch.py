@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import HANG_S
+
 WAIT = """
 import signal
 from ayder.runtime.stdin_watch import stop_with_standard_input
@@ -24,9 +26,9 @@ def test_the_process_gets_sigterm_when_standard_input_closes(sent: bytes) -> Non
         assert process.stdout.readline() == b"1\n"
         assert process.poll() is None
         process.stdin.close()
-        assert process.wait(30) == -signal.SIGTERM
+        assert process.wait(HANG_S) == -signal.SIGTERM
 
 
 def test_a_missing_standard_input_counts_as_closed() -> None:
-    done = subprocess.run(["sh", "-c", 'exec "$0" -c "$1" <&-', sys.executable, WAIT], stdout=subprocess.DEVNULL, timeout=30)
+    done = subprocess.run(["sh", "-c", 'exec "$0" -c "$1" <&-', sys.executable, WAIT], stdout=subprocess.DEVNULL, timeout=HANG_S)
     assert done.returncode == -signal.SIGTERM

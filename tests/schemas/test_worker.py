@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import HANG_S
+
 PROGRAM = """
 import contextlib, sys, trio
 from ayder.runtime.platform import resident_bytes
@@ -29,4 +31,4 @@ print((resident_bytes() - before) >> 20)
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the behaviour of glibc's allocator")
 @pytest.mark.parametrize("outcome", ["returns", "raises"])
 def test_64_mib_of_temporary_values_are_returned_to_the_system(outcome):
-    assert int(subprocess.check_output([sys.executable, "-c", PROGRAM, outcome], timeout=60)) < 32
+    assert int(subprocess.check_output([sys.executable, "-c", PROGRAM, outcome], timeout=HANG_S)) < 32

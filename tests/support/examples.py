@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 
+from tests.support.waiting import HANG_S
 from tests.system.docs.pages import QUICK_START, Example, examples, text_of
 
 API = next(examples(text_of(QUICK_START)))
@@ -47,7 +48,14 @@ def run(example: Example, url: str, directory: pathlib.Path) -> str:
     with tempfile.TemporaryDirectory() as responses:
         env = {**os.environ, "AYDER_URL": url, "HOME": str(directory), "RESPONSES": responses}
         done = subprocess.run(
-            command, cwd=directory, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False
+            command,
+            cwd=directory,
+            env=env,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=HANG_S,
+            check=False,
         )
         heads = "".join(path.read_text() for path in pathlib.Path(responses).iterdir())
 

@@ -18,7 +18,7 @@ from ayder.client import Client
 from tests.support.backups import restored
 from tests.support.postgresql import postgresql, programs
 from tests.support.server import Server
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 MIRROR = Path(__file__).parents[2] / "examples" / "postgresql" / "mirror.py"
 NOTES = random.Random(1).randbytes(4000).hex()
@@ -84,7 +84,7 @@ class Deployment:
     def run_alongside(self, table, program=MIRROR):
         """Run the program once, while another copy may be running."""
         command = [sys.executable, program, table, "--once"]
-        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=60)
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=HANG_S)
 
     @contextlib.contextmanager
     def mirroring(self, table):
@@ -100,7 +100,7 @@ class Deployment:
     def wait_until_disconnected(self):
         """PostgreSQL releases the program's advisory lock only some time after the program has exited."""
         others = "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
-        wait_for(lambda: not self.execute(others).rowcount, "PostgreSQL did not notice that the program ended", 30)
+        wait_for(lambda: not self.execute(others).rowcount, "PostgreSQL did not notice that the program ended")
 
     # -- comparing the two sides --
     def copy_of(self, table):
@@ -128,7 +128,7 @@ class Deployment:
 
     def wait_until_equal(self, change):
         expected = self.customers()
-        wait_for(lambda: self.copy_of("customers") == expected, f"the mirror differs after {change}", 30, interval=0.1)
+        wait_for(lambda: self.copy_of("customers") == expected, f"the mirror differs after {change}", interval=0.1)
 
     # -- losses on ayder's side --
     def delete_query_and_rows(self):

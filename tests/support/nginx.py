@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.waiting import wait_for
-from tests.system.deploy_files import DEPLOY, LIMIT_S, run
+from tests.system.deploy_files import DEPLOY, run
 
 NGINX = shutil.which("nginx") or ""
 NAME = "events.example.com"
@@ -45,7 +45,7 @@ def running_nginx(folder: Path, servers: str, port: int, limits: str = "events {
 
     with subprocess.Popen(command) as process:
         try:
-            wait_for(is_listening, "nginx does not listen", LIMIT_S)
+            wait_for(is_listening, "nginx does not listen")
             yield
         finally:
             process.terminate()

@@ -3,7 +3,7 @@
 import contextlib
 import os
 
-LIMIT_S = 30
+from tests.support.waiting import HANG_S
 
 
 class FullPipe:
@@ -20,6 +20,6 @@ class FullPipe:
         """Make space in the pipe, and return the lines that the writer had buffered."""
         while self._filler_bytes:
             self._filler_bytes -= len(os.read(self.reader, self._filler_bytes))
-        assert writer.drain(LIMIT_S)
+        assert writer.drain(HANG_S)
         os.set_blocking(self.reader, False)  # fail instead of hanging if nothing was written
         return os.read(self.reader, 1 << 16).decode().splitlines()

@@ -12,11 +12,9 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 __all__ = ["PostgreSQL", "postgresql", "programs"]
-
-START_S = 60
 
 
 def programs() -> Path | None:
@@ -48,7 +46,7 @@ class PostgreSQL:
             self._options |= {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
             os.chown(directory, nobody.pw_uid, nobody.pw_gid)
         initdb = [programs / "initdb", "-D", "data", "--auth=trust", "--username=example", "--encoding=UTF8", "--no-sync"]
-        subprocess.run(initdb, check=True, capture_output=True, timeout=START_S, **self._options)
+        subprocess.run(initdb, check=True, capture_output=True, timeout=HANG_S, **self._options)
 
     @property
     def pid(self) -> int:
@@ -64,12 +62,12 @@ class PostgreSQL:
             assert self._process.poll() is None, self.log.read_text()
             return subprocess.run([self._programs / "pg_isready", "--quiet"], **self._options).returncode == 0
 
-        wait_for(is_ready, self.log.read_text, START_S)
+        wait_for(is_ready, self.log.read_text)
 
     def stop(self) -> None:
         if self._process is not None:
             self._process.send_signal(signal.SIGQUIT)  # immediate shutdown, including child processes
-            self._process.wait(START_S)
+            self._process.wait(HANG_S)
 
 
 @contextlib.contextmanager

@@ -23,11 +23,10 @@ import attrs
 
 from tests.support.contained_failures import check_log, watch_log
 from tests.support.forked import Forked, can_fork
+from tests.support.waiting import HANG_S
 
 __all__ = ["SMALL", "Launch", "Server", "ServerDied", "by_hypercorn", "by_hypercorn_alone", "by_serve"]
 
-START_S = 60.0
-STOP_S = 30.0
 FRONTENDS = os.environ.get("TEST_FRONTENDS", "")
 """The number of frontends that every node with sockets gets, unless its test chooses one. See ``frontends.py``."""
 
@@ -142,12 +141,12 @@ class Server:
 
     def wait_serving(self) -> str:
         """Wait until the server responds, and return its URL. Raises ``ServerDied``."""
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + HANG_S
         while time.monotonic() < deadline:
             if self.answers():
                 return self.url
             time.sleep(0.01)
-        raise ServerDied(f"not serving after {START_S} s: {self.stderr}")
+        raise ServerDied(f"not serving after {HANG_S} s: {self.stderr}")
 
     def printed_url(self) -> str:
         """Return the URL that the process printed, or an empty string if it has not printed one yet."""
@@ -183,7 +182,7 @@ class Server:
     def _wait_unlocked(self) -> None:
         """Wait for the data directory's lock to be released. Hypercorn's worker is not our child, so we cannot wait for it."""
         lock = self.data / "lock"
-        deadline = time.monotonic() + STOP_S
+        deadline = time.monotonic() + HANG_S
         while lock.exists() and time.monotonic() < deadline:
             with lock.open() as file:
                 try:
@@ -192,7 +191,7 @@ class Server:
                 except BlockingIOError:
                     time.sleep(0.005)
 
-    def terminate(self, seconds: float = STOP_S) -> int:
+    def terminate(self, seconds: float = HANG_S) -> int:
         """Send SIGTERM and return the exit code. Raises ``subprocess.TimeoutExpired``."""
         self.signal(signal.SIGTERM)
         return self.wait(seconds)
@@ -208,7 +207,7 @@ class Server:
         except ProcessLookupError:
             pass
 
-    def wait(self, seconds: float = STOP_S) -> int:
+    def wait(self, seconds: float = HANG_S) -> int:
         """Wait for the process and return its exit code. Raises ``subprocess.TimeoutExpired``."""
         assert self._process is not None
         return self._process.wait(seconds)

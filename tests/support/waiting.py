@@ -11,6 +11,8 @@ import trio.testing
 
 HANG_S = 120
 """How long a test waits for another process or thread before it reports a hang. No correct run comes near it."""
+LONG_LEASE_S = 5 * HANG_S
+"""The default lease in tests with processes. It outlasts any pause, and no wait ends merely because it has expired."""
 
 _NEVER_HELD = "the condition never held"
 

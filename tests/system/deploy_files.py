@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
+from tests.support.waiting import HANG_S
+
 ROOT = Path(__file__).parents[2]
 
 DEPLOY = ROOT / "deploy"
 
 NODES = ("node-1", "node-2", "node-3")
-
-LIMIT_S = 30
 
 
 def read_yaml(path: Path) -> Any:
@@ -38,7 +38,7 @@ def read_documents(text: str) -> list[Any]:
 
 
 def run(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=LIMIT_S)
+    return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=HANG_S)
 
 
 def compose() -> dict[str, Any]:

@@ -22,7 +22,8 @@ import attrs
 
 from tests.support.forked import Forked
 from tests.support.ports import free_ports
-from tests.system.deploy_files import DEPLOY, LIMIT_S, image_environment, instructions, read_documents, read_yaml, run
+from tests.support.waiting import HANG_S
+from tests.system.deploy_files import DEPLOY, image_environment, instructions, read_documents, read_yaml, run
 
 __all__ = ["KUBERNETES", "NAMESPACE", "Cluster", "Pod", "one_of", "rendered"]
 
@@ -112,7 +113,7 @@ class Pod:
         """Stop the pod as the kubelet does after ``preStop``, and return its exit code."""
         assert self.process is not None
         os.kill(self.process.pid, signal.SIGTERM)
-        return self.process.wait(LIMIT_S)
+        return self.process.wait(HANG_S)
 
     def passes(self, probe: str) -> bool:
         """Run a probe once, as the manifest defines it."""
@@ -133,7 +134,7 @@ class Pod:
     def call(self, path: str, token: str, body: bytes | None = None) -> Any:
         request = urllib.request.Request(f"http://{self.address}:{self.port}{path}", body, {"Authorization": f"Bearer {token}"})
         try:
-            with urllib.request.urlopen(request, timeout=LIMIT_S) as answer:
+            with urllib.request.urlopen(request, timeout=HANG_S) as answer:
                 return json.load(answer)
         except urllib.error.HTTPError as refused:
             with refused:

@@ -13,6 +13,7 @@ import trio
 from ayder.cli.commands.local.local_cluster import local_members, local_nodes
 from ayder.config.launch import module_command
 from ayder.http.frontends.pool import start_process
+from tests.support.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 
@@ -39,7 +40,7 @@ async def test_a_frontend_process_ignores_the_working_directory(marker: Path) ->
 @pytest.mark.slow
 def test_a_local_cluster_node_ignores_the_working_directory(marker: Path) -> None:
     (node,) = local_nodes(local_members(1, 11090), "data", ["--help"])
-    done = subprocess.run(node.command, capture_output=True, timeout=60, check=False)
+    done = subprocess.run(node.command, capture_output=True, timeout=HANG_S, check=False)
     assert (done.returncode, marker.exists()) == (0, False)
 
 

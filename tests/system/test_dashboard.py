@@ -16,7 +16,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from ayder.node.monitoring.metrics import LABELLED
 from tests.support.server import Server
-from tests.system.deploy_files import DEPLOY, LIMIT_S, NODES, ROOT, compose, read_yaml, run
+from tests.support.waiting import HANG_S
+from tests.system.deploy_files import DEPLOY, NODES, ROOT, compose, read_yaml, run
 
 DASHBOARD = DEPLOY / "grafana" / "dashboards" / "ayder.json"
 
@@ -186,7 +187,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, set[s
 
         def call(path: str, body: bytes | None = None) -> bytes:
             request = urllib.request.Request(url + path, body, {"Authorization": "Bearer dev"})
-            with urllib.request.urlopen(request, timeout=LIMIT_S) as answer:
+            with urllib.request.urlopen(request, timeout=HANG_S) as answer:
                 return bytes(answer.read())
 
         call("/broker/topics", b'{"name":"orders","partitions":1}')

@@ -84,7 +84,7 @@ class Shop:
         return len(self.model.written) >= len(self.model.orders)
 
     def wait_for_output(self, process):
-        wait_for(lambda: self.check_output() or process.poll() is not None, "some orders were not enriched", 120, interval=0.1)
+        wait_for(lambda: self.check_output() or process.poll() is not None, "some orders were not enriched", interval=0.1)
         assert process.poll() is None
 
 

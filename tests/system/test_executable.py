@@ -20,12 +20,11 @@ import pytest
 from ayder.client import Client, testing
 from ayder.runtime.executable import FORWARDING_S
 from tests.support.ports import free_ports
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 ROOT = Path(__file__).parents[2]
 C_LIBRARY = ("libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1", "libresolv.so.2")
 ENTER = 'root=$1; shift; mount --rbind /dev "$root/dev" && mount -t proc proc "$root/proc" && exec chroot "$root" "$@"'
-WAIT_S = 60
 PROTO = 'syntax = "proto3"; import "google/protobuf/timestamp.proto"; message Seen { google.protobuf.Timestamp at = 1; }'
 
 pytestmark = [pytest.mark.soak, pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for chroot")]
@@ -63,7 +62,7 @@ class BareRoot:
         return ["unshare", "--mount", "sh", "-c", ENTER, "sh", self.path, "/bin/ayder", *arguments]
 
     def run(self, *arguments, status=0):
-        done = subprocess.run(self._command(arguments), env=self.variables, capture_output=True, text=True, timeout=WAIT_S)
+        done = subprocess.run(self._command(arguments), env=self.variables, capture_output=True, text=True, timeout=HANG_S)
         assert done.returncode == status, done.stdout + done.stderr
         return done.stderr if status else done.stdout
 
@@ -106,7 +105,7 @@ def children_of(pid):
 def root(built, tmp_path):
     root = BareRoot(tmp_path, built)
     yield root
-    wait_for(lambda: not root.processes(), "a process outlived its launcher", WAIT_S)
+    wait_for(lambda: not root.processes(), "a process outlived its launcher")
 
 
 def test_the_node_commands_console_and_manual_work(root):
@@ -119,7 +118,7 @@ def test_the_node_commands_console_and_manual_work(root):
         assert "does not include SQL" in root.run("sql", "SELECT 1", status=1)
 
         launcher.terminate()
-        assert launcher.wait(WAIT_S) == 0
+        assert launcher.wait(HANG_S) == 0
     assert root.temporary_files() == []
 
 
@@ -147,14 +146,14 @@ def test_a_node_keeps_working_after_its_file_is_replaced_or_deleted(root, is_rep
     avro = {"type": "record", "name": "Fare", "fields": [{"name": "cents", "type": "long"}]}
     with root.serving("--workers", "1") as launcher, root.client() as client:
         (node,) = children_of(launcher.pid)
-        (frontend,) = wait_for(lambda: children_of(node), "no frontend", WAIT_S)
+        (frontend,) = wait_for(lambda: children_of(node), "no frontend")
         (root.path / "bin/ayder").unlink()
         if is_replaced:
             (root.path / "bin/ayder").write_text("#!/bin/sh\necho >/started\n")
             (root.path / "bin/ayder").chmod(0o755)
         os.kill(frontend, signal.SIGKILL)
 
-        wait_for(lambda: "frontends" in str(client.api("GET", "/ready").json()["warnings"]), "no warning", WAIT_S)
+        wait_for(lambda: "frontends" in str(client.api("GET", "/ready").json()["warnings"]), "no warning")
         client.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(avro)})
         assert not (root.path / "started").exists()
 
@@ -176,9 +175,9 @@ def test_the_archive_restores_a_node(root):
     (root.path / "archive").mkdir()
     with root.serving("--set", "archive.url=file:///archive") as launcher, root.client() as client:
         client.topic("greetings").send("hello")
-        wait_for(lambda: "\nayder_archive_lag_entries 0" in client.api("GET", "/metrics").body.decode(), "no upload", WAIT_S)
+        wait_for(lambda: "\nayder_archive_lag_entries 0" in client.api("GET", "/metrics").body.decode(), "no upload")
         launcher.terminate()
-        assert launcher.wait(WAIT_S) == 0
+        assert launcher.wait(HANG_S) == 0
 
     shutil.rmtree(root.path / "data")
     root.run("restore", "file:///archive", "--data", "/data", "--new-cluster")
@@ -193,13 +192,13 @@ def test_killing_the_launcher_ends_the_node_and_its_frontends_and_restarts_leave
             assert len(root.processes()) == 4
             assert len(root.temporary_files()) == 1
             launcher.kill()
-        wait_for(lambda: not root.processes(), "a process outlived its launcher", WAIT_S)
+        wait_for(lambda: not root.processes(), "a process outlived its launcher")
 
 
 def test_a_launcher_that_is_killed_while_python_starts_leaves_no_node(root):
     with root.started("serve", "--bind", "127.0.0.1:0", "--data", "/data") as launcher:
         children = Path(f"/proc/{launcher.pid}/task/{launcher.pid}/children")
-        wait_for(lambda: root.temporary_files() and children.read_text(), "the launcher has no child", WAIT_S)
+        wait_for(lambda: root.temporary_files() and children.read_text(), "the launcher has no child")
         launcher.kill()
         assert launcher.stdout.read() == ""
 
@@ -207,10 +206,10 @@ def test_a_launcher_that_is_killed_while_python_starts_leaves_no_node(root):
 def test_a_local_cluster_runs_and_stops(root):
     port = free_ports(6)[0]
     with root.started("cluster", "--port", str(port), "--data", "/cluster") as launcher:
-        with Client(f"http://127.0.0.1:{port}", token="dev", timeout=WAIT_S) as client:
+        with Client(f"http://127.0.0.1:{port}", token="dev", timeout=HANG_S) as client:
             assert client.topic("t").send("x").offset == 0
         os.killpg(launcher.pid, signal.SIGINT)
-        assert launcher.wait(WAIT_S) == 0
+        assert launcher.wait(HANG_S) == 0
     assert root.temporary_files() == []
 
 
@@ -248,10 +247,10 @@ def test_the_systemd_unit_starts_this_file_and_hears_from_the_node(root):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         root.variables["NOTIFY_SOCKET"] = f"@ayder-test-{os.getpid()}"
         systemd.bind(f"\0ayder-test-{os.getpid()}")
-        systemd.settimeout(WAIT_S)
+        systemd.settimeout(HANG_S)
         with root.serving() as launcher:
             assert systemd.recv(100) == b"READY=1"
             launcher.send_signal(signal.SIGHUP)  # systemctl reload
             root.run("produce", "t", "x")
             launcher.terminate()
-            assert launcher.wait(WAIT_S) == 0
+            assert launcher.wait(HANG_S) == 0

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.contained_failures import watch_log
+from tests.support.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 600
@@ -112,7 +113,7 @@ def node(installed: Path, tmp_path: Path) -> Iterator[str]:
         assert process.stdout is not None and process.stdin is not None
         yield process.stdout.readline().split()[-1]
         process.stdin.close()
-        assert process.wait(60) == 0
+        assert process.wait(HANG_S) == 0
 
 
 @pytest.fixture(scope="module")

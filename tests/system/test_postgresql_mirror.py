@@ -82,7 +82,7 @@ def test_the_mirror_equals_the_table_after_each_kind_of_change(deployment):
     execute("INSERT INTO customers SELECT n, 'name ' || n FROM generate_series(10, 6000) n")
     execute("UPDATE customers SET id = -id WHERE id > 5900; DELETE FROM customers WHERE id % 7 = 0")
     with deployment.mirroring("customers"):
-        wait_for(lambda: deployment.ayder.kv("customers").get("10"), "the program did not restart", 30)
+        wait_for(lambda: deployment.ayder.kv("customers").get("10"), "the program did not restart")
     execute("TRUNCATE customers; INSERT INTO customers VALUES (1, 'a'), (2, 'b'); UPDATE customers SET id = 3 WHERE id = 1")
     assert deployment.run_once("customers").stderr == ""
     assert deployment.copy_of("customers") == deployment.customers()

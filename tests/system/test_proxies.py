@@ -22,9 +22,9 @@ from tests.support.nginx import adapted as nginx_config
 from tests.support.ports import free_ports
 from tests.support.server import Server
 from tests.support.soak import short_and_long
-from tests.support.waiting import wait_for
-from tests.system.cluster.local import SETTLE_S, Cluster
-from tests.system.deploy_files import DEPLOY, LIMIT_S
+from tests.support.waiting import HANG_S, wait_for
+from tests.system.cluster.local import Cluster
+from tests.system.deploy_files import DEPLOY
 from tests.system.proxies import adapted, running
 
 pytestmark = pytest.mark.slow
@@ -98,8 +98,8 @@ class Site:
 
     def send(self, method, target, body=None, headers=None):
         """Send a request through the proxy, and return its connection."""
-        connection = http.client.HTTPConnection(NAME, self._port, timeout=LIMIT_S)
-        plain = socket.create_connection(("127.0.0.1", self._port), LIMIT_S)
+        connection = http.client.HTTPConnection(NAME, self._port, timeout=HANG_S)
+        plain = socket.create_connection(("127.0.0.1", self._port), HANG_S)
         connection.sock = self._context.wrap_socket(plain, server_hostname=NAME)
         token = {} if "ticket=" in target else {"Authorization": f"Bearer {TOKEN}"}
         connection.request(method, target, body, token | (headers or {}))
@@ -109,7 +109,7 @@ class Site:
     def http2(self):
         context = ssl.create_default_context(cafile=str(self.folder / f"{NAME}.pem"))
         context.set_alpn_protocols(["h2", "http/1.1"])
-        with context.wrap_socket(socket.create_connection(("127.0.0.1", self._port), LIMIT_S), server_hostname=NAME) as sock:
+        with context.wrap_socket(socket.create_connection(("127.0.0.1", self._port), HANG_S), server_hostname=NAME) as sock:
             assert sock.selected_alpn_protocol() == "h2"
             yield Http2Client(sock)
 
@@ -129,7 +129,7 @@ class Site:
             return None
 
     def gauge(self, name):
-        with urllib.request.urlopen(f"{self.server.url}/metrics", timeout=LIMIT_S) as response:
+        with urllib.request.urlopen(f"{self.server.url}/metrics", timeout=HANG_S) as response:
             return next(float(line.split()[1]) for line in response.read().decode().splitlines() if line.startswith(name + " "))
 
 
@@ -144,7 +144,7 @@ def running_site(proxy, folder):
         server.start()
         with proxy(folder, server.port, port):
             site = Site(server, port, folder)
-            wait_for(site.is_up, "the proxy does not respond", LIMIT_S)
+            wait_for(site.is_up, "the proxy does not respond")
             yield site
 
 
@@ -176,8 +176,8 @@ def test_records_keep_their_headers_and_keys_their_escapes(site):
 def test_the_poll_of_a_worker_that_has_disconnected_takes_no_record(site):
     site.json("POST", "/broker/topics", b'{"name":"jobs","partitions":1}')
     with site.send("POST", "/broker/queue/jobs/g/receive?wait_ms=60000", b"{}", {"Content-Type": "application/json"}):
-        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes"), "the poll did not arrive", LIMIT_S)
-    wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting", 20)
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes"), "the poll did not arrive")
+    wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting")
     site.json("POST", "/broker/topics/jobs/produce", b"job")
     assert site.json("POST", "/broker/queue/jobs/g/receive")["messages"][0]["value"] == "job"
 
@@ -186,9 +186,9 @@ def test_http2_keeps_headers_and_a_cancelled_poll_takes_no_record(site):
     site.json("POST", "/broker/topics", b'{"name":"h2","partitions":1}')
     with site.http2() as client:
         poll = client.send("POST", "/broker/queue/h2/g/receive?wait_ms=60000", b"{}", {"content-type": "application/json"})
-        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes"), "the poll did not arrive", LIMIT_S)
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes"), "the poll did not arrive")
         client.cancel(poll)
-        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting", 20)
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0, "the poll is still waiting")
         client.send("POST", "/broker/topics/h2/produce", b"job", {"ayder-header-trace_id": "7"})
         assert client.statuses(1) == [200]
     assert site.json("POST", "/broker/queue/h2/g/receive")["messages"][0]["headers"] == {"trace_id": "7"}
@@ -209,7 +209,7 @@ def test_streams_and_long_polls_leave_room_for_a_producer(site, count):
                 client.send("GET", "/kv/crowd/k?watch=1", headers=STREAM)
             assert set(client.statuses(per_connection)) == {200}
         waiting = 2 * connections * per_connection
-        wait_for(lambda: site.gauge("ayder_kv_watchers") == waiting, "not all clients are waiting", LIMIT_S)
+        wait_for(lambda: site.gauge("ayder_kv_watchers") == waiting, "not all clients are waiting")
 
         assert site.json("POST", "/broker/topics/crowded/produce", b"x")["durable"]
         site.json("PUT", "/kv/crowd/k", b"v")
@@ -293,16 +293,16 @@ def test_requests_follow_the_leader_and_none_fails_while_it_is_replaced(tmp_path
         with running(tmp_path, ["haproxy", "-db", "-n", "100", "-f", tmp_path / "haproxy.cfg"]):
             site = Site(None, port, tmp_path)
             writer = Writer(site, cluster)
-            wait_for(site.is_up, "the proxy does not respond", SETTLE_S)
-            wait_for(writer.only_reaches_the_leader, "followers get requests", SETTLE_S)
+            wait_for(site.is_up, "the proxy does not respond")
+            wait_for(writer.only_reaches_the_leader, "followers get requests")
 
             first = cluster.wait_leader()
-            cluster.make_leader(next(name for name in cluster.names if name != first), SETTLE_S)
-            wait_for(writer.only_reaches_the_leader, "the former leader gets requests", SETTLE_S)
+            cluster.make_leader(next(name for name in cluster.names if name != first), HANG_S)
+            wait_for(writer.only_reaches_the_leader, "the former leader gets requests")
 
             cluster.kill(cluster.wait_leader())
             writer.write()  # before any check has noticed: a backup takes it, and waits for the election
-            wait_for(writer.only_reaches_the_leader, "the backups still get requests", SETTLE_S)
+            wait_for(writer.only_reaches_the_leader, "the backups still get requests")
 
             stored = site.json("GET", "/broker/topics/t/0/records?limit=1000")["messages"]
             assert [record["value"] for record in stored] == writer.acknowledged

@@ -11,8 +11,8 @@ import uuid
 import pytest
 
 from tests.support.ports import free_ports
-from tests.support.server import START_S, Server
-from tests.support.waiting import wait_for
+from tests.support.server import Server
+from tests.support.waiting import HANG_S, wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")]
 
@@ -27,7 +27,7 @@ def manager(request, monkeypatch):
         is_abstract = getattr(request, "param", None) == "abstract"
         address = f"@{uuid.uuid4()}" if is_abstract else f"{directory}/notify"
         receiver.bind(address.replace("@", "\0"))
-        receiver.settimeout(START_S)
+        receiver.settimeout(HANG_S)
         monkeypatch.setenv("NOTIFY_SOCKET", address)
         yield receiver
 
@@ -67,7 +67,7 @@ def test_a_failed_start_is_an_error_in_the_journal_and_is_not_notified(tmp_path,
     with Server(tmp_path, **settings) as server:
         server.data.write_text("not a directory")
         server.spawn()
-        assert server.wait(START_S) == status
+        assert server.wait(HANG_S) == status
         assert server.stderr.splitlines()[-1].startswith("<3>ayder: ")
     manager.setblocking(False)
     with pytest.raises(BlockingIOError):

@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.pipes import FullPipe
 from tests.support.ports import free_ports
-from tests.support.server import START_S, STOP_S, hypercorn_environment
-from tests.support.waiting import wait_for
+from tests.support.server import hypercorn_environment
+from tests.support.waiting import HANG_S, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -49,13 +49,13 @@ def creates_a_topic(port):
 def test_it_starts_serves_and_stops(launch, tmp_path):
     (port,) = free_ports(1)
     with started(launch, tmp_path, port) as process:
-        wait_for(lambda: creates_a_topic(port), "the node does not respond", START_S)
+        wait_for(lambda: creates_a_topic(port), "the node does not respond")
         process.send_signal(signal.SIGTERM)
-        assert process.wait(STOP_S) == 0
+        assert process.wait(HANG_S) == 0
 
 
 @pytest.mark.parametrize("launch", LAUNCHES)
 def test_it_exits_after_a_failure(launch, tmp_path):
     (tmp_path / "data").write_text("not a directory")
     with started(launch, tmp_path / "data", *free_ports(1)) as process:
-        assert process.wait(START_S) == 1
+        assert process.wait(HANG_S) == 1

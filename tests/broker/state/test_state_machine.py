@@ -37,6 +37,7 @@ from ayder.model.records import partition_uid
 from ayder.model.runs import encode_values
 from tests.broker.model import Model, Sink, assert_same, digest_of, plain
 from tests.support.drawn import drawn
+from tests.support.waiting import HANG_S
 
 WINDOW_ENTRIES, WINDOW_MS = 3, 50
 
@@ -226,7 +227,7 @@ def test_checkpoint_bytes_do_not_depend_on_the_process_or_hash_seed() -> None:
             env={**os.environ, "PYTHONHASHSEED": seed},
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=HANG_S,
             check=True,
         )
         found.add(done.stdout.strip())

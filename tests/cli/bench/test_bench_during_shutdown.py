@@ -8,6 +8,7 @@ import threading
 from ayder.cli.bench.jobs import ProduceJob
 from ayder.cli.bench.load import Load
 from ayder.cli.bench.numbered_records import NumberedRecords
+from tests.support.waiting import HANG_S
 
 REQUESTS = 20
 
@@ -29,5 +30,5 @@ def test_no_request_is_sent_on_a_connection_that_the_node_closes() -> None:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         load = Load(ProduceJob("t", 1, NumberedRecords(16, 1), None, limit=REQUESTS), lambda: url, "", 1)
         load.run(60.0, None)
-        server.join(30)
+        server.join(HANG_S)
     assert load.statuses == {200: REQUESTS}

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from ayder.runtime import executable
+from tests.support.waiting import HANG_S
 
 IN_MEMORY = "TemporaryFileSystem=/tmp:mode=1777"
 OWN = {IN_MEMORY, "InaccessiblePaths=-/var/tmp"}
@@ -51,5 +52,5 @@ def test_data_that_is_linked_into_tmp_stays_visible(unit_for, monkeypatch):
 def test_systemd_accepts_the_unit(unit_for, tmp_path):
     file = tmp_path / "ayder.service"
     file.write_text(unit_for())
-    done = subprocess.run(["systemd-analyze", "verify", "--man=no", str(file)], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(["systemd-analyze", "verify", "--man=no", str(file)], capture_output=True, text=True, timeout=HANG_S)
     assert (done.returncode, [line for line in done.stderr.splitlines() if "ayder.service" in line]) == (0, [])

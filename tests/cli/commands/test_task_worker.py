@@ -13,12 +13,11 @@ import pytest
 from ayder.client import Client
 from tests.support.ports import free_ports
 from tests.support.server import Server
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import ROOT
 
 pytestmark = pytest.mark.slow
 
-LIMIT_S = 120
 APPLICATION = """
 import os, pathlib, time
 from ayder.client.tasks import Tasks
@@ -69,7 +68,7 @@ class Project:
         return process
 
     def run(self, *arguments, **options):
-        assert self.start(*arguments, **options).wait(LIMIT_S) == 0, self.log
+        assert self.start(*arguments, **options).wait(HANG_S) == 0, self.log
 
     @property
     def log(self):
@@ -79,7 +78,7 @@ class Project:
         client.topic(f"{self.name}.{queue}").send({"task": f"jobs.{task}", "args": args, "id": uuid.uuid4().hex})
 
     def expect_file(self, name):
-        wait_for((self.directory / name).exists, lambda: f"{name} was not written:\n{self.log}", LIMIT_S)
+        wait_for((self.directory / name).exists, lambda: f"{name} was not written:\n{self.log}")
         (self.directory / name).unlink()
 
 
@@ -110,7 +109,7 @@ def test_status_names_five_problems(cli, project, node, client):
     cli("schedule", "run", f"{project.name}.periodic.jobs.report")
     project.start("worker", node, "--queue", "default", "--concurrency", "1")
     expected = {"jobs.charge": (0, 1, 1), "jobs.render": (1, 0, 0), "jobs.report": (0, 0, 1), "(unknown)": (0, 0, 0)}
-    wait_for(lambda: counts() == expected, lambda: f"{counts()}\n{project.log}", LIMIT_S, interval=0.5)
+    wait_for(lambda: counts() == expected, lambda: f"{counts()}\n{project.log}", interval=0.5)
 
     summary = [
         f"{project.name}: 4 problems",
@@ -137,7 +136,7 @@ def test_flags_that_the_applications_own_client_would_ignore_are_rejected(projec
     own_client = f"from ayder.client import Client\ntasks.client = Client('http://127.0.0.1:{free_ports(1)[0]}')\n"
     with (project.directory / "jobs.py").open("a") as module:
         module.write(own_client)
-    assert project.start("deploy", node).wait(LIMIT_S) == 2
+    assert project.start("deploy", node).wait(HANG_S) == 2
 
 
 def test_flags_that_agree_with_the_applications_own_client_are_accepted(project, node, client):
@@ -150,7 +149,7 @@ def test_flags_that_agree_with_the_applications_own_client_are_accepted(project,
 def test_a_module_without_tasks_is_not_deployed(project, node):
     """A deployment would delete the schedules of all periodic tasks."""
     (project.directory / "jobs.py").write_text(f"from ayder.client.tasks import Tasks\ntasks = Tasks({project.name!r})\n")
-    assert project.start("deploy", node).wait(LIMIT_S) == 2
+    assert project.start("deploy", node).wait(HANG_S) == 2
     assert "has no tasks" in project.log
 
 
@@ -196,5 +195,5 @@ def test_the_liveness_file_is_touched_while_busy_and_during_an_outage(project, t
 @pytest.mark.parametrize(("action", "error"), [("deploy", "BrokenPipeError"), ("worker", "ayder.client.Unavailable")])
 def test_an_error_in_the_import_keeps_its_traceback(project, node, action, error):
     (project.directory / "jobs.py").write_text(f"import ayder.client\nraise {error}('the cache is down')\n")
-    assert project.start(action, node).wait(LIMIT_S) == 1
+    assert project.start(action, node).wait(HANG_S) == 1
     assert 'jobs.py", line 2' in project.log

@@ -23,7 +23,7 @@ from ayder.client.requests.plans import Pause, Wait
 from ayder.client.workers.attempts import Attempt
 from tests.client.job_queues import dead, queue_of
 from tests.client.renewals import LONG_LEASE_S, renew_every
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 
 class ModelSlot:
@@ -61,9 +61,9 @@ class ModelSlot:
         if job.kind == "blocking":
             time.sleep(0.0001)
         elif job.kind == "renewed":
-            assert job.renewed.wait(60)
+            assert job.renewed.wait(HANG_S)
         elif job.kind == "stuck":
-            self.may_return.wait(60)
+            self.may_return.wait(HANG_S)
 
 
 @pytest.fixture
@@ -88,14 +88,14 @@ def test_each_job_is_called_once_in_a_limited_number_of_threads(seed, concurrenc
     with closing(SlotThreads(lambda pause: time.sleep(pause.seconds))) as threads:
         for slot in slots:
             threads.add(slot.plan, slot.call)
-        assert all(slot.has_ended.wait(60) for slot in slots)
+        assert all(slot.has_ended.wait(HANG_S) for slot in slots)
     may_return.set()
 
     assert [[number for number, _ in slot.calls] for slot in slots] == [list(range(60))] * concurrency
     used = {thread for slot in slots for _, thread in slot.calls}
     assert len(used) <= concurrency + sum(slot.kinds.count("stuck") for slot in slots)
     assert {thread.name for thread in used} == {"ayder handler"}
-    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 60)
+    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left")
 
 
 @pytest.mark.usefixtures("frequent_switches")
@@ -109,13 +109,13 @@ def test_a_loop_that_keeps_its_thread_changes_it_only_after_a_timeout(seed):
     with closing(SlotThreads(lambda pause: time.sleep(pause.seconds))) as threads:
         for slot in slots:
             threads.add(slot.plan, slot.call, keeps_thread=lambda: True)
-        assert all(slot.has_ended.wait(60) for slot in slots)
+        assert all(slot.has_ended.wait(HANG_S) for slot in slots)
     may_return.set()
 
     for slot in slots:
         changes = [before is not after for (_, before), (_, after) in pairwise(slot.calls)]
         assert changes == [kind == "stuck" for kind in slot.kinds[:-1]]
-    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 60)
+    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left")
 
 
 @pytest.mark.slow
@@ -133,10 +133,10 @@ def test_in_partition_order_each_slot_has_its_own_thread(ayder, ayder_node, monk
 
     with ThreadPoolExecutor() as executor, Client(ayder_node.url) as client:
         executor.submit(client.queue(topic.name, "g").run, handler, concurrency=4, batch=batch, lease=LONG_LEASE_S)
-        wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 4, "the slots did not share the partitions", 60)
+        wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 4, "the slots did not share the partitions")
         for partition in range(4):
             topic.send_batch(["1"] * 20, partition=partition)
-        wait_for(lambda: not list(queue.list_jobs()), "jobs are left", 60)
+        wait_for(lambda: not list(queue.list_jobs()), "jobs are left")
 
     assert sorted(partition for partition, _ in seen) == [0, 1, 2, 3]
     assert len({thread for _, thread in seen}) == 4
@@ -153,13 +153,13 @@ def test_a_loop_is_woken_by_an_event_that_was_set_just_before_its_handler_starte
         has_woken.set()
 
     with closing(SlotThreads(print)) as threads:
-        threads.add(plan, lambda _attempt: has_woken.wait(60))
-        assert has_woken.wait(20)
+        threads.add(plan, lambda _attempt: has_woken.wait(HANG_S))
+        assert has_woken.wait(HANG_S)
 
 
 def wait_for_renewal(job):
     before = job.renewal.renewed_at
-    wait_for(lambda: job.renewal.renewed_at > before, "the lease was not renewed", 60)
+    wait_for(lambda: job.renewal.renewed_at > before, "the lease was not renewed")
 
 
 @pytest.mark.slow
@@ -228,7 +228,7 @@ def test_the_loops_continue_when_threads_can_be_started_again(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", fail)
             threads.add(slot.plan, slot.call)
-        assert slot.has_ended.wait(60)
+        assert slot.has_ended.wait(HANG_S)
 
 
 def test_a_kept_thread_ends_if_the_threads_are_closed_while_its_loop_waits():
@@ -243,8 +243,8 @@ def test_a_kept_thread_ends_if_the_threads_are_closed_while_its_loop_waits():
     slot = ModelSlot(["quick"], None)
     with closing(SlotThreads(print)) as threads:
         threads.add(plan, slot.call, keeps_thread=lambda: True)
-        assert is_waiting.wait(60)
-    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left", 30)
+        assert is_waiting.wait(HANG_S)
+    wait_for(lambda: set(threading.enumerate()) <= others, "a thread was left")
 
 
 def test_a_sleeping_timer_is_woken_for_an_earlier_deadline(monkeypatch):
@@ -256,6 +256,6 @@ def test_a_sleeping_timer_is_woken_for_an_earlier_deadline(monkeypatch):
         has_woken.set()
 
     with closing(SlotThreads(lambda _effect: None)) as threads:
-        wait_for(lambda: threads._timer_wakes_at < float("inf"), "the timer has not started", 60)
+        wait_for(lambda: threads._timer_wakes_at < float("inf"), "the timer has not started")
         threads.add(plan, lambda _attempt: None)
-        assert has_woken.wait(60)
+        assert has_woken.wait(HANG_S)

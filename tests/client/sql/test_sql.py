@@ -22,7 +22,7 @@ from ayder.client.sql import topic_copy
 from ayder.client.sql.database import Database
 from ayder.client.sql.page_columns import PageColumns
 from ayder.client.sql.value_types import TypeInference
-from tests.support.waiting import until
+from tests.support.waiting import HANG_S, until
 
 pytestmark = pytest.mark.usefixtures("one_duckdb_thread")
 
@@ -378,7 +378,7 @@ async def test_cancellation_stops_duckdb(ayder_node, monkeypatch, has_begun):
         nursery.cancel_scope.cancel()
     for thread in threading.enumerate():
         if thread.name.startswith("ayder sql"):
-            thread.join(60)
+            thread.join(HANG_S)
             assert not thread.is_alive()
 
 
@@ -388,7 +388,7 @@ async def test_a_database_that_opens_after_a_cancellation_is_closed(ayder_node, 
 
     def open_slowly(*arguments):
         is_opening.set()
-        is_cancelled.wait(60)
+        is_cancelled.wait(HANG_S)
         open_database(*arguments)
 
     def close(database):

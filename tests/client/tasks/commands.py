@@ -9,10 +9,10 @@ import pytest
 
 from ayder.client.tasks import TaskFailed
 from tests.client.tasks import application
+from tests.support.waiting import HANG_S
 from tests.system.docs.pages import ROOT
 
 APPLICATION = "tests.client.tasks.application:tasks"
-LIMIT_S = 120
 
 
 def use(monkeypatch, name, client, url, token):
@@ -35,7 +35,7 @@ def started(*arguments, **environment):
 
 def run(*arguments, **environment):
     with started(*arguments, **environment) as process:
-        return process.wait(LIMIT_S)
+        return process.wait(HANG_S)
 
 
 def reason_of(result):

@@ -11,8 +11,8 @@ from ayder.client import Client
 from ayder.client.tasks import TaskFailed, command
 from ayder.client.testing import running_cluster
 from tests.client.tasks import application
-from tests.client.tasks.commands import APPLICATION, LIMIT_S, reason_of, run, started, use
-from tests.support.waiting import wait_for
+from tests.client.tasks.commands import APPLICATION, reason_of, run, started, use
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import text_of
 
 SCOPES = {
@@ -68,9 +68,9 @@ def test_sigterm_stops_all_queues_and_releases_unfinished_jobs(tasks, tmp_path):
     tasks.deploy()
     application.wait_for_file.enqueue(str(tmp_path / "never"))
     with started("worker", "--grace", "0.2", "--concurrency", "1") as worker:
-        wait_for((tmp_path / "never.started").exists, "the task did not start", LIMIT_S)
+        wait_for((tmp_path / "never.started").exists, "the task did not start")
         worker.send_signal(signal.SIGTERM)
-        assert worker.wait(LIMIT_S) == 0
+        assert worker.wait(HANG_S) == 0
     assert [(job.state, job.attempt) for job in tasks.queue("slow").list_jobs()] == [("waiting", 0)]
 
 
@@ -102,7 +102,7 @@ def test_tasks_survive_a_failover_with_scoped_tokens(monkeypatch, tmp_path):
     ]
     with ExitStack() as stack:
         cluster = stack.enter_context(running_cluster(auth__tokens=json.dumps(tokens)))
-        clients = {name: stack.enter_context(Client(cluster.urls, token=secrets[name], timeout=LIMIT_S)) for name in SCOPES}
+        clients = {name: stack.enter_context(Client(cluster.urls, token=secrets[name], timeout=HANG_S)) for name in SCOPES}
         use(monkeypatch, "shop", clients["sender"], ",".join(cluster.urls), secrets["worker"])
         assert run("worker") == 1  # it may not deploy
         assert run("deploy", AYDER_TOKEN=secrets["deploy"]) == 0
@@ -113,21 +113,21 @@ def test_tasks_survive_a_failover_with_scoped_tokens(monkeypatch, tmp_path):
         running = application.wait_for_file.using(unique="a").enqueue(str(gate))
         failing = application.fail.enqueue("final")
         worker = stack.enter_context(started("worker", "--concurrency", "2", "--lease", "10"))
-        wait_for((tmp_path / "gate.started").exists, "the task did not start", LIMIT_S)
+        wait_for((tmp_path / "gate.started").exists, "the task did not start")
 
         cluster.leader().kill()
         results += [application.process_id.using(debounce=str(number)).enqueue() for number in range(10)]
         assert application.wait_for_file.using(unique="a").enqueue("other").id == running.id
         gate.touch()
-        assert all(result.get(LIMIT_S) for result in [running, *results])
+        assert all(result.get(HANG_S) for result in [running, *results])
         with pytest.raises(TaskFailed, match="dead: KeyError"):
-            failing.get(LIMIT_S)
+            failing.get(HANG_S)
         worker.terminate()
-        assert worker.wait(LIMIT_S) == 0
+        assert worker.wait(HANG_S) == 0
 
         workflow = application.recover.enqueue()
         with started("worker", "--queue", "default", "--concurrency", "1", AYDER_TOKEN=secrets["workflows"]):
-            assert "SIGKILL" in workflow.get(LIMIT_S)
+            assert "SIGKILL" in workflow.get(HANG_S)
 
 
 @pytest.mark.parametrize("token", SCOPES)

@@ -128,7 +128,7 @@ def test_on_failure_runs_once_however_a_job_dies(tasks, handler, failures, act, 
 def test_on_failure_runs_in_every_mode(tasks, handler, failures, finish, kind, act):
     with suppress(ZeroDivisionError):
         finish(tasks.task(name="work", max_attempts=1, on_failure=handler)(of_kind(kind, act)))
-    wait_for(lambda: failures or drain(tasks), "the handler has not run", 60)
+    wait_for(lambda: failures or drain(tasks), "the handler has not run")
     assert [failure[1] for failure in failures] == ["work"]
 
 

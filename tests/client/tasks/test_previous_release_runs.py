@@ -11,6 +11,7 @@ from ayder.client import AyderError
 from tests.client.tasks import release_application
 from tests.client.tasks.workers import dead_reasons, drain
 from tests.support.releases import released_source
+from tests.support.waiting import HANG_S
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +25,7 @@ def old_source(tmp_path_factory):
 def drain_old(tasks, ayder_node, old_source):
     environment = os.environ | {"PYTHONPATH": str(old_source), "AYDER_URL": ayder_node.url, "AYDER_TOKEN": ayder_node.token}
     command = [sys.executable, "-P", release_application.__file__, tasks.name]
-    return lambda *queues: subprocess.run([*command, *queues], env=environment, check=True, timeout=120)
+    return lambda *queues: subprocess.run([*command, *queues], env=environment, check=True, timeout=HANG_S)
 
 
 @pytest.fixture

@@ -202,7 +202,7 @@ def test_a_store_that_is_really_full_repeats_no_task(caplog, calls):
         @tasks.task
         def work(name):
             calls.append(name)
-            wait_for(stays_full, "the store does not fill up", 60)
+            wait_for(stays_full, "the store does not fill up")
             tasks.set_progress(1)
             return name
 
@@ -212,14 +212,14 @@ def test_a_store_that_is_really_full_repeats_no_task(caplog, calls):
         with ThreadPoolExecutor(1) as thread:
             worker = thread.submit(drain, tasks, "default")
             try:
-                wait_for(lambda: "keeps its lease" in caplog.text, "the step does not wait", 120)
+                wait_for(lambda: "keeps its lease" in caplog.text, "the step does not wait")
                 plain = work.using(queue="fair").enqueue("plain")
                 drain(tasks, "fair")
             finally:
                 for name in ballast:
                     client.api("DELETE", f"/kv/ballast/{name}")
             worker.result()
-        wait_for(lambda: drain(tasks) or result.state() == "succeeded", "the workflow does not end", 120)
+        wait_for(lambda: drain(tasks) or result.state() == "succeeded", "the workflow does not end")
         assert calls == ["step", "plain"]
         assert plain.state() == "finished"
         assert dead_reasons(tasks) == []

@@ -19,7 +19,7 @@ from ayder.client import AsyncClient, Client, Conflict, Refused
 from ayder.client.tasks import TaskFailed, Tasks, current_job, erasing
 from ayder.client.tasks.worker import WorkerOptions, run_worker
 from tests.client.tasks.workers import dead_reasons, drain
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 DAY_S = 86_400
 
@@ -421,7 +421,7 @@ def test_erase_reaches_results_failures_and_running_jobs(tasks, echo, calls, mon
         if not calls:
             raise KeyError(secret)
         started.set()
-        assert may_finish.wait(60)
+        assert may_finish.wait(HANG_S)
         return secret
 
     slow.using(key="ann").enqueue("secret")
@@ -436,7 +436,7 @@ def test_erase_reaches_results_failures_and_running_jobs(tasks, echo, calls, mon
 
     with ThreadPoolExecutor(1) as thread:
         worker = thread.submit(drain, tasks)
-        assert started.wait(60)
+        assert started.wait(HANG_S)
         with pytest.raises(TimeoutError, match="nothing was erased"):
             tasks.erase("ann", timeout=0)
         monkeypatch.setattr(erasing, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: may_finish.set()))
@@ -473,7 +473,7 @@ def test_async_tasks_share_a_loop_and_are_cancelled_at_their_timeout(tasks, echo
     drain(tasks, concurrency=3)
     assert len({result.get() for result in results}) == 1
     assert "TimeoutError" in failure_of(hung).reason
-    assert cancelled.wait(60)
+    assert cancelled.wait(HANG_S)
     assert "cannot be stopped" not in caplog.text
 
 
@@ -484,7 +484,7 @@ def test_an_async_task_that_outlasts_its_cancellation_is_reported(tasks, caplog,
 
     @tasks.task(timeout=0.05, max_attempts=1)
     async def block():
-        may_end.wait(60)
+        may_end.wait(HANG_S)
 
     tasks.deploy()
     block.enqueue()

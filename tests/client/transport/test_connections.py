@@ -17,6 +17,7 @@ import trustme
 
 from ayder.client import AsyncClient, Client, Unavailable
 from ayder.client.transport import async_transport
+from tests.support.waiting import HANG_S
 
 BACKENDS = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 
@@ -32,7 +33,7 @@ class Echo(BaseHTTPRequestHandler):
         self.server.bodies.append(body)
         if self.path == "/held":
             self.server.holding.set()
-            self.server.release.wait(30)
+            self.server.release.wait(HANG_S)
         with suppress(OSError):
             self.wfile.write(b"HTTP/1.1 200 OK\r\nport: %d\r\ncontent-length: %d\r\n\r\n" % (self.client_address[1], len(body)))
             self.wfile.write(body)

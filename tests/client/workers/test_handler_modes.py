@@ -16,7 +16,7 @@ from ayder.client.workers.exception_copies import copy_exception, rebuild_except
 from tests.client.job_queues import Traffic, dead, queue_of
 from tests.client.process_handlers import ApiError, act, gated, plan_or_meet, raise_named
 from tests.client.renewals import LONG_LEASE_S, renew_every
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 MODES = pytest.mark.parametrize("processes", [False, pytest.param(True, marks=pytest.mark.slow)])
 
@@ -121,12 +121,12 @@ class Outage:
 
     def begin(self):
         self.is_on = True
-        wait_for(lambda: self.failures >= 2, "the renewal was not retried", 60)
+        wait_for(lambda: self.failures >= 2, "the renewal was not retried")
 
     def end(self):
         before = self.renewals
         self.is_on = False
-        wait_for(lambda: self.renewals > before, "the renewals did not resume", 60)
+        wait_for(lambda: self.renewals > before, "the renewals did not resume")
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ def start_worker(ayder, tmp_path):
 
     def start(queue, handler=partial(gated, tmp_path), **options):
         running = threads.submit(queue.run, handler, lease=LONG_LEASE_S, follow=False, **options)
-        wait_for((tmp_path / "started").exists, "the handler was not called", 60)
+        wait_for((tmp_path / "started").exists, "the handler was not called")
         return running
 
     with ThreadPoolExecutor() as threads, ayder:
@@ -181,7 +181,7 @@ def test_a_child_without_a_lease_is_killed_in_an_ordered_queue(ayder, tmp_path, 
     running = start_worker(queue, processes=True)
     if cause == "refusal":
         queue.dead_letter((0, 0))
-        wait_for(lambda: "cannot renew" in caplog.text, "the renewal was not refused", 60)
+        wait_for(lambda: "cannot renew" in caplog.text, "the renewal was not refused")
     else:
         outage.begin()
         outage.has_expired = True
@@ -202,15 +202,15 @@ def test_a_child_is_killed_on_time_while_its_renewal_hangs(ayder, tmp_path, outa
     def execute(policy, call, original=RetryPolicy.execute):
         if call.path.endswith("/extend"):
             is_hanging.set()
-            may_fail.wait(60)
+            may_fail.wait(HANG_S)
         return original(policy, call)
 
     monkeypatch.setattr(RetryPolicy, "execute", execute)
     start_worker(queue_of(ayder, "a", order="key"), processes=True)
-    assert is_hanging.wait(60)
+    assert is_hanging.wait(HANG_S)
     outage.has_expired = True
     child = (tmp_path / "started").read_text()
-    wait_for(lambda: not os.path.exists(f"/proc/{child}"), "the child was not killed", 30)
+    wait_for(lambda: not os.path.exists(f"/proc/{child}"), "the child was not killed")
     may_fail.set()
 
 
@@ -249,7 +249,7 @@ def test_a_renewal_names_the_worker(ayder, monkeypatch, loop):
     queue, traffic = queue_of(ayder, "a"), Traffic(monkeypatch)
 
     def handler(job):
-        wait_for(lambda: traffic.requests["extend"], "the lease was not renewed", 60)
+        wait_for(lambda: traffic.requests["extend"], "the lease was not renewed")
 
     if loop == "run":
         queue.run(handler, worker="web-1", follow=False)
@@ -266,7 +266,7 @@ def test_a_draining_worker_keeps_its_slots(ayder, ayder_node, tmp_path, start_wo
     monkeypatch.setattr("ayder.client.workers.receiver.IDLE_POLL_S", 0.01)
     queue, traffic = queue_of(ayder, [text]), Traffic(monkeypatch)
     running = start_worker(queue, partial(plan_or_meet, tmp_path, ayder_node.url), processes=processes, concurrency=4)
-    wait_for(lambda: len(traffic.requests["receive"]) > 8, "the free slots have stopped polling", 60)
+    wait_for(lambda: len(traffic.requests["receive"]) > 8, "the free slots have stopped polling")
     (tmp_path / "go").touch()
     running.result(120)
     assert (dead(queue), list(queue.list_jobs()), queue.get_job((0, 3)).state) == ({}, [], "finished")

@@ -16,7 +16,7 @@ from ayder.client.testing import running_cluster
 from ayder.client.transport.blocking_transport import BlockingTransport
 from tests.client.job_queues import Traffic, dead, queue_of
 from tests.client.renewals import LONG_LEASE_S, renew_every
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 
 @pytest.fixture
@@ -101,8 +101,8 @@ def test_an_ack_does_not_wait_for_the_long_poll(ayder, traffic):
         return sum(b"wait_ms=10000" in request for request in traffic.requests["receive"])
 
     with ThreadPoolExecutor() as threads, ayder:
-        threads.submit(queue.run, lambda job: wait_for(long_polls, "the free slots do not poll", 60), concurrency=20)
-        wait_for(lambda: queue.get_job((0, 0)).state == "finished", "the job was not acknowledged", 60)
+        threads.submit(queue.run, lambda job: wait_for(long_polls, "the free slots do not poll"), concurrency=20)
+        wait_for(lambda: queue.get_job((0, 0)).state == "finished", "the job was not acknowledged")
         assert long_polls() == 1
 
 
@@ -116,14 +116,14 @@ def test_only_free_slots_get_jobs_and_their_renewals_are_shared(ayder, traffic, 
 
     def handler(job):
         jobs.append(job)
-        may_return.wait(60)
+        may_return.wait(HANG_S)
 
     def fewest_renewals():
         return min(sum(job.receipt.encode() in request for request in traffic.requests["extend"]) for job in jobs)
 
     with ThreadPoolExecutor() as threads, ayder:
         threads.submit(queue.run, handler, concurrency=30, lease=LONG_LEASE_S, batch=batch)
-        wait_for(lambda: len(jobs) == 30 and fewest_renewals() >= 2, "a lease was not renewed", 60)
+        wait_for(lambda: len(jobs) == 30 and fewest_renewals() >= 2, "a lease was not renewed")
         assert len(traffic.requests["extend"]) < 30
         assert queue.info()["in_flight"] == 30 * batch
         may_return.set()
@@ -148,14 +148,14 @@ def test_partitions_are_processed_in_parallel_and_in_order(ayder, traffic, worke
 
     with ThreadPoolExecutor() as threads, ayder:
         threads.submit(queue.run, handler, concurrency=3, worker=worker)
-        wait_for(lambda: len(traffic.requests["receive"]) > 1, "the worker does not poll", 60)
+        wait_for(lambda: len(traffic.requests["receive"]) > 1, "the worker does not poll")
         queue.configure(order="partition")
         for partition in range(3):
             topic.send_batch(["first"] * 2, partition=partition)
-        wait_for(lambda: len(set(filter(None, queue.info()["workers"]))) == 3, "a slot has no partition", 60)
+        wait_for(lambda: len(set(filter(None, queue.info()["workers"]))) == 3, "a slot has no partition")
         for partition in range(3):
             topic.send_batch(["together"] * 2, partition=partition)
-        wait_for(lambda: not list(queue.list_jobs()), "the jobs did not finish", 60)
+        wait_for(lambda: not list(queue.list_jobs()), "the jobs did not finish")
 
     assert seen == {partition: [(offset, 1) for offset in range(4)] for partition in range(3)}
     assert not any(queue.info()["workers"])
@@ -200,7 +200,7 @@ def test_a_finished_job_is_not_renewed(ayder, traffic, monkeypatch):
 
     def handler(job):
         receipts[job.text] = job.receipt.encode()
-        wait_for(lambda: receipts[job.text] in b"".join(traffic.requests["extend"]), "the lease was not renewed", 60)
+        wait_for(lambda: receipts[job.text] in b"".join(traffic.requests["extend"]), "the lease was not renewed")
 
     queue_of(ayder, "ab").run(handler, lease=LONG_LEASE_S, follow=False)
     assert [text for text, receipt in receipts.items() if receipt in traffic.requests["extend"][-1]] == ["b"]
@@ -225,16 +225,16 @@ def test_a_draining_worker_polls_again_if_a_handler_ran_during_its_last_poll(ayd
             polls.append(request)
             if len(polls) == 2:  # after the first, the slot counts as idle
                 is_delayed.set()
-                assert has_slot_ended.wait(60)
+                assert has_slot_ended.wait(HANG_S)
                 topic.send("second", partition=1)
         return response
 
     def handler(job):
         handled.append(job.text)
         if job.text == "first":
-            wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 2, "the slots did not share the partitions", 60)
+            wait_for(lambda: len(set(queue.info()["workers"]) - {None}) == 2, "the slots did not share the partitions")
             may_delay.set()
-            is_delayed.wait(60)
+            is_delayed.wait(HANG_S)
 
     monkeypatch.setattr(BlockingTransport, "exchange", exchange)
     queue.run(handler, concurrency=2, lease=LONG_LEASE_S, follow=False)

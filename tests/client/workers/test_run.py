@@ -22,7 +22,7 @@ from ayder.client.workers.stop_signals import StopRequests
 from ayder.client.workers.worker_pool import TimedOutThreads
 from tests.client.job_queues import dead, queue_of, remaining
 from tests.client.renewals import LONG_LEASE_S, renew_every
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
 
@@ -68,13 +68,13 @@ def test_a_thread_is_reused_until_it_hangs(queue):
         jobs.append(job)
         threads.append(threading.current_thread())
         if job.text == "a":
-            may_return.wait(60)
+            may_return.wait(HANG_S)
 
     queue.run(handler, timeout=0.5, follow=False)
     assert threads[0].is_alive() and threads[0] is not threads[1] is threads[2]
     assert [job.lost for job in jobs] == [True, False, False]
     may_return.set()
-    wait_for(lambda: not any(thread.is_alive() for thread in threads), "a thread was left", 60)
+    wait_for(lambda: not any(thread.is_alive() for thread in threads), "a thread was left")
     assert dead(queue) == {"a": "TimeoutError: the handler did not return within 0.5 s"}
 
 
@@ -124,7 +124,7 @@ def test_a_signal_lets_the_running_job_finish(ayder_node, queue, backend, number
     def handler(job):
         os.kill(os.getpid(), number)
         (pool,) = signal.getsignal(number).__self__._pools
-        wait_for(lambda: pool.stopped.is_set, "the signal was ignored", 60)
+        wait_for(lambda: pool.stopped.is_set, "the signal was ignored")
 
     queue.run(handler) if backend == "threads" else run_async(ayder_node, queue, backend, handler)
     assert (remaining(queue), signal.getsignal(number)) == ("bc", before)
@@ -181,7 +181,7 @@ def test_a_forwarded_signal_does_not_end_the_grace_period(ayder_node, queue, mon
 def test_a_job_that_outlasts_the_grace_period_uses_no_attempt(ayder, queue):
     may_return = threading.Event()
     with ThreadPoolExecutor() as other_thread:
-        other_thread.submit(queue.run, lambda job: (ayder.close(), may_return.wait(60)), grace=0.01).result(60)
+        other_thread.submit(queue.run, lambda job: (ayder.close(), may_return.wait(HANG_S)), grace=0.01).result(60)
     may_return.set()
     assert remaining(queue) == "abc"
 
@@ -192,7 +192,7 @@ def test_prefetched_jobs_are_released_while_the_last_job_runs(ayder, queue):
     def handler(job):
         assert queue.info()["in_flight"] == 3
         ayder.close()
-        wait_for(lambda: queue.info()["in_flight"] == 1, "the prefetched jobs are still leased", 60)
+        wait_for(lambda: queue.info()["in_flight"] == 1, "the prefetched jobs are still leased")
 
     queue.run(handler, batch=3, lease=3600, grace=3600)
     assert remaining(queue) == "bc"
@@ -232,7 +232,7 @@ def test_the_idle_timeout_runs_only_while_no_job_does(ayder, queue, monkeypatch)
         if job.text == "slow":
             followed.wait(0.2)
             ayder.topic(queue.topic).send("next")
-            assert followed.wait(60)
+            assert followed.wait(HANG_S)
         followed.set()
 
     queue.run(handler, concurrency=2, idle_timeout=0.05)
@@ -474,7 +474,7 @@ def test_a_subprocess_that_dies_of_the_workers_signal_uses_no_attempt(ayder, scr
             subprocess.run(["sh", "-c", script], check=check)
         finally:
             if "$PPID" in script:  # on a busy machine, the main thread may take longer than SIGNAL_DELAY_S
-                wait_for(lambda: pool.stopped.is_set, "the signal was ignored", 60)
+                wait_for(lambda: pool.stopped.is_set, "the signal was ignored")
             raise RuntimeError("the conversion failed")
 
     queue = queue_of(ayder, "a")
@@ -528,11 +528,11 @@ def test_a_slot_takes_no_job_while_too_many_threads_hang(ayder, queue, monkeypat
 
     def hangs(job):
         texts.append(job.text)
-        may_return.wait(60)
+        may_return.wait(HANG_S)
 
     with ThreadPoolExecutor() as threads:
         running = threads.submit(queue.run, hangs, timeout=0.1, follow=False)
-        wait_for(lambda: len(dead(queue)) == 2, "the jobs did not time out", 60)
+        wait_for(lambda: len(dead(queue)) == 2, "the jobs did not time out")
         assert queue.get_job((0, 2)).state == "waiting"
         assert caplog.text.count(", in hangs") == 2
         may_return.set() if ending == "return" else ayder.close()

@@ -18,7 +18,7 @@ from ayder.client.workers.worker_pool import Pool
 from tests.client.job_queues import dead, queue_of, remaining
 from tests.client.process_handlers import Gated, act, report_trace
 from tests.client.renewals import LONG_LEASE_S, renew_every
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 KILLED = "the handler's process was killed by signal 9 (SIGKILL)"
 SCRIPT = """
@@ -112,7 +112,7 @@ def test_a_timeout_kills_the_child_before_the_attempt_fails(ayder, handler, monk
     assert frames[0].endswith(", in act")
     assert "was killed. Its stacks:" in caplog.text and " in communicate" in caplog.text
     assert was_running == [False, False]
-    wait_for(lambda: not any(map(is_running, pids(handler))), "a process was left", 30)
+    wait_for(lambda: not any(map(is_running, pids(handler))), "a process was left")
     assert len(pids(handler)) == 3
 
 
@@ -130,13 +130,13 @@ def test_the_death_of_an_idle_child_fails_no_job(ayder, handler):
     queue = queue_of(ayder, ["pass"])
     with ThreadPoolExecutor() as threads, ayder:
         threads.submit(queue.run, handler, processes=True)
-        wait_for(lambda: not list(queue.list_jobs()), "the first job did not finish", 60)
+        wait_for(lambda: not list(queue.list_jobs()), "the first job did not finish")
         (child,) = pids(handler)
         os.kill(child, signal.SIGKILL)
         with suppress(ChildProcessError):  # the worker may have reaped it already
             os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
         ayder.topic(queue.topic).send("pass")
-        wait_for(lambda: not list(queue.list_jobs()), "the second job did not finish", 60)
+        wait_for(lambda: not list(queue.list_jobs()), "the second job did not finish")
     assert dead(queue) == {}
 
 
@@ -150,7 +150,7 @@ def test_no_process_outlives_the_worker(ayder, ayder_node, tmp_path, number):
         child, grandchild = map(int, worker.stdout.readline().split())
         worker.send_signal(number)
     try:
-        wait_for(lambda: not is_running(child) and not is_running(grandchild), "a process was left", 30)
+        wait_for(lambda: not is_running(child) and not is_running(grandchild), "a process was left")
     finally:
         if is_running(child):
             os.killpg(child, signal.SIGKILL)
@@ -192,7 +192,7 @@ def test_a_child_has_the_flags_and_main_module_of_the_worker(ayder, ayder_node, 
     py_compile.compile(tmp_path / "app/worker.py", tmp_path / "worker.pyc")
 
     arguments = [sys.executable, *command.split(), ayder_node.url, queue_of(ayder, "a").topic]
-    in_worker, in_child = subprocess.check_output(arguments, cwd=tmp_path, timeout=120, text=True).splitlines()
+    in_worker, in_child = subprocess.check_output(arguments, cwd=tmp_path, timeout=HANG_S, text=True).splitlines()
     assert in_child == in_worker
 
 
@@ -209,7 +209,7 @@ def test_no_job_is_leased_during_an_import_and_a_stop_does_not_wait_for_it(ayder
         (tmp_path / "closed").touch()
     with ThreadPoolExecutor() as threads, ayder:
         running = threads.submit(queue.run, Gated(tmp_path), processes=True, concurrency=concurrency, grace=600)
-        wait_for(lambda: len(imports(tmp_path)) >= children, "no child is importing", 60)
+        wait_for(lambda: len(imports(tmp_path)) >= children, "no child is importing")
         states = [job.state for job in queue.list_jobs()]
         ayder.close()
         try:
@@ -234,7 +234,7 @@ def test_a_handler_that_cannot_be_imported_stops_the_worker_and_uses_no_attempt(
     queue = queue_of(ayder, "a")
     script = tmp_path / "worker.py"
     script.write_text(SCRIPT.format(guard=True))
-    done = subprocess.run([sys.executable, script, ayder_node.url, queue.topic], capture_output=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, script, ayder_node.url, queue.topic], capture_output=True, timeout=HANG_S, check=False)
     assert done.returncode == 1
     assert b"if __name__" in done.stderr
     assert remaining(queue) == "a"
@@ -274,4 +274,4 @@ if __name__ == "__main__":
 def test_a_child_imports_the_main_module_once(ayder, ayder_node, tmp_path):
     (tmp_path / "worker.py").write_text(MAIN_WITH_TWO_NAMES)
     arguments = [sys.executable, "worker.py", ayder_node.url, queue_of(ayder, "a").topic]
-    assert subprocess.check_output(arguments, cwd=tmp_path, timeout=120, text=True) == "True\n"
+    assert subprocess.check_output(arguments, cwd=tmp_path, timeout=HANG_S, text=True) == "True\n"

@@ -12,7 +12,7 @@ from ayder.client.backends.blocking_backend import BlockingBackend
 from ayder.client.requests.plans import Pause
 from ayder.client.testing import Node
 from ayder.client.transport.blocking_transport import BlockingTransport
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_a_slow_handler_does_not_delay_earlier_acknowledgements(queue: Queue) ->
         for job in worker.jobs(follow=False, batch=6):
             with job:
                 if job.text in "24":
-                    wait_for(lambda job=job: unfinished(queue) == 6 - int(job.text), "earlier jobs were not acknowledged", 20)
+                    wait_for(lambda job=job: unfinished(queue) == 6 - int(job.text), "earlier jobs were not acknowledged")
 
 
 @pytest.mark.usefixtures("no_timer")
@@ -175,7 +175,7 @@ def test_a_postponed_thread_starts_only_if_it_is_not_joined_first() -> None:
     backend = BlockingBackend()
     late = backend.start(plan("late"), 600)
     soon = backend.start(plan("soon"), 0.01)
-    assert finished.wait(20)
+    assert finished.wait(HANG_S)
     soon.join(None)
     late.join(None)
     assert ran == ["soon"]

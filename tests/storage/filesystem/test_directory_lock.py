@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from ayder.storage.filesystem.directory_lock import DirectoryInUse, DirectoryLock
+from tests.support.waiting import HANG_S
 
 HOLD = """
 import sys
@@ -40,7 +41,7 @@ def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
         with pytest.raises(DirectoryInUse, match=f"process {process.pid}"):
             DirectoryLock(tmp_path)
         process.send_signal(signal.SIGKILL)
-        process.wait(30)
+        process.wait(HANG_S)
         DirectoryLock(tmp_path).close()
 
 

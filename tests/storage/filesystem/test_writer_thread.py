@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from ayder.storage.filesystem.writer_thread import LogWriter, WriterThread
+from tests.support.waiting import HANG_S
 
 
 async def test_jobs_run_in_order_on_one_thread() -> None:
@@ -67,7 +68,7 @@ def test_a_job_that_finishes_after_the_event_loop_exits_is_ignored() -> None:
 
     trio.run(main)
     gate.set()
-    threads[0].join(30)
+    threads[0].join(HANG_S)
     assert not threads[0].is_alive()
 
 
@@ -76,7 +77,7 @@ async def test_stopping_lets_what_was_queued_finish() -> None:
     jobs = [writer.start(lambda n=n: n) for n in range(5)]  # type: ignore[misc]
     writer.stop()
     assert [await job.wait() for job in jobs] == list(range(5))
-    writer._thread.join(30)
+    writer._thread.join(HANG_S)
     assert not writer._thread.is_alive()
 
 
@@ -93,7 +94,7 @@ def test_the_log_writer_reports_a_result_before_running_afterwards() -> None:
     reported, done = threading.Event(), threading.Event()
 
     def afterwards() -> None:
-        assert reported.wait(30)
+        assert reported.wait(HANG_S)
         done.set()
 
     writer = LogWriter("log-writer", afterwards)
@@ -101,5 +102,5 @@ def test_the_log_writer_reports_a_result_before_running_afterwards() -> None:
     assert select.select([writer.descriptor], [], [], 10)[0] and writer.result() == 7
     assert not done.is_set()
     reported.set()
-    assert done.wait(30)
+    assert done.wait(HANG_S)
     writer.close()

@@ -21,6 +21,7 @@ from ayder.storage.snapshots.snapshot_set import SnapshotSets
 from tests.storage.archives import check_restored, identity, write_archive
 from tests.storage.followers import Leader
 from tests.support.disks import Killed, KillSwitch, RecordingFiles, crash_images
+from tests.support.waiting import HANG_S
 
 NEW = "12" * 16
 
@@ -71,11 +72,11 @@ def test_every_changed_byte_is_rejected_and_nothing_is_touched(archive_path: Pat
 
 
 def test_the_archive_is_readable_by_tar(archive_path: Path, leader: Leader, tmp_path: Path) -> None:
-    listed = subprocess.run(["tar", "tf", str(archive_path)], capture_output=True, text=True, timeout=30)
+    listed = subprocess.run(["tar", "tf", str(archive_path)], capture_output=True, text=True, timeout=HANG_S)
     assert listed.returncode == 0 and not listed.stderr
     parts = [part.name for part in leader.pin().manifest.parts]
     assert listed.stdout.split() == ["ayder-backup.json", *parts, "ayder-backup.complete"]
-    subprocess.run(["tar", "xf", str(archive_path), "-C", str(tmp_path)], check=True, timeout=30)
+    subprocess.run(["tar", "xf", str(archive_path), "-C", str(tmp_path)], check=True, timeout=HANG_S)
     name = leader.pin().manifest.segments[0]
     assert (tmp_path / "log" / name).read_bytes() == leader.files.tree()[f"/l/log/{name}"]
     facts = msgspec.json.decode((tmp_path / "ayder-backup.json").read_bytes())

@@ -64,11 +64,11 @@ def _hold_and_hang_up(server: Server, client: Blocking, hold: Callable[[socket.s
     with contextlib.ExitStack() as connections:
         for _ in range(CLIENTS):
             hold(connections.enter_context(client.open()))
-        wait_for(lambda: client.metric("ayder_http_active_connections") >= CLIENTS, f"{hold.__name__}: the clients are there", 30)
+        wait_for(lambda: client.metric("ayder_http_active_connections") >= CLIENTS, f"{hold.__name__}: the clients are there")
         if hold is upload:
-            wait_for(lambda: client.metric("ayder_http_bodies_in_flight_bytes") > 0, "the bodies are counted", 30)
+            wait_for(lambda: client.metric("ayder_http_bodies_in_flight_bytes") > 0, "the bodies are counted")
     for name, most in (("http_active_connections", 2), ("http_bodies_in_flight_bytes", 0), ("stream_subscribers", 0)):
-        wait_for(lambda name=name, most=most: client.metric(f"ayder_{name}") <= most, f"{hold.__name__}: {name} returns", 30)
+        wait_for(lambda name=name, most=most: client.metric(f"ayder_{name}") <= most, f"{hold.__name__}: {name} returns")
     assert server.running
 
 

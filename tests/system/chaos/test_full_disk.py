@@ -62,7 +62,7 @@ def check_refusing(client: Blocking, acknowledged: list[bytes], *, size: int = 2
         return any("full" in warning for warning in client.get("/ready")["warnings"])
 
     assert client.get("/health") == {"ok": 1}
-    wait_for(warns_after_a_rejection, "/ready has no warning", PATIENCE_S)
+    wait_for(warns_after_a_rejection, "/ready has no warning")
     check_rejected("produce-ndjson?partition=0", b"\n".join(value(n, size) for n in range(20)))
     assert client.get("/health") == {"ok": 1}
     check_kept(client, acknowledged)
@@ -207,7 +207,7 @@ def test_deleting_records_is_enough_to_recover_from_a_full_disk(disk_of_30_mib: 
         body = b'{"topic":"t","partition":0,"before_offset":%d}' % before
         assert client.request("POST", "/broker/delete-before", body).status == 200
         expected_free = before * 20_000 - (10 << 20)
-        wait_for(lambda: free_bytes(disk_of_30_mib) >= expected_free, lambda: free_bytes(disk_of_30_mib), PATIENCE_S)
+        wait_for(lambda: free_bytes(disk_of_30_mib) >= expected_free, lambda: free_bytes(disk_of_30_mib))
         wait_writable(client, acknowledged)
         check_kept(client, acknowledged, start=before)
         server.kill()

@@ -34,7 +34,7 @@ def spoil(data: Path, text: bytes, page: bytes) -> int:
 
 def wait_written(*clients: Blocking) -> None:
     """Wait until all keys are flushed to LMDB. The most recent flush also stays in memory."""
-    wait_for(lambda: not any(client.metric("ayder_kv_overlay_bytes") for client in clients), "keys are not flushed", PATIENCE_S)
+    wait_for(lambda: not any(client.metric("ayder_kv_overlay_bytes") for client in clients), "keys are not flushed")
 
 
 def wait_without_warnings(client: Blocking) -> None:
@@ -43,7 +43,7 @@ def wait_without_warnings(client: Blocking) -> None:
         assert ready.status == 200 or not ready.json["warnings"], ready
         return not ready.json["warnings"]
 
-    wait_for(has_no_warnings, lambda: client.request("GET", "/ready"), PATIENCE_S)
+    wait_for(has_no_warnings, lambda: client.request("GET", "/ready"))
 
 
 @pytest.mark.parametrize("page", [bytes(PAGE), b"\xa5" * PAGE], ids=["zeros", "noise"])

@@ -118,7 +118,7 @@ def test_the_kv_store_survives_a_full_disk(disk: Path, tmp_path: Path) -> None:
         (disk / "ballast").unlink()
         wait_writable(client, kept)
         check_kept(client, kept)
-        wait_for(lambda: not warnings(client), lambda: warnings(client), PATIENCE_S, interval=0.1)
+        wait_for(lambda: not warnings(client), lambda: warnings(client), interval=0.1)
         assert server.stderr.count("cannot flush the KV store") <= 2, "one line for each time"
         assert not list((disk / "data").glob("kv.aside*"))
 
@@ -130,12 +130,12 @@ def test_deleting_keys_frees_space_when_only_the_kv_store_is_full(tmp_path: Path
         server.start(limit_file_bytes=2 << 20)
         client = Blocking(server.port)
         put_until_refused(client, kept)
-        wait_for(lambda: "File too large" in str(warnings(client)), "the failed flush is not reported", PATIENCE_S, interval=0.1)
+        wait_for(lambda: "File too large" in str(warnings(client)), "the failed flush is not reported", interval=0.1)
         check_kept(client, kept)
         delete(client, kept, list(range(0, len(kept), 2)))
         before = len(kept)
         wait_writable(client, kept)
-        wait_for(lambda: not client.metric("ayder_kv_overlay_bytes"), "the deletions are not flushed", PATIENCE_S, interval=0.1)
+        wait_for(lambda: not client.metric("ayder_kv_overlay_bytes"), "the deletions are not flushed", interval=0.1)
         put_until_refused(client, kept)
         assert len(kept) > before + 50
         check_kept(client, kept)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.server import Server
+from tests.support.waiting import HANG_S
 from tests.system.chaos.http_client import Blocking
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark.xdist_group("more than memory")]
@@ -131,5 +132,5 @@ def client_of(url: str) -> Blocking:
 def test_the_memory_limit_is_enforced() -> None:
     """A process that holds the whole log in memory fails, so the other tests would fail if the node did so."""
     words = [*LIMITED[:-2], "-c", f"kept = bytearray({LOG_BYTES})"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=HANG_S)
     assert done.returncode != 0 and "MemoryError" in done.stderr

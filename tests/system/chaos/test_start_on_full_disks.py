@@ -12,10 +12,10 @@ import pytest
 
 from tests.support.pipes import FullPipe
 from tests.support.ports import free_ports
-from tests.support.server import SMALL, START_S, STOP_S, hypercorn_environment
+from tests.support.server import SMALL, hypercorn_environment
 from tests.support.small_disks import resize
 from tests.support.soak import in_soak
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster
 
@@ -73,7 +73,7 @@ def serving(launch, folder, redirection, stdout=None):
     command, environment = command_and_environment(launch, folder, port)
     with subprocess.Popen(["sh", "-c", f'exec "$@" {redirection}', "sh", *command], env=environment, stdout=stdout) as process:
         try:
-            wait_for(is_ready, "the node is not ready", START_S)
+            wait_for(is_ready, "the node is not ready")
             yield process, client
         finally:
             process.kill()
@@ -106,7 +106,7 @@ def test_a_node_that_has_run_starts_after_a_crash_and_after_a_stop(launch, fill,
             assert client.request("GET", "/kv/a/b").status == 200
             assert client.request("GET", "/schemas/a").status == 200
             process.terminate()
-            assert process.wait(STOP_S) == 0
+            assert process.wait(HANG_S) == 0
 
 
 @pytest.mark.parametrize("fill", [use_both, in_soak(use_all_blocks), in_soak(use_all_inodes)])
@@ -115,7 +115,7 @@ def test_a_cluster_starts_after_a_crash_and_after_a_stop(fill, disk, tmp_path):
         for name, node in cluster.nodes.items():
             node.data = disk / name
         cluster.start()
-        cluster.wait_founded(START_S)
+        cluster.wait_founded()
         assert cluster.call_until_done("POST", f"{PRODUCE}&idempotency_key=a", b"tea").status == 200
         cluster.kill()
         for _ in range(2):
@@ -139,7 +139,7 @@ def test_a_node_needs_no_output(redirection, tmp_path):
         if redirection == "2>/dev/full":
             assert "log lines were dropped" in str(client.get("/ready")["warnings"])
         process.terminate()
-        assert process.wait(STOP_S) == 0
+        assert process.wait(HANG_S) == 0
 
 
 def test_missing_inodes_are_named(disk):
@@ -147,10 +147,10 @@ def test_missing_inodes_are_named(disk):
         return client.request("POST", PRODUCE, bytes(30_000)).status == 503
 
     with serving("serve", disk, ">/dev/null") as (_, client):
-        wait_for(lambda: use_all_inodes(disk) or is_rejected(), "no write is rejected", START_S)
-        wait_for(lambda: "no free inodes" in str(client.get("/ready")["warnings"]), "/ready has no warning", START_S)
+        wait_for(lambda: use_all_inodes(disk) or is_rejected(), "no write is rejected")
+        wait_for(lambda: "no free inodes" in str(client.get("/ready")["warnings"]), "/ready has no warning")
         assert client.get("/admin/checkup")["disk"]["free_inodes"] == 0
 
     command, environment = command_and_environment("serve", disk / "new", *free_ports(1))
-    first_start = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=START_S)
+    first_start = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S)
     assert "no free inodes" in first_start.stderr

@@ -18,7 +18,7 @@ import trio
 
 from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Reply
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.proxy import open_network
 
 QUESTIONS: dict[str, Callable[[Any], bool]] = {
@@ -41,7 +41,7 @@ def post(cluster: Cluster, path: str, body: dict[str, object], among: list[str])
         reply = cluster.client(cluster.wait_leader(among)).request("POST", path, json.dumps(body).encode(), headers)
         return None if reply.status in (503, 504) else reply
 
-    reply = wait_for(attempt, f"{path} is not acknowledged", SETTLE_S)
+    reply = wait_for(attempt, f"{path} is not acknowledged")
     assert reply.status == 200, reply
 
 

@@ -59,7 +59,7 @@ async def _kill_at_a_point(scene: Scene, name: str, *, leads: bool = False) -> N
     scene.cluster.kill(name)
     if leads:
         await scene.leader()
-    scene.cluster.mistakes[name] = killed_at(point, nth)
+    scene.cluster.startup_code[name] = killed_at(point, nth)
     await scene.spawn(name)
     if leads:
         await trio.to_thread.run_sync(scene.cluster.make_leader, name, 2.0)
@@ -67,7 +67,7 @@ async def _kill_at_a_point(scene: Scene, name: str, *, leads: bool = False) -> N
         scene.bites["killed itself at a point"] += 1
         scene.bites[f"killed {point}"] += 1
     scene.cluster.kill(name)
-    del scene.cluster.mistakes[name]
+    del scene.cluster.startup_code[name]
     if scene.cluster.disks:
         await scene.cut_power([name])
     await scene.start([name])

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.calls import create, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 
 SMALL_LOG: dict[str, Any] = {
     "storage__segment_bytes": 65536,
@@ -51,7 +51,7 @@ class Writer:
             yield
         finally:
             self._stop.set()
-            self._thread.join(60)
+            self._thread.join(HANG_S)
 
 
 def trim(cluster: Cluster, offset: int) -> None:
@@ -97,7 +97,7 @@ def wait_collected(cluster: Cluster, names: list[str], index: int) -> None:
             collect(cluster, name)
         return all(first_index(cluster, name) > index for name in names) or None
 
-    wait_for(collected, lambda: f"kept: {[first_index(cluster, name) for name in names]}", SETTLE_S)
+    wait_for(collected, lambda: f"kept: {[first_index(cluster, name) for name in names]}")
 
 
 def leave_behind(cluster: Cluster, writer: Writer) -> tuple[str, list[str], int]:

@@ -96,7 +96,9 @@ class _Run:
         self._faults = faults
         self._seconds = seconds
         self._chance = random.Random(seed)
-        ports = {name: port for name, port in cluster.client_ports.items() if not (cluster.forwards and name in cluster.mistakes)}
+        ports = {
+            name: port for name, port in cluster.client_ports.items() if not (cluster.forwards and name in cluster.startup_code)
+        }
         self._traffic = KvTraffic(seed, ports, directory / "operations.jsonl", cluster.forwards)
         self._watchers = [
             Watcher(f"w{n}", NAMESPACE, cluster.client_ports, random.Random(f"{seed} watcher {n}"), poll=n == 0) for n in range(4)

@@ -27,7 +27,7 @@ from ayder.storage.aof import AofLogStore
 from tests.support.ports import free_ports
 from tests.support.server import Launch, Server, by_serve
 from tests.support.stored_bytes import revealed
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.chaos.disks import Disk
 from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.chaos.volatile_disk import Lost
@@ -36,7 +36,6 @@ from tests.system.cluster.certificates import write_certificates
 __all__ = ["Cluster", "NodeStatus"]
 
 
-SETTLE_S = 30.0
 _ASK_S = 2.0
 
 SEGMENTS = {
@@ -71,7 +70,7 @@ class Cluster:
     if an unplanned election would fail the test. The planned ones then take longer.
     """
 
-    mistake: ClassVar[str] = ""
+    default_startup_code: ClassVar[str] = ""
     """Code that patches every node before it starts, used to inject a bug (``test_mutants.py``)."""
 
     def __init__(
@@ -94,8 +93,8 @@ class Cluster:
         """Proxy port by (source, target), used instead of the target's real port. Set it before starting nodes."""
         self.election_timeouts_ms = dict.fromkeys(self.names, LONG_ELECTION_TIMEOUT_MS if stable_leader else ELECTION_TIMEOUT_MS)
         """Election timeout by node. A change takes effect at the node's next start."""
-        self.mistakes: dict[str, str] = {}
-        """Per-node overrides of ``mistake``. A change takes effect at the node's next start."""
+        self.startup_code: dict[str, str] = {}
+        """Per-node overrides of ``default_startup_code``. A change takes effect at the node's next start."""
         self.forwards = False
         """The setting ``cluster.forward``. A change takes effect at a node's next start."""
         self._certificates = write_certificates(directory, self.names) if tls else {}
@@ -105,7 +104,7 @@ class Cluster:
 
     def mix_releases(self, old_code: str) -> None:
         """Run ``old_code`` (``tests/support/releases.py``) on the first node, and turn forwarding on. Call before ``start``."""
-        self.mistakes[self.names[0]] = old_code
+        self.startup_code[self.names[0]] = old_code
         self.forwards = True
 
     def _server(self, name: str) -> Server:
@@ -120,9 +119,9 @@ class Cluster:
         words = list(by_serve.command(data, settings))
         at = words.index("--bind")
         words[at : at + 2] = ["--config", str(config)]
-        mistake = self.mistakes.get(name, self.mistake)
-        if mistake:
-            words[:3] = [sys.executable, "-c", mistake + _MAIN]
+        code = self.startup_code.get(name, self.default_startup_code)
+        if code:
+            words[:3] = [sys.executable, "-c", code + _MAIN]
         return words
 
     def __enter__(self) -> Self:
@@ -240,11 +239,11 @@ class Cluster:
         leading = [(one.term, name) for name, one in standings.items() if one is not None and one.role == "leader" and one.ready]
         return max(leading)[1] if leading else None
 
-    def wait_leader(self, among: Iterable[str] | None = None, seconds: float = SETTLE_S) -> str:
+    def wait_leader(self, among: Iterable[str] | None = None, seconds: float = HANG_S) -> str:
         """Wait until one of these nodes is a ready leader, and return its name. Raise ``TimeoutError`` if none is."""
         return wait_for(lambda: self.leader(among), f"no leader among {among or self.running}", seconds)
 
-    def wait_agreed(self, seconds: float = SETTLE_S) -> NodeStatus:
+    def wait_agreed(self, seconds: float = HANG_S) -> NodeStatus:
         """Wait until all running nodes agree on the leader, term and applied index. Return the leader's status."""
 
         def agreed() -> NodeStatus | None:
@@ -257,7 +256,7 @@ class Cluster:
 
         return wait_for(agreed, lambda: f"no agreement: {[self.status_of(name) for name in self.running]}", seconds)
 
-    def wait_near(self, entries: int, seconds: float = SETTLE_S) -> None:
+    def wait_near(self, entries: int, seconds: float = HANG_S) -> None:
         """Wait until all running nodes are ready and lag the highest commit index by at most ``entries``."""
 
         def near() -> bool | None:
@@ -268,7 +267,7 @@ class Cluster:
 
         wait_for(near, lambda: f"not near: {[self.status_of(name) for name in self.running]}", seconds)
 
-    def wait_founded(self, seconds: float = SETTLE_S) -> None:
+    def wait_founded(self, seconds: float = HANG_S) -> None:
         """Wait until all running nodes are ready, which means that bootstrap and any repair have finished."""
         for name in self.running:
 
@@ -283,7 +282,7 @@ class Cluster:
 
         A request is retried only if it definitely had no effect. Raise ``TimeoutError`` if no node accepts it.
         """
-        deadline = time.monotonic() + SETTLE_S
+        deadline = time.monotonic() + HANG_S
         names = self.running
         name = names[0]
         while time.monotonic() < deadline:
@@ -305,7 +304,7 @@ class Cluster:
 
     def call_until_done(self, method: str, target: str, body: bytes = b"", *, headers: Mapping[str, str] | None = None) -> Reply:
         """Send an idempotent request like ``call``, but also retry after an unknown outcome."""
-        deadline = time.monotonic() + SETTLE_S
+        deadline = time.monotonic() + HANG_S
         while time.monotonic() < deadline:
             with contextlib.suppress(OSError, http.client.HTTPException):
                 reply = self.call(method, target, body, headers=headers)

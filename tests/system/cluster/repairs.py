@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 
 _LARGE = "x" * 12_000
 
@@ -22,7 +22,7 @@ def facts(cluster: Cluster, name: str) -> tuple[int, str]:
 def wait_same(cluster: Cluster) -> None:
     """Wait until all running nodes have the same applied index and state hash."""
     cluster.wait_agreed()
-    wait_for(lambda: len({facts(cluster, name) for name in cluster.running}) == 1, "the nodes differ", SETTLE_S)
+    wait_for(lambda: len({facts(cluster, name) for name in cluster.running}) == 1, "the nodes differ")
 
 
 def wait_whole(cluster: Cluster, *names: str) -> None:
@@ -33,7 +33,7 @@ def wait_whole(cluster: Cluster, *names: str) -> None:
             standing = cluster.status_of(name)
             return True if standing is not None and standing.ready else None
 
-        wait_for(ready, f"{name} is not ready: {cluster.nodes[name].stderr[-2000:]}", SETTLE_S)
+        wait_for(ready, f"{name} is not ready: {cluster.nodes[name].stderr[-2000:]}")
 
 
 def a_follower(cluster: Cluster) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.repairs import wait_same, wait_whole
 
 
@@ -94,7 +94,7 @@ def a_stale_directory_does_not_vote(directory: Path) -> None:
         cluster.exchange(kept)
         cluster.start(cluster.back, cluster.behind)
         stale = cluster.nodes[cluster.back]
-        wait_for(lambda: "stale copy" in stale.stderr or cluster.leader(), "the stale directory was not reported", SETTLE_S)
+        wait_for(lambda: "stale copy" in stale.stderr or cluster.leader(), "the stale directory was not reported")
         time.sleep(3)
         assert cluster.leader() is None, "a stale directory voted"
         cluster.start(cluster.leader_)

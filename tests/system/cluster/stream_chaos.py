@@ -104,7 +104,7 @@ class _Run:
     def __init__(self, cluster: Cluster, directory: Path, seed: int, mistake: str) -> None:
         self._cluster = cluster
         self._orders = {name: directory / f"{name}.orders" for name in cluster.names}
-        cluster.mistakes = {name: agent(orders) + mistake for name, orders in self._orders.items()}
+        cluster.startup_code = {name: agent(orders) + mistake for name, orders in self._orders.items()}
         self._chance = random.Random(seed)
         self._producer = Producer(seed)
         self._leader = cluster.names[0]

@@ -21,22 +21,22 @@ def test_the_budget_applies_once_every_member_is_upgraded_and_the_level_is_raise
     target = "/broker/topics/t/produce?partition=0&idempotency_key="
     with Cluster(tmp_path) as cluster:
         first, *others = cluster.names
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {6}, "release 0.8.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {6}, "release 0.8.0 did not reach its level")
         replace(cluster, first, WITH_BUDGET)
-        cluster.wait_founded(60)
+        cluster.wait_founded()
         cluster.make_leader(first, 30)
         assert [cluster.call_until_done("POST", f"{target}{key}", b"v").json["offset"] for key in "abcda"] == [0, 1, 2, 3, 0]
         assert "has no effect until" in str(cluster.client(first).get("/ready")["warnings"])
-        wait_for(lambda: len(states(cluster)) == 1, "the releases disagree", 30)
+        wait_for(lambda: len(states(cluster)) == 1, "the releases disagree")
 
         for name in others:
             replace(cluster, name, WITH_BUDGET)
-            cluster.wait_founded(60)
+            cluster.wait_founded()
         assert levels(cluster, cluster.names) == {6}
         cluster.call_until_done("POST", "/admin/feature-level/raise")
         keys = iter(range(1 << 30))
-        wait_for(lambda: cluster.call("POST", f"{target}{next(keys)}", b"v").status == 429, "the budget has no effect", 30)
+        wait_for(lambda: cluster.call("POST", f"{target}{next(keys)}", b"v").status == 429, "the budget has no effect")
         assert cluster.call_until_done("POST", f"{target}a", b"v").json["duplicate"]
-        wait_for(lambda: len(states(cluster)) == 1, "the members disagree", 30)
+        wait_for(lambda: len(states(cluster)) == 1, "the members disagree")

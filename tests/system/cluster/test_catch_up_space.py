@@ -44,7 +44,7 @@ def discard_entries_until(cluster, index):
                 cluster.client(name).request("POST", path)
         return all(cluster.client(name).metric("ayder_log_first_index") > index + 1 for name in cluster.running)
 
-    wait_for(is_discarded, "the log was not packed", 60)
+    wait_for(is_discarded, "the log was not packed")
 
 
 def assert_all_have_the_values(cluster):
@@ -52,7 +52,7 @@ def assert_all_have_the_values(cluster):
         reads = (f"/broker/topics/t/0/records?offset={at}&limit=1&encoding=b64&consistency=local" for at in range(len(VALUES)))
         return [base64.b64decode(cluster.client(name).get(read)["messages"][0]["value_b64"]) for read in reads]
 
-    cluster.wait_founded(90)
+    cluster.wait_founded()
     cluster.wait_agreed()
     assert all(values_on(name) == VALUES for name in cluster.names)
     assert not list(cluster.nodes["n3"].data.glob("log/*.lost"))
@@ -64,7 +64,7 @@ def test_it_deletes_its_log_for_a_snapshot_once_the_others_are_a_majority(tmp_pa
         cluster.stop("n2")
         cluster.start("n3")
         reasons = lambda: str(cluster.client("n3").request("GET", "/ready").json["reasons"])  # noqa: E731
-        wait_for(lambda: "not an up-to-date majority" in reasons(), reasons, 60)
+        wait_for(lambda: "not an up-to-date majority" in reasons(), reasons)
         assert "n3" in cluster.holders(VALUES[0][:100])
         cluster.start("n2")
         assert_all_have_the_values(cluster)
@@ -81,9 +81,9 @@ def test_it_keeps_the_only_good_copy_of_a_record_until_the_leader_has_it(tmp_pat
                 file.seek(path.read_bytes().index(VALUES[5][:100]))
                 file.write(bytes([VALUES[5][0] ^ 1]))
         cluster.start("n3")
-        cluster.wait_founded(90)
+        cluster.wait_founded()
         read = "/broker/topics/t/0/records?offset=5&limit=1&consistency=local&encoding=b64"
-        wait_for(lambda: cluster.client("n2").request("GET", read).status == 200, "n2 was not repaired", 60)
+        wait_for(lambda: cluster.client("n2").request("GET", read).status == 200, "n2 was not repaired")
         assert_all_have_the_values(cluster)
 
 

@@ -46,11 +46,11 @@ def test_filtered_tickets_wait_for_level_5_and_the_client_filters_for_an_older_l
         assert max(levels(cluster, cluster.names)) < 5
 
         replace(cluster, "n1", "")
-        cluster.wait_founded(60)
+        cluster.wait_founded()
         follower = next(name for name in cluster.names if name != cluster.wait_leader())
 
         def is_granted():
             return cluster.client(follower).request("POST", "/tickets", ticket_body("key=ann")).status == 200 or None
 
-        wait_for(is_granted, "no ticket was issued after the upgrade", 30)
-        wait_for(lambda: levels(cluster, cluster.names) == {5} or None, "the ticket did not raise the level", 30)
+        wait_for(is_granted, "no ticket was issued after the upgrade")
+        wait_for(lambda: levels(cluster, cluster.names) == {5} or None, "the ticket did not raise the level")

@@ -109,7 +109,7 @@ async def test_no_second_vote_in_a_term_after_a_restart(tmp_path: Path) -> None:
 
 async def test_entries_of_an_old_term_change_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, NO_IDLE_ENTRIES)
+        cluster.startup_code = dict.fromkeys(cluster.names, NO_IDLE_ENTRIES)
         await trio.to_thread.run_sync(cluster.start)
         await trio.to_thread.run_sync(cluster.wait_founded)
         cluster.kill()

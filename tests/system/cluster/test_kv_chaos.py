@@ -87,7 +87,7 @@ def test_without_followers_no_kv_write_is_acknowledged(tmp_path: Path) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("mistake", [IGNORES_CAS, EXPIRES_EARLY, REPEATS_A_CHANGE, CONDITIONS_SEE_THE_EXPIRED])
 def test_a_mutation_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str) -> None:
-    monkeypatch.setattr(Cluster, "mistake", mistake)
+    monkeypatch.setattr(Cluster, "default_startup_code", mistake)
 
     def notices(place: Path, seed: int) -> bool:
         try:
@@ -120,4 +120,4 @@ def test_a_watch_resumes_on_another_node_when_its_own_is_killed(tmp_path: Path) 
             base64.b64decode(one["value"]) for one in cluster.client(leader).get(f"/kv/app?watch=1&since={since}")["changes"]
         ]
         assert seen == [b"%d" % number for number in range(30)]
-        wait_for(lambda: cluster.leader(), "a leader", 10)
+        wait_for(lambda: cluster.leader(), "a leader")

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.calls import create
 from tests.system.cluster.growth import Writer, collect, metric, trim, wait_collected
 from tests.system.cluster.kv_workload import SETTINGS, Keys
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -41,7 +41,7 @@ def test_a_follower_gets_its_keys_with_the_snapshot_and_keeps_them(tmp_path: Pat
         assert exports(cluster, leader)
         keys.write(30)
         cluster.start(away)
-        wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total"), "no snapshot", 30)
+        wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total"), "no snapshot")
         keys.write(30)
         cluster.wait_agreed()
         assert {name: keys.on(name) == keys.held for name in cluster.names} == dict.fromkeys(cluster.names, True)
@@ -49,7 +49,7 @@ def test_a_follower_gets_its_keys_with_the_snapshot_and_keeps_them(tmp_path: Pat
         cluster.start(away)
         cluster.wait_agreed()
         assert keys.on(away) == keys.held
-        cluster.make_leader(away, SETTLE_S)
+        cluster.make_leader(away, HANG_S)
         assert cluster.wait_leader() == away
         keys.send_again()
         cluster.wait_agreed()

@@ -36,26 +36,26 @@ needs_disks = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
 def test_a_vote_without_a_log_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", VOTES_FOR_ANYBODY)
+    monkeypatch.setattr(Cluster, "default_startup_code", VOTES_FOR_ANYBODY)
     with pytest.raises((AssertionError, TimeoutError, ServerDied)) as caught:
         a_stale_node_does_not_win(tmp_path)
     print(f"found out by {caught.value!r:.300}")
 
 
 def test_a_vote_from_a_stale_data_directory_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", IGNORES_STALE_DIRECTORIES)
+    monkeypatch.setattr(Cluster, "default_startup_code", IGNORES_STALE_DIRECTORIES)
     with pytest.raises(AssertionError, match="a stale directory voted"):
         a_stale_directory_does_not_vote(tmp_path)
 
 
 def test_a_commit_without_a_majority_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", COMMITS_WITHOUT_MAJORITY)
+    monkeypatch.setattr(Cluster, "default_startup_code", COMMITS_WITHOUT_MAJORITY)
     with pytest.raises(AssertionError, match="200"):
         a_leader_without_followers_claims_nothing(tmp_path, "killed")
 
 
 async def test_a_read_without_a_leadership_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", SKIPS_READ_BARRIER)
+    monkeypatch.setattr(Cluster, "default_startup_code", SKIPS_READ_BARRIER)
     with pytest.raises(BaseExceptionGroup) as caught:
         await a_deposed_leader_serves_no_stale_reads(tmp_path)
     assert caught.group_contains(AssertionError, match="/broker/groups/g: 200")
@@ -63,7 +63,7 @@ async def test_a_read_without_a_leadership_check_is_detected(tmp_path: Path, mon
 
 def test_the_checker_detects_commits_without_a_majority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a full chaos run, an isolated leader acknowledges writes that are lost when it rejoins."""
-    monkeypatch.setattr(Cluster, "mistake", COMMITS_WITHOUT_MAJORITY)
+    monkeypatch.setattr(Cluster, "default_startup_code", COMMITS_WITHOUT_MAJORITY)
     cell = attrs.evolve(CELLS["mixed"], short=("isolate leader",) * 2, clients=4, records=0, local_reads=0)
 
     def notices(place: Path, seed: int) -> bool:
@@ -80,7 +80,7 @@ def test_the_checker_detects_commits_without_a_majority(tmp_path: Path, monkeypa
 @needs_disks
 def test_an_acknowledgement_before_the_sync_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a power cut of all nodes reveals this bug, because otherwise the page caches keep the data."""
-    monkeypatch.setattr(Cluster, "mistake", SYNCS_LATER)
+    monkeypatch.setattr(Cluster, "default_startup_code", SYNCS_LATER)
     cell = attrs.evolve(CELLS["power"], short=("cut power of all",) * 2, clients=6, records=0, local_reads=0)
 
     def notices(place: Path, seed: int) -> bool:
@@ -98,7 +98,7 @@ def test_an_acknowledgement_before_the_sync_is_detected(tmp_path: Path, monkeypa
 
 @needs_disks
 def test_an_ignored_sync_error_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", IGNORES_FAILED_SYNCS)
+    monkeypatch.setattr(Cluster, "default_startup_code", IGNORES_FAILED_SYNCS)
     monkeypatch.setattr(scene, "GONE_S", 3.0)
     with pytest.raises(BaseExceptionGroup) as caught:
         run_cell(tmp_path, attrs.evolve(CELLS["disks"], short=("failing sync of the leader",), clients=4), seed=1)

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.calls import create, linearizable, local, produce
-from tests.system.cluster.local import ELECTION_TIMEOUT_MS, SETTLE_S, Cluster, NodeStatus
+from tests.system.cluster.local import ELECTION_TIMEOUT_MS, Cluster, NodeStatus
 from tests.system.cluster.proxy import open_network
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -46,7 +46,7 @@ def wait_leaderless(cluster: Cluster, name: str) -> NodeStatus:
         status = cluster.status_of(name)
         return status if status is not None and status.leader is None else None
 
-    return wait_for(leaderless, f"{name} still follows a leader", SETTLE_S)
+    return wait_for(leaderless, f"{name} still follows a leader")
 
 
 async def test_a_node_that_was_cut_off_does_not_depose_the_leader(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ async def test_a_node_that_was_cut_off_does_not_depose_the_leader(tmp_path: Path
             cluster.proxied = {names: link.port for names, link in network.links.items()}
             await trio.to_thread.run_sync(cluster.start)
             await trio.to_thread.run_sync(create, cluster)
-            await trio.to_thread.run_sync(cluster.make_leader, leader, SETTLE_S)
+            await trio.to_thread.run_sync(cluster.make_leader, leader, HANG_S)
             before = await trio.to_thread.run_sync(cluster.wait_agreed)
             network.isolate([cut_off])
             await trio.to_thread.run_sync(produce, cluster, [f"m-{n}" for n in range(5)])

@@ -31,7 +31,7 @@ def count_up_to(cluster, total, *names):
         def status(name=name):
             return cluster.call_until_done("GET", f"/streams/{name}").json
 
-        wait_for(lambda: not status()["lag"], lambda: str(status()), 60)
+        wait_for(lambda: not status()["lag"], lambda: str(status()))
         (row,) = cluster.call_until_done("GET", f"/kv/{name}?values=1").json["items"]
         assert json.loads(base64.b64decode(row["value"]))["ids"] == total
 
@@ -40,7 +40,7 @@ def test_queries_keep_their_rules_and_state(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.2.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         cluster.start()
         cluster.wait_founded()
         cluster.call_until_done("POST", "/broker/topics", b'{"name":"visits","partitions":1}')
@@ -84,7 +84,7 @@ def test_a_join_of_release_0_4_0_keeps_comparing_times_as_text(tmp_path):
 
     (tmp_path / "old").mkdir()
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old_code(released_source("0.4.0", tmp_path / "old")))
+        cluster.startup_code = dict.fromkeys(cluster.names, old_code(released_source("0.4.0", tmp_path / "old")))
         cluster.start()
         cluster.wait_founded()
         cluster.call_until_done("POST", "/admin/feature-level/raise")

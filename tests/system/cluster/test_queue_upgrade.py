@@ -12,7 +12,7 @@ from tests.support.in_process import BELOW_LEVEL_3
 from tests.support.lives import living
 from tests.support.releases import old_code, released_source
 from tests.support.soak import in_soak
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import levels, replace, states
 
@@ -37,7 +37,7 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.2.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = {"n3": old}
+        cluster.startup_code = {"n3": old}
         cluster.start()
         cluster.wait_founded()
         cluster.make_leader("n1", 30)
@@ -47,7 +47,7 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
         cluster.call_until_done("PUT", "/broker/topics/jobs", b'{"partitions":3}')
         assert [receive_and_release(cluster) for _ in range(2)] == [[("first", 1)], [("first", 2)]], "the attempt counts"
         assert levels(cluster, ["n1", "n2"]) == {1}
-        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}")
 
         for _ in range(2):  # so that both retained checkpoints remember the added partitions
             cluster.call_until_done("POST", "/admin/snapshot")
@@ -58,7 +58,7 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
         found, receipts = receive(cluster)
         assert found == [("first", 3)]
         cluster.call_until_done("POST", f"{QUEUE}/nack", receipts[:-1] + b',"delay_ms":0}')
-        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}")
 
         for name in ("n1", "n3"):
             replace(cluster, name, "")
@@ -84,7 +84,7 @@ def test_release_0_2_refuses_a_directory_in_which_a_record_was_released(has_chec
     (tmp_path / "old").mkdir()
     command = [sys.executable, "-m", "ayder", "serve", "--bind", "127.0.0.1:0", "--data", str(tmp_path / "data")]
     done = subprocess.run(
-        command, cwd=released_source("0.2.0", tmp_path / "old"), capture_output=True, text=True, timeout=60, check=False
+        command, cwd=released_source("0.2.0", tmp_path / "old"), capture_output=True, text=True, timeout=HANG_S, check=False
     )
     assert done.returncode and "Traceback" not in done.stderr, done.stderr
     assert ("version 6" if has_checkpoint else "tag 31") in done.stderr

@@ -14,7 +14,7 @@ import pytest
 from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Reply
 from tests.system.cluster.calls import create, linearizable, local, others, produce
-from tests.system.cluster.local import NO_IDLE_ENTRIES, SETTLE_S, Cluster
+from tests.system.cluster.local import NO_IDLE_ENTRIES, Cluster
 
 
 @pytest.mark.chaos
@@ -22,7 +22,7 @@ from tests.system.cluster.local import NO_IDLE_ENTRIES, SETTLE_S, Cluster
 def test_a_read_writes_nothing(tmp_path: Path) -> None:
     """A read appends no log entry and changes no node's segments."""
     with Cluster(tmp_path, stable_leader=True) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, NO_IDLE_ENTRIES)
+        cluster.startup_code = dict.fromkeys(cluster.names, NO_IDLE_ENTRIES)
         cluster.start()
         create(cluster)
         for n in range(30):  # too few to fill a segment, after which the log cleaner may append an entry
@@ -84,7 +84,7 @@ def test_nothing_is_applied_before_it_is_committed_nor_twice(tmp_path: Path) -> 
         watcher = threading.Thread(target=watch)
         watcher.start()
         try:
-            wait_for(moves_were_seen, lambda: f"the watcher saw too little: {changes()}", SETTLE_S)
+            wait_for(moves_were_seen, lambda: f"the watcher saw too little: {changes()}")
         finally:
             done.set()
             watcher.join()
@@ -136,7 +136,7 @@ def test_kv_reads_show_only_committed_values_and_are_monotonic(tmp_path: Path) -
         watcher = threading.Thread(target=watch)
         watcher.start()
         try:
-            wait_for(writes_were_seen, lambda: f"the watcher saw too little: {set(seen)}", SETTLE_S)
+            wait_for(writes_were_seen, lambda: f"the watcher saw too little: {set(seen)}")
         finally:
             done.set()
             watcher.join()

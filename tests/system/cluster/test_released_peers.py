@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.releases import released_source
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.calls import create, linearizable, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.repairs import wait_same, wait_whole
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -32,7 +32,7 @@ def running(released: Path) -> str:
 def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, released: Path) -> None:
     old = running(released)
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         cluster.start()
         cluster.wait_founded()
         assert not any((node.data / "starts").exists() for node in cluster.nodes.values()), "it is the released version that runs"
@@ -42,7 +42,7 @@ def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, rele
         for upgraded in (True, False):
             for name in cluster.names:
                 cluster.stop(name)
-                cluster.mistakes[name] = "" if upgraded else old
+                cluster.startup_code[name] = "" if upgraded else old
                 cluster.start(name)
                 wait_whole(cluster, *cluster.names)
                 values.append(f"{name} was restarted")
@@ -62,10 +62,10 @@ def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, rele
 def test_a_new_node_among_released_ones_gets_its_vote_and_leads(tmp_path: Path, released: Path) -> None:
     """Old nodes keep no record of their peers' starts, so the new node does not wait for one."""
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names[1:], running(released))
+        cluster.startup_code = dict.fromkeys(cluster.names[1:], running(released))
         cluster.start()
         cluster.wait_founded()
         cluster.kill()
         cluster.start()
-        cluster.make_leader("n1", SETTLE_S)
-        wait_for(lambda: cluster.leader() == "n1", "the new one does not lead", SETTLE_S)
+        cluster.make_leader("n1", HANG_S)
+        wait_for(lambda: cluster.leader() == "n1", "the new one does not lead")

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.chaos.disks import missing
 from tests.system.cluster.calls import create, linearizable, local, others, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 
 
 @pytest.mark.chaos
@@ -52,7 +52,7 @@ def test_a_node_does_not_become_leader_by_starting_first(tmp_path: Path) -> None
         deadline = time.monotonic() + 2.5  # five of its election timeouts
         asked = 0
         while time.monotonic() < deadline or asked < 10:
-            alone = wait_for(lambda: cluster.status_of(first), "it does not answer", SETTLE_S)
+            alone = wait_for(lambda: cluster.status_of(first), "it does not answer")
             assert alone.role != "leader" and not alone.ready, alone
             asked += 1
             time.sleep(0.05)
@@ -88,7 +88,7 @@ def test_the_membership_survives_a_restart_and_a_dead_learner_gets_no_vote(tmp_p
 
 def change(cluster: Cluster, what: str, name: str, status: int) -> dict[str, object]:
     """Request a membership change, retrying after an unknown outcome or an unexpected 409."""
-    deadline = time.monotonic() + SETTLE_S
+    deadline = time.monotonic() + HANG_S
     while True:
         reply = cluster.call_until_done("POST", f"/ha/membership/{what}", json.dumps({"node_id": name}).encode())
         if reply.status == status or reply.status != 409 or time.monotonic() > deadline:

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.releases import old_code, released_source
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.cluster.upgrades import levels, replace, states
@@ -75,7 +75,7 @@ def upgrade(cluster):
                 assert name in refusal.json["nodes"]
             assert cluster.client("n1").get("/broker/queues")["queues"] == []
         replace(cluster, name, "")
-        cluster.wait_founded(60)
+        cluster.wait_founded()
         cluster.make_leader("n1", 30)
     assert levels(cluster, cluster.names) == {4}
 
@@ -93,30 +93,30 @@ def test_the_features_wait_for_level_5_and_then_hold_for_older_workers_through_a
             processes.callback(process.kill)
             return process
 
-        cluster.mistakes = dict.fromkeys(cluster.names, old_code(source))
+        cluster.startup_code = dict.fromkeys(cluster.names, old_code(source))
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level")
         upgrade(cluster)
 
         for request in NEW_REQUESTS:
             assert call(cluster, *request).status == 200
         call(cluster, "PUT", f"{QUEUE}/limits", {"concurrency": CONCURRENCY, "rate": RATE, "burst": 1})
         call(cluster, "PUT", f"{QUEUE}/filter", {"key_prefix": "eu."})
-        assert start_old(OLD_PRODUCER).wait(60) == 0
+        assert start_old(OLD_PRODUCER).wait(HANG_S) == 0
         workers = [start_old(OLD_WORKER) for _ in range(2 * CONCURRENCY)]
         wait_for(lambda: most_at_once(read_journal(journal)) >= CONCURRENCY, "the workers did not reach the limit")
         cluster.kill("n1")
-        assert [worker.wait(120) for worker in workers] == [0] * len(workers)
+        assert [worker.wait(HANG_S) for worker in workers] == [0] * len(workers)
 
         # If the leader was killed before it sent a lease's response, that job is due only once the lease expires.
         def has_run_every_job():
-            assert start_old(OLD_WORKER).wait(60) == 0
+            assert start_old(OLD_WORKER).wait(HANG_S) == 0
             return len({value for *_, value in read_journal(journal)}) >= 3 * JOBS_PER_PRIORITY
 
-        wait_for(has_run_every_job, "a job was never delivered", 60)
+        wait_for(has_run_every_job, "a job was never delivered")
 
         cluster.start("n1")
-        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}")
         check_attempts(read_journal(journal))
 
 

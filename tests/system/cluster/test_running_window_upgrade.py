@@ -29,7 +29,7 @@ def send(cluster, number):
 
 
 def last_row(cluster, name):
-    wait_for(lambda: not cluster.call_until_done("GET", f"/streams/{name}").json["lag"], f"{name} did not catch up", 30)
+    wait_for(lambda: not cluster.call_until_done("GET", f"/streams/{name}").json["lag"], f"{name} did not catch up")
     rows = cluster.call_until_done("POST", "/broker/query", json.dumps({"query": name}).encode()).json["rows"]
     return max(rows, key=lambda row: row["count"])
 
@@ -38,9 +38,9 @@ def test_a_mixed_cluster_refuses_the_new_features_and_can_be_rolled_back(tmp_pat
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.8.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {6}, "release 0.8.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {6}, "release 0.8.0 did not reach its level")
         send(cluster, 10)
         with Load(cluster) as load:
             restart(cluster, load, "n1", THIS_CHECKOUT)
@@ -56,7 +56,7 @@ def test_a_mixed_cluster_refuses_the_new_features_and_can_be_rolled_back(tmp_pat
             for name in cluster.names:
                 restart(cluster, load, name, THIS_CHECKOUT)
             cluster.call_until_done("PUT", "/streams/new", json.dumps(NEW).encode())
-            wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
             send(cluster, 30)
             assert repr(last_row(cluster, "old")["avg_n"]) == "20"
             row = last_row(cluster, "new")

@@ -7,7 +7,7 @@ import pytest
 from ayder.formats.rfc3339 import parse_time
 from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, local
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
 
@@ -19,7 +19,7 @@ def wait_for_occurrences(cluster, more):
         return cluster.call_until_done("GET", "/schedules/tick").json["occurrences"]
 
     wanted = produced() + more
-    wait_for(lambda: produced() >= wanted, "the schedule does not fire", SETTLE_S)
+    wait_for(lambda: produced() >= wanted, "the schedule does not fire")
 
 
 def test_the_leader_is_killed_twice(tmp_path):

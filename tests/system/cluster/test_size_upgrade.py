@@ -37,7 +37,7 @@ def write(client, topic, *batch):
 def stop_the_old_release(server, old):
     server.start(command=old)
     client = Blocking(server.port)
-    wait_for(lambda: client.request("GET", "/ready").status == 200, lambda: "not ready", 30)
+    wait_for(lambda: client.request("GET", "/ready").status == 200, lambda: "not ready")
     for topic in ("stops", "skewed", "emptied", "several"):
         client.post("/broker/topics", {"name": topic, "partitions": 1})
     for key in ["ann"] + ["bob"] * 8:
@@ -46,12 +46,12 @@ def stop_the_old_release(server, old):
     write(client, "emptied", ("ann", 5000), ("bob", 100))
     write(client, "several", *SEVERAL)
     number = client.post("/broker/erase", {"keys": ["ann"], "topics": "*"})["id"]
-    wait_for(lambda: client.get(f"/broker/erase/{number}")["done"], lambda: "not erased", 60)
+    wait_for(lambda: client.get(f"/broker/erase/{number}")["done"], lambda: "not erased")
 
     client.post("/broker/delete-before", {"topic": "skewed", "partition": 0, "before_offset": 2})
     write(client, "emptied", ("bob", 100))
     client.post("/broker/retention", {"topic": "emptied", "max_bytes": 5100})
-    wait_for(lambda: client.get("/broker/topics/emptied")["partitions"][0]["log_start_offset"], lambda: "no trim", 30)
+    wait_for(lambda: client.get("/broker/topics/emptied")["partitions"][0]["log_start_offset"], lambda: "no trim")
     found = [client.get(f"/broker/topics/{topic}")["partitions"][0] for topic in ("skewed", "emptied")]
     assert [(one["log_start_offset"], one["bytes"]) for one in found] == [(2, 5400), (2, 5100)], "both count the erased record"
     client.post("/broker/retention", {"topic": "stops", "max_bytes": 1000})
@@ -122,5 +122,5 @@ def test_an_earlier_release_serves_the_records_that_this_one_has_rewritten(tmp_p
         pages = trio.run(rewrite, server)
         server.start(command=old)
         client = Blocking(server.port)
-        wait_for(lambda: client.request("GET", "/ready").status == 200, lambda: "not ready", 30)
+        wait_for(lambda: client.request("GET", "/ready").status == 200, lambda: "not ready")
         assert [client.request("GET", target, headers={"Accept": accept}).body for target, accept in requests] == pages

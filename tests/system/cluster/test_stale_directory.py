@@ -16,7 +16,7 @@ from tests.support.slots import newest_state
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, local, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 from tests.system.cluster.repairs import wait_same, wait_whole
 from tests.system.cluster.stale_copies import Copies, a_stale_directory_does_not_vote, copy_data
 
@@ -36,12 +36,10 @@ def test_a_stale_directory_is_detected_by_an_up_to_date_node_and_repaired(tmp_pa
         cluster.kill(cluster.back)
         cluster.exchange(kept)
         cluster.start(cluster.back)
-        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr, "not a word", SETTLE_S)
+        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr, "not a word")
         cluster.kill(cluster.leader_)
         cluster.start(cluster.behind)
-        text = wait_for(
-            lambda: text if "stale copy" in (text := cluster.ready_text(cluster.back)) else None, "no reason", SETTLE_S
-        )
+        text = wait_for(lambda: text if "stale copy" in (text := cluster.ready_text(cluster.back)) else None, "no reason")
         assert "cannot vote" in text
         cluster.start(cluster.leader_)
         wait_whole(cluster, *cluster.names)
@@ -58,7 +56,7 @@ def wait_written_down(cluster: Cluster, name: str) -> None:
     """Wait until a node has persisted its current commit index, which it does once per election timeout."""
     committed = cluster.status_of(name).commit_index  # type: ignore[union-attr]
     data = cluster.nodes[name].data
-    wait_for(lambda: newest_state(StartFile, data).committed_index >= committed, "it was not written down", SETTLE_S)
+    wait_for(lambda: newest_state(StartFile, data).committed_index >= committed, "it was not written down")
 
 
 @pytest.mark.parametrize(
@@ -89,11 +87,9 @@ def test_a_node_with_entries_the_cluster_lost_stays_out_and_keeps_them(tmp_path:
                 cluster.resume(leader)
             else:
                 cluster.start(leader)
-            text = wait_for(
-                lambda: text if "lost entries" in (text := cluster.ready_text(leader)) else None, "no reason", SETTLE_S
-            )
+            text = wait_for(lambda: text if "lost entries" in (text := cluster.ready_text(leader)) else None, "no reason")
             assert "does not participate" in text
-            wait_for(lambda: cluster.held(leader) == values, "not everything is there to be saved", SETTLE_S)
+            wait_for(lambda: cluster.held(leader) == values, "not everything is there to be saved")
             assert cluster.held(new_leader) == ["before", *others]
             assert cluster.client(leader).request("GET", "/admin/backup").status == 200
             cluster.kill(leader)
@@ -114,9 +110,9 @@ def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
                 elsewhere.client_ports[other] = cluster.client_ports[other]
         shutil.copytree(kept, elsewhere.nodes[name].data)
         elsewhere.start(name)
-        wait_for(lambda: "One of the two was started on a copy" in elsewhere.ready_text(name), "no reason", SETTLE_S)
+        wait_for(lambda: "One of the two was started on a copy" in elsewhere.ready_text(name), "no reason")
         for node in (elsewhere.nodes[name], *(cluster.nodes[other] for other in cluster.names if other != name)):
-            wait_for(lambda node=node: f"another process runs as {name}" in node.stderr, "no refusal was logged", SETTLE_S)
+            wait_for(lambda node=node: f"another process runs as {name}" in node.stderr, "no refusal was logged")
         produce(cluster, ["while the clone runs"])
         wait_same(cluster)
         assert local(cluster, name) == linearizable(cluster) == ["before", "while the clone runs"]
@@ -149,4 +145,4 @@ def test_a_cluster_recovers_from_disk_snapshots_taken_at_different_times(tmp_pat
         wait_same(cluster)
         assert linearizable(cluster) == values
         nodes = cluster.nodes.values()
-        wait_for(lambda: any("most complete log" in node.stderr for node in nodes), "the loss was not logged", SETTLE_S)
+        wait_for(lambda: any("most complete log" in node.stderr for node in nodes), "the loss was not logged")

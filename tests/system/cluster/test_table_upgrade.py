@@ -29,9 +29,9 @@ def test_a_table_needs_level_5(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.5.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level")
         send(cluster, record(b"ann", b"1"), record(b"bob", b"1"), record(b"bob", None))
         with Load(cluster) as load:
             for name, remaining in (("n1", ["n2", "n3"]), ("n2", ["n3"])):
@@ -44,10 +44,10 @@ def test_a_table_needs_level_5(tmp_path):
 
             restart(cluster, load, "n3", "")
             assert "warnings" not in cluster.call_until_done("PUT", "/streams/q", DEFINITION).json
-            wait_for(lambda: levels(cluster, cluster.names) == {5}, "the table did not raise the level", 30)
-            wait_for(lambda: keys(cluster) == ["ann"], "the table did not read the old records", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {5}, "the table did not raise the level")
+            wait_for(lambda: keys(cluster) == ["ann"], "the table did not read the old records")
 
             cluster.make_leader("n1", 30)
             send(cluster, record(b"ann", None), record(b"cyd", b"1"))
-            wait_for(lambda: keys(cluster) == ["cyd"], "the next leader did not run the query", 30)
+            wait_for(lambda: keys(cluster) == ["cyd"], "the next leader did not run the query")
         load.check()

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.waiting import wait_for
 from tests.system.cluster.calls import create, linearizable, local, produce
-from tests.system.cluster.local import SETTLE_S, Cluster
+from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -60,7 +60,6 @@ def test_a_killed_leader_leaves_all_of_a_transaction_or_nothing(tmp_path: Path) 
                 wait_for(
                     lambda target=target: sum(map(len, acknowledged)) >= target or failures,
                     "nothing is acknowledged",
-                    SETTLE_S,
                     interval=0.003,
                 )
                 cluster.kill(leader)

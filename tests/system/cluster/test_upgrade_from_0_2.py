@@ -32,7 +32,7 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.2.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         cluster.start()
         cluster.wait_founded()
         assert b"ayder_feature_level" not in cluster.client("n1").request("GET", "/metrics").body, "it is the old release"
@@ -48,9 +48,9 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
             cluster.stop("n3")
             load.wait_for_progress()
             assert levels(cluster, ("n1", "n2")) == {1}, "n3 can still come back with the old release"
-            cluster.mistakes["n3"] = EAGER
+            cluster.startup_code["n3"] = EAGER
             cluster.start("n3")
-            wait_for(lambda: levels(cluster, cluster.names) == {2}, "the feature level was not raised", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {2}, "the feature level was not raised")
             with client_of(cluster) as client:
                 assert unblocked(client) == ["blocked"]
             cluster.kill(cluster.wait_leader())

@@ -19,7 +19,7 @@ from ayder.client import Client
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.soak import in_soak
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace, states
@@ -56,18 +56,18 @@ def use_features(cluster, client):
     client.topic("brief").send("expired")
     for number in range(10):
         limited.send(f"{number:017}", key="ann" if number % 2 else "bob")
-    wait_for(lambda: len(records(client, "limited")) == 5 and not records(client, "brief"), "nothing was trimmed", 30)
+    wait_for(lambda: len(records(client, "limited")) == 5 and not records(client, "brief"), "nothing was trimmed")
     people.create(1)
     for key in ("ann", "bob", "eve"):
         people.send(f"about {key}", key=key)
     client.kv("people").put("ann", "about ann")
-    client.erase("ann", topics=["limited", "people"], stored={"people": "ann"}).wait(60)
+    client.erase("ann", topics=["limited", "people"], stored={"people": "ann"}).wait(HANG_S)
     queue = "/broker/queue/people/readers"
     client.api("PUT", queue, {"max_attempts": 1, "dead_letter": "people.dead"})
     bob, eve = client.api("POST", f"{queue}/receive?limit=2").json()["messages"]
     client.api("POST", f"{queue}/nack", {"receipts": [bob["receipt"]]})
     client.api("POST", f"{queue}/release", {"receipts": [eve["receipt"]]})
-    wait_for(lambda: records(client, "people.dead"), "no dead letter was written", 30)
+    wait_for(lambda: records(client, "people.dead"), "no dead letter was written")
     for name in cluster.names:
         for path in ("/admin/snapshot", "/admin/compact"):
             assert cluster.client(name).request("POST", path).status == 200
@@ -89,7 +89,7 @@ def wait_archived(cluster):
         applied = cluster.status_of(leader).applied_index
         return applied - cluster.client(leader).metric("ayder_archive_lag_entries") >= wanted or None
 
-    wait_for(is_archived, "the archive does not catch up", 30)
+    wait_for(is_archived, "the archive does not catch up")
 
 
 def restored_contents(source, copy, directory):
@@ -97,7 +97,7 @@ def restored_contents(source, copy, directory):
     with Server(directory) as server:
         command = [sys.executable, "-m", "ayder", "restore", copy, "--data", server.data, "--new-cluster"]
         command += ["--set", f"raft.node_id={server.node_id}"]
-        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
         assert done.returncode == 0, done.stderr
         with Client(server.start(command=[sys.executable, "-c", old_code(source)]), token="dev") as client:
             assert client.api("GET", "/admin/checkup").json()["release"] == "0.3.0"
@@ -111,7 +111,7 @@ def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
     archive.mkdir()
     old = old_code(released_source("0.3.0", source))
     with Cluster(tmp_path, archive__url=f"file://{archive}", archive__interval_ms=200) as cluster, client_of(cluster) as client:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         cluster.start()
         cluster.wait_founded()
         assert releases(cluster) == {"0.3.0"}
@@ -139,22 +139,22 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.3.0", tmp_path / "old"))
     with Cluster(tmp_path, stable_leader=True) as cluster, client_of(cluster) as client:
-        cluster.mistakes = {"n3": old}
+        cluster.startup_code = {"n3": old}
         cluster.start()
         cluster.wait_founded()
         cluster.make_leader("n1", 30)
         client.topic("t").send("before")
         assert cluster.client("n1").request("POST", RAISE).json["nodes"] == ["n3"]
         replace(cluster, "n3", "")
-        wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began", 30)
+        wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began")
         assert levels(cluster, cluster.names) == {0}
         assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 0
-        wait_for(lambda: levels(cluster, cluster.names) == {6}, "the level did not reach every node", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {6}, "the level did not reach every node")
         cluster.stop("n3")
         shutil.rmtree(cluster.nodes["n3"].data)
-        cluster.mistakes["n3"] = old
+        cluster.startup_code["n3"] = old
         cluster.start("n3")
-        wait_for(lambda: "no common protocol version" in cluster.nodes["n3"].stderr, "it was not refused", 30)
+        wait_for(lambda: "no common protocol version" in cluster.nodes["n3"].stderr, "it was not refused")
         assert client.topic("t").send("after").duplicate is False
 
 
@@ -166,7 +166,7 @@ def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_the_newest_
 
     def refusal(*arguments):
         command = [sys.executable, "-m", "ayder", *arguments, "--set", f"raft.node_id={server.node_id}"]
-        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
         assert done.returncode != 0
         return done.stderr
 
@@ -197,7 +197,7 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
 
     values = [f"{number} " * 3000 for number in range(10, 50)]
     with Cluster(tmp_path) as cluster, client_of(cluster) as client:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         cluster.start()
         cluster.wait_founded()
         for value in values:
@@ -205,11 +205,11 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         with Load(cluster) as load:
             for name in cluster.names:
                 replace(cluster, name, "")
-                cluster.wait_founded(60)  # the leader learns a node's release when they connect
+                cluster.wait_founded()  # the leader learns a node's release when they connect
                 load.wait_for_progress()
                 assert not packed_bytes(name)
             assert cluster.call_until_done("POST", RAISE).status == 200
-            wait_for(lambda: all(map(packed_bytes, cluster.names)), "a node did not pack its log", 60)
+            wait_for(lambda: all(map(packed_bytes, cluster.names)), "a node did not pack its log")
             load.wait_for_progress()
         load.check()
 
@@ -221,7 +221,7 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         data[200] ^= 1
         oldest.write_bytes(data)
         cluster.start(name)
-        wait_for(lambda: local_values(name) == values, "the node was not repaired", 60)
+        wait_for(lambda: local_values(name) == values, "the node was not repaired")
 
 
 def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
@@ -233,12 +233,12 @@ def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
         with Client(server.start(), token="dev") as client:
             client.topic("t").send("record")
         node = Blocking(server.port)
-        wait_for(lambda: any(archive.iterdir()), "nothing was archived", 30)
-        wait_for(lambda: node.metric("ayder_archive_lag_entries") == 0, "the archive does not catch up", 30)
+        wait_for(lambda: any(archive.iterdir()), "nothing was archived")
+        wait_for(lambda: node.metric("ayder_archive_lag_entries") == 0, "the archive does not catch up")
         server.terminate()
     command = [sys.executable, "-m", "ayder", "restore", f"file://{archive}", "--data", restored, "--new-cluster"]
     command += ["--set", f"raft.node_id={server.node_id}"]
-    done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode != 0 and "Traceback" not in done.stderr, done
     assert "version 10" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
     assert not list(restored.glob("log/seg-*")), "a partial restore must not look like a data directory"
@@ -249,7 +249,7 @@ def test_pausing_and_single_jobs_are_refused_until_the_last_0_3_member_is_upgrad
     (tmp_path / "old").mkdir()
     queue = "/broker/queue/t/g"
     with Cluster(tmp_path, cluster__forward="true") as cluster, client_of(cluster) as client:
-        cluster.mistakes = {"n3": old_code(released_source("0.3.0", tmp_path / "old"))}
+        cluster.startup_code = {"n3": old_code(released_source("0.3.0", tmp_path / "old"))}
         cluster.start()
         cluster.wait_founded()
         cluster.make_leader("n1", 30)
@@ -280,9 +280,9 @@ def test_pausing_and_single_jobs_are_refused_until_the_last_0_3_member_is_upgrad
         assert jobs() == before and len(before) == 3
         assert cluster.client("n1").get(queue)["paused"] is False
         assert attempt("n1", "dead-letter").status == 200, "this needs no new log command"
-        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}")
 
         replace(cluster, "n3", "")
         cluster.make_leader("n1", 30)
-        wait_for(lambda: attempt("n1", "pause").status == 200, "the queue still cannot be paused", 30)
+        wait_for(lambda: attempt("n1", "pause").status == 200, "the queue still cannot be paused")
         assert [attempt("n1", action).status for action in ("run-now", "cancel")] == [200, 200]

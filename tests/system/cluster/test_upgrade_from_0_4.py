@@ -15,7 +15,7 @@ from ayder import __version__
 from ayder.client import Client
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.upgrades import Load, levels, register, restart
 
@@ -36,10 +36,10 @@ def releases(cluster):
 
 
 def start_with_packed_values(cluster, old):
-    cluster.mistakes = dict.fromkeys(cluster.names, old)
+    cluster.startup_code = dict.fromkeys(cluster.names, old)
     cluster.start()
     cluster.wait_founded()
-    wait_for(lambda: levels(cluster, cluster.names) == {3}, "release 0.4.0 did not reach its level", 30)
+    wait_for(lambda: levels(cluster, cluster.names) == {3}, "release 0.4.0 did not reach its level")
     for value in VALUES:
         cluster.call("POST", "/broker/topics/t/produce?partition=0", value)
 
@@ -50,7 +50,7 @@ def start_with_packed_values(cluster, old):
             cluster.client(name).request("POST", "/admin/compact")
         return all(cluster.client(name).metric("ayder_log_packed_bytes") > 500_000 for name in cluster.names)
 
-    wait_for(is_packed, "the log was not packed", 60)
+    wait_for(is_packed, "the log was not packed")
 
 
 def damage(cluster, name, value):
@@ -83,30 +83,30 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_6(tmp_pa
             register(cluster, "fare", "ba")
             cluster.make_leader("n2", 30)
             damage(cluster, "n1", VALUES[1])
-            wait_for(lambda: has_the_values(cluster, "n1") or not cluster.nodes["n1"].running, "it did not exit", 60)
+            wait_for(lambda: has_the_values(cluster, "n1") or not cluster.nodes["n1"].running, "it did not exit")
             assert cluster.nodes["n1"].wait() != 0
             cluster.start("n1")
-            cluster.wait_founded(60)
+            cluster.wait_founded()
             assert has_the_values(cluster, "n1")
 
             for name in ("n2", "n3"):
                 restart(cluster, load, name, "")
             assert releases(cluster) == [__version__] * 3 and levels(cluster, cluster.names) == {3}
             peers_file = cluster.nodes["n1"].data / "peers"
-            wait_for(lambda: "upgrade_to_6" in json.loads(peers_file.read_bytes()), "the delay did not begin", 30)
+            wait_for(lambda: "upgrade_to_6" in json.loads(peers_file.read_bytes()), "the delay did not begin")
 
             # Release 0.4.0 opens this release's files, installs its snapshot, and forgets the delay.
             restart(cluster, load, "n1", old)
             register(cluster, "other", "a")  # it also rewrites the registry's index, and validates with a dated version
             cluster.call("POST", "/broker/topics/fares/produce", b"\4\2")
             assert has_the_values(cluster, "n1")
-            wait_for(lambda: "upgrade_to_6" not in json.loads(peers_file.read_bytes()), "the delay was not forgotten", 30)
+            wait_for(lambda: "upgrade_to_6" not in json.loads(peers_file.read_bytes()), "the delay was not forgotten")
             cluster.make_leader("n2", 30)
             assert cluster.client("n2").get("/admin/checkup")["feature_level"]["raised_in_ms"] is None
             cluster.stop("n1")
             shutil.rmtree(cluster.nodes["n1"].data)
             cluster.start("n1")
-            cluster.wait_founded(60)
+            cluster.wait_founded()
             assert releases(cluster)[0] == "0.4.0" and has_the_values(cluster, "n1")
 
             restart(cluster, load, "n1", "")
@@ -115,9 +115,9 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_6(tmp_pa
                 cluster.call("POST", "/broker/query", json.dumps({"query": "fares"}).encode()).json["rows"]
                 == [{"a": 1, "b": 2}] * 2
             )
-            wait_for(lambda: levels(cluster, cluster.names) == {6}, "the level did not reach every node", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {6}, "the level did not reach every node")
             damage(cluster, "n1", VALUES[1])
-            wait_for(lambda: has_the_values(cluster, "n1"), "the damage was not repaired in place", 60)
+            wait_for(lambda: has_the_values(cluster, "n1"), "the damage was not repaired in place")
             load.wait_for_progress()
         load.check()
 
@@ -125,7 +125,7 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_6(tmp_pa
 @pytest.mark.soak
 def test_a_follower_of_a_0_4_leader_is_ready_only_when_it_has_caught_up(tmp_path, source):
     with Cluster(tmp_path, storage__segment_bytes=64 << 20) as cluster:
-        cluster.mistakes = dict.fromkeys(("n1", "n2"), old_code(source))
+        cluster.startup_code = dict.fromkeys(("n1", "n2"), old_code(source))
         cluster.start()
         cluster.wait_founded()
         cluster.make_leader("n1", 30)
@@ -134,7 +134,7 @@ def test_a_follower_of_a_0_4_leader_is_ready_only_when_it_has_caught_up(tmp_path
             cluster.call("POST", "/broker/topics/t/produce", bytes(1_000_000))
         committed = cluster.status_of("n1").commit_index
         cluster.start("n3")
-        status = wait_for(lambda: (status := cluster.status_of("n3")) and status.ready and status, "it is not ready", 60)
+        status = wait_for(lambda: (status := cluster.status_of("n3")) and status.ready and status, "it is not ready")
         assert status.applied_index >= committed
 
 
@@ -142,7 +142,7 @@ def test_a_follower_of_a_0_4_leader_is_ready_only_when_it_has_caught_up(tmp_path
 def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_level_6(tmp_path, source):
     def refusal(*arguments):
         command = [sys.executable, "-m", "ayder", *arguments, "--set", f"raft.node_id={server.node_id}"]
-        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
         assert done.returncode != 0
         return done.stderr
 

@@ -34,9 +34,9 @@ def test_a_rolling_upgrade_and_the_rise_to_level_6(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.5.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {4}, "release 0.5.0 did not reach its level")
         with Load(cluster) as load:
             restart(cluster, load, "n1", "")
             assert cluster.client("n1").request("POST", RAISE).json["nodes"] == ["n2", "n3"]
@@ -49,7 +49,7 @@ def test_a_rolling_upgrade_and_the_rise_to_level_6(tmp_path):
             cluster.make_leader("n2", 30)
             register(cluster, "fare", "ba")
             cluster.call("POST", "/broker/topics/fares/produce", b"\4\2")
-            wait_for(lambda: rows(cluster, "mixed") == [FARE] * 2, "release 0.5.0 did not run the query", 30)
+            wait_for(lambda: rows(cluster, "mixed") == [FARE] * 2, "release 0.5.0 did not run the query")
             call(cluster, "PUT", "/broker/topics/fares/schema", {"name": "fare", "encoding": "binary", "framing": "confluent"})
 
             for name in ("n2", "n3"):
@@ -57,5 +57,5 @@ def test_a_rolling_upgrade_and_the_rise_to_level_6(tmp_path):
             assert rows(cluster, "fares") == [FARE] * 2
             assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 4
             assert create_query(cluster, "upgraded") == 7
-            wait_for(lambda: rows(cluster, "upgraded") == [FARE] * 2, "the query did not read the unframed records", 30)
+            wait_for(lambda: rows(cluster, "upgraded") == [FARE] * 2, "the query did not read the unframed records")
         load.check()

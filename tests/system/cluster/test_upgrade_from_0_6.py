@@ -29,7 +29,7 @@ def rules_and_undecodable(cluster, name):
         status = cluster.call_until_done("GET", f"/streams/{name}").json
         return None if status["lag"] else status
 
-    status = wait_for(status_when_idle, f"the query {name} did not catch up", 30)
+    status = wait_for(status_when_idle, f"the query {name} did not catch up")
     return status["rules"], status["undecodable"]
 
 
@@ -42,9 +42,9 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(tmp_pat
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.6.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {5}, "release 0.6.0 did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {5}, "release 0.6.0 did not reach its level")
         send_tombstone(cluster)
         with Load(cluster) as load:
             restart(cluster, load, "n1", THIS_CHECKOUT)
@@ -65,9 +65,9 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(tmp_pat
 
             for name in cluster.names:
                 replace(cluster, name, THIS_CHECKOUT)
-                cluster.wait_founded(60)
+                cluster.wait_founded()
             assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 5
-            wait_for(lambda: levels(cluster, cluster.names) == {NEWEST_LEVEL}, "the level did not reach every node", 30)
+            wait_for(lambda: levels(cluster, cluster.names) == {NEWEST_LEVEL}, "the level did not reach every node")
             cluster.call_until_done("PUT", "/streams/upgraded", definition("upgraded"))
             send_tombstone(cluster)
             assert rules_and_undecodable(cluster, "mixed") == (6, 3)

@@ -29,9 +29,9 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, tmp_pat
     (tmp_path / "old").mkdir()
     source = released_source(release, tmp_path / "old")
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, old_code(source))
+        cluster.startup_code = dict.fromkeys(cluster.names, old_code(source))
         start_with_stable_leader(cluster)
-        wait_for(lambda: levels(cluster, cluster.names) == {6}, "the old release did not reach its level", 30)
+        wait_for(lambda: levels(cluster, cluster.names) == {6}, "the old release did not reach its level")
         urls = ",".join(f"http://127.0.0.1:{port}" for port in cluster.client_ports.values())
 
         with Load(cluster) as load, application_in(source, urls) as old, application_in(ROOT, urls) as new:
@@ -49,7 +49,7 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, tmp_pat
 
             for name in cluster.names:
                 replace(cluster, name, THIS_CHECKOUT)
-                cluster.wait_founded(60)
+                cluster.wait_founded()
             assert cluster.call_until_done("POST", "/admin/feature-level/raise").json["feature_level"] == 7
             wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
             job = old.enqueue("echo", "at level 7")

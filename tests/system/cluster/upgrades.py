@@ -84,7 +84,7 @@ class Load:
                     future.result()
             return all(self._counts.get(step, 0) > before.get(step, 0) + 2 for step in self._futures) or None
 
-        wait_for(progressed, lambda: f"writes have stopped: {self._counts}", 60)
+        wait_for(progressed, lambda: f"writes have stopped: {self._counts}")
 
     def check(self):
         """Assert that no write was lost or duplicated and that the nodes agree. Call this after the context has exited."""
@@ -100,9 +100,9 @@ class Load:
                 (partition,) = [one for one in partitions if one["topic"] == "jobs"]
                 return partition["committed_offset"] == produced - 1 or None
 
-            wait_for(is_drained, "jobs are left in the queue", 30)
+            wait_for(is_drained, "jobs are left in the queue")
         assert self._acknowledged == set(range(produced))
-        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}", 30)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}")
         for gauge in ("ayder_kv_keys", "ayder_kv_live_bytes", "ayder_kv_revision"):
             assert len({cluster.client(name).metric(gauge) for name in cluster.names}) == 1, gauge
 
@@ -127,14 +127,14 @@ def values(cluster, topic):
 
 def replace(cluster, name, code):
     cluster.stop(name)
-    cluster.mistakes[name] = code
+    cluster.startup_code[name] = code
     cluster.start(name)
 
 
 def restart(cluster, load, name, code):
     """Restart a node as the upgrade procedure does, and then let it lead, so that each release gets to follow the other."""
     replace(cluster, name, code)
-    cluster.wait_founded(60)
+    cluster.wait_founded()
     cluster.make_leader(name, 30)
     load.wait_for_progress()
 

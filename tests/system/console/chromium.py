@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, Self
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 __all__ = ["CHROMIUM", "Browser"]
 
@@ -28,7 +28,6 @@ _FLAGS: Final = (
     "--headless=new", "--remote-debugging-pipe", "--disable-gpu", "--disable-background-networking", "--disable-component-update",
     "--disable-sync", "--disable-extensions", "--no-first-run", "--hide-scrollbars", "--force-color-profile=srgb",
 )  # fmt: skip
-_TIMEOUT_S: Final = 60.0
 _KEYS: Final = {"Enter": (13, "\r"), "Escape": (27, ""), "Tab": (9, "")}
 _WATCH_FOR_BAD_VALUES: Final = r"""
 new MutationObserver((changes) => {
@@ -111,7 +110,7 @@ class Browser:
         message = json.dumps({"id": number, "method": method, "params": parameters, **session}).encode() + b"\0"
         while message:
             message = message[os.write(self._to, message) :]
-        deadline = time.monotonic() + _TIMEOUT_S
+        deadline = time.monotonic() + HANG_S
         while number not in self._responses:
             self._receive(deadline)
         response = self._responses.pop(number)
@@ -156,7 +155,6 @@ class Browser:
         return wait_for(
             lambda: self.evaluate(expression),
             lambda: f"timed out waiting for: {expression}\n{self.text()}\n{self.errors}",
-            _TIMEOUT_S,
             interval=0.05,  # each poll forces a layout
         )
 

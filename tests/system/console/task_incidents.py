@@ -61,7 +61,7 @@ class Application:
             return self.client.api("GET", self.schedule_path).json()["occurrences"]
 
         wanted = occurrences() + count
-        wait_for(lambda: occurrences() >= wanted, "the schedule does not fire", 90, interval=0.2)
+        wait_for(lambda: occurrences() >= wanted, "the schedule does not fire", interval=0.2)
         self.client.api("POST", f"{self.schedule_path}/pause")
 
     def run(self):
@@ -95,7 +95,7 @@ def no_worker(app):
 def stopped_worker(app):
     app.receive()
     app.mail.enqueue()
-    wait_for(lambda: app.queue.info()["lag_seconds"] >= IDLE_LAG_S, "no lag", 60, interval=0.5)
+    wait_for(lambda: app.queue.info()["lag_seconds"] >= IDLE_LAG_S, "no lag", interval=0.5)
 
 
 @incident()

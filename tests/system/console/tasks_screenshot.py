@@ -65,7 +65,7 @@ def main(target: Path) -> None:
             run_hour(hours_ago)
         shop_tasks.plant_problems()
         with shop_tasks.default_worker(server.url):
-            wait_for(is_recorded, lambda: "the worker has not recorded the jobs", 90, interval=1)
+            wait_for(is_recorded, lambda: "the worker has not recorded the jobs", interval=1)
             take_screenshot(Node(server.url), Path(folder) / "profile", target)
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import HANG_S
 from tests.system.cluster.local import Cluster
 from tests.system.console.chromium import CHROMIUM, Browser
 from tests.system.console.helpers import Node, go, sign_in
@@ -196,7 +197,7 @@ def test_the_curl_command_repeats_the_request(browser: Browser, node: Node) -> N
     browser.click("summary", "Show curl command")
     command = browser.evaluate("document.querySelector('.notice pre').textContent")
     subprocess.run(
-        ["sh", "-c", f"{command} --fail"], env=os.environ | {"TOKEN": "dev"}, check=True, timeout=30, capture_output=True
+        ["sh", "-c", f"{command} --fail"], env=os.environ | {"TOKEN": "dev"}, check=True, timeout=HANG_S, capture_output=True
     )
     first, second = node.call("GET", "/broker/topics/shell/0/records")["messages"]
     assert first["value"] == second["value"] == "it's $HOME\n\\n"

@@ -32,7 +32,7 @@ def node_of(cluster, name):
 
 def test_a_follower_shows_the_leaders_warnings(browser, tmp_path):
     with Cluster(tmp_path) as cluster:
-        cluster.mistakes = dict.fromkeys(cluster.names, WARN_WHILE_LEADING)
+        cluster.startup_code = dict.fromkeys(cluster.names, WARN_WHILE_LEADING)
         cluster.start()
         leader = cluster.wait_leader()
         cluster.wait_founded()

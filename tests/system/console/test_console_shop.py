@@ -285,7 +285,7 @@ def test_records_up_to_the_size_limit_open(browser, shop, tmp_path, topic, value
     browser.see(shown)
     browser.click("button", "Save value")
     file = tmp_path / "0-0.bin"
-    wait_for(lambda: file.exists() and file.stat().st_size == len(value), "the value was not saved", 30)
+    wait_for(lambda: file.exists() and file.stat().st_size == len(value), "the value was not saved")
     assert file.read_bytes() == value
 
 

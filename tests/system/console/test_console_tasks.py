@@ -39,7 +39,7 @@ def recorded(tasks):
             "shop.render_invoice" in figures and figures["shop.charge"].outcomes["dead"] >= 3 and len(statistics.last_runs) == 2
         )
 
-    wait_for(is_recorded, lambda: "the worker has not recorded the jobs", 90)
+    wait_for(is_recorded, lambda: "the worker has not recorded the jobs")
 
 
 def open_job(browser, result):

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.support.waiting import wait_for
-from tests.system.deploy_files import LIMIT_S, read_documents, run
+from tests.system.deploy_files import read_documents, run
 from tests.system.kubernetes_files import Cluster, Pod, rendered
 
 __all__ = ["Kubectl"]
@@ -80,7 +80,7 @@ class Kubectl:
         assert {pod.stop() for pod in self._pods} == {0}
 
     def _wait(self) -> None:
-        wait_for(lambda: all(pod.passes("readinessProbe") for pod in self._pods), "a pod is not ready", LIMIT_S, interval=0.05)
+        wait_for(lambda: all(pod.passes("readinessProbe") for pod in self._pods), "a pod is not ready", interval=0.05)
 
     def _restart(self) -> None:
         for pod in reversed(self._pods):

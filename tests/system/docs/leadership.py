@@ -22,4 +22,4 @@ def make_leader(node: Blocking, node_id: str) -> None:
             pass
         return False
 
-    wait_for(leads, f"{node_id} does not lead", 120, interval=0.1)
+    wait_for(leads, f"{node_id} does not lead", interval=0.1)

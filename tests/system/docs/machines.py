@@ -27,8 +27,8 @@ from ayder.config.loading import token_hash
 from tests.support.contained_failures import check_log, watch_log
 from tests.support.forked import Forked
 from tests.support.ports import free_ports
-from tests.support.waiting import wait_for
-from tests.system.deploy_files import DEPLOY, LIMIT_S, ROOT
+from tests.support.waiting import HANG_S, wait_for
+from tests.system.deploy_files import DEPLOY, ROOT
 
 __all__ = ["NAMES", "TOKEN", "TOKENS", "Machines"]
 
@@ -132,7 +132,7 @@ class Service:
         def has_started_or_exited() -> bool:
             return process.poll() is not None or b" listens on " in (self.root / "log").read_bytes()[self._log_start :]
 
-        wait_for(has_started_or_exited, "the node neither listens nor exits", LIMIT_S)
+        wait_for(has_started_or_exited, "the node neither listens nor exits")
         return process.poll() is None
 
     def reload(self) -> None:
@@ -143,7 +143,7 @@ class Service:
         self.wanted = False
         if self.process is not None and self.process.poll() is None:
             os.kill(self.process.pid, signal.SIGTERM)
-            self.process.wait(LIMIT_S)
+            self.process.wait(HANG_S)
         check_log(self.root / "log")
 
     def look_after(self) -> None:
@@ -301,7 +301,7 @@ class Machines:
             stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         ) as shell:  # fmt: skip
             try:
-                stdout, stderr = shell.communicate(timeout=120)
+                stdout, stderr = shell.communicate(timeout=HANG_S)
             except subprocess.TimeoutExpired:
                 os.killpg(shell.pid, signal.SIGKILL)  # the shell's children would otherwise keep polling
                 raise

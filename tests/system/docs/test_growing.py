@@ -18,7 +18,7 @@ import pytest
 from tests.support.examples import documents, fits
 from tests.support.ports import free_ports
 from tests.support.server import Server, by_serve
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.chaos.http_client import Blocking
 from tests.system.docs.leadership import make_leader
 from tests.system.docs.pages import ROOT, Example, examples, text_of
@@ -61,7 +61,7 @@ class Place:
             },
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=HANG_S,
         )
         is_catching_up = "change_in_progress" in done.stdout
         assert done.returncode == 0 or is_catching_up, f"{block.code}\n{done.stdout}{done.stderr}"
@@ -129,14 +129,14 @@ def fits_soon(place: Place, block: Example, first: Server) -> None:
     if "add" in block.code or not block.shown:
         assert answered(), block
     else:
-        wait_for(answered, lambda: f"{block} was answered {responses[0]} … {responses[-1]}", 60)
+        wait_for(answered, lambda: f"{block} was answered {responses[0]} … {responses[-1]}")
 
 
 def starts_again_and_is_a_member(first: Server) -> None:
     first.terminate()
     first.start()
     client = Blocking(first.port)
-    wait_for(lambda: client.request("GET", "/ready").status == 200, "the first node is not ready", 60)
+    wait_for(lambda: client.request("GET", "/ready").status == 200, "the first node is not ready")
     assert len(client.get("/ha/membership")["membership"]["nodes"]) == 3
 
 

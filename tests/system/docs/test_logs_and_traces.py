@@ -15,7 +15,7 @@ from ayder.client import Client
 from tests.support.examples import text_fits
 from tests.support.ports import free_ports
 from tests.support.server import Server
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import ROOT, examples, text_of
 
 pytestmark = pytest.mark.slow
@@ -47,7 +47,7 @@ def run(server, directory):
 
     def run(block):
         command = ["sh", "-eu", "-c", prelude + block.code]
-        done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=HANG_S)
         assert done.returncode == 0, block.code + done.stderr
         assert not block.shown or text_fits(block.shown, done.stdout), done.stdout
 

@@ -10,6 +10,7 @@ import pytest
 
 from ayder.client import Client, Conflict
 from ayder.client.testing import running_node
+from tests.support.waiting import HANG_S
 from tests.system.docs.pages import examples, text_of
 
 WRITERS = 4
@@ -41,7 +42,7 @@ class RacingClient:
 
     def transaction(self) -> Any:
         if self._barrier is not None:
-            self._barrier.wait(60)
+            self._barrier.wait(HANG_S)
             self._barrier = None
         return self._client.transaction()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from release.site import check, sidebar, sources
+from tests.support.waiting import HANG_S
 from tests.system.docs.pages import DOCS, ROOT
 
 SITE_PYTHON = ROOT / "build/site-venv/bin/python"
@@ -106,7 +107,7 @@ def test_only_a_site_without_problems_is_written(markdown: str, problem: str, tm
     site = tmp_path / "site"
     program = "import sys, pathlib, release.site.__main__ as site; print(site.build(*map(pathlib.Path, sys.argv[1:])))"
     done = subprocess.run(
-        [SITE_PYTHON, "-c", program, root, site], cwd=ROOT, capture_output=True, text=True, timeout=120, check=True
+        [SITE_PYTHON, "-c", program, root, site], cwd=ROOT, capture_output=True, text=True, timeout=HANG_S, check=True
     )
     assert site.exists() == (not problem), done.stdout + done.stderr
     assert problem in done.stdout + done.stderr

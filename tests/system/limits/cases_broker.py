@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 
 from tests.support.waiting import wait_for
-from tests.system.limits.api import TIMEOUT_S
 from tests.system.limits.generator import CONTROL_BODY, INT64, MAX_TOPICS, NAME, OneOf, Range, Request, case, compact
 
 PARTITIONS = Range(1024, minimum=1)
@@ -105,7 +104,7 @@ def delete_group(api, group, partitions):
 # -- erasures -------------------------------------------------------------------------------------------------------
 def erasure_finishes(api):
     def verify(response):
-        wait_for(lambda: api.get(f"/broker/erase/{response['id']}")["done"], "the erasure does not finish", TIMEOUT_S)
+        wait_for(lambda: api.get(f"/broker/erase/{response['id']}")["done"], "the erasure does not finish")
 
     return verify
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from tests.support.waiting import wait_for
-from tests.system.limits.api import TIMEOUT_S
 from tests.system.limits.generator import KIB, MIB, NAME, OneOf, Range, Request, case
 
 STREAM = "PUT /streams/{name}"
@@ -60,7 +59,7 @@ def drains(api, name, rows, *, may_fail=False, steps=1):
 
     def verify(_response):
         try:
-            status = wait_for(finished, lambda: f"the query is stuck: {api.get(f'/streams/{name}')}", TIMEOUT_S)
+            status = wait_for(finished, lambda: f"the query is stuck: {api.get(f'/streams/{name}')}")
         finally:
             api.ok("DELETE", f"/streams/{name}")
         is_complete = status["rows_out"] in [rows * times for times in range(1, steps + 1)]

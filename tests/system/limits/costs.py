@@ -174,7 +174,6 @@ class CostRunner:
         wait_for(
             lambda: flushed.search(self.api.send("GET", "/metrics").body),
             "the KV changes were not flushed",
-            TIMEOUT_S,
             interval=0.05,
         )
 

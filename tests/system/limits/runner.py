@@ -24,7 +24,7 @@ from tests.system.limits import (  # noqa: F401
     cases_streams,
     cases_webhooks,
 )
-from tests.system.limits.api import TIMEOUT_S, Api
+from tests.system.limits.api import Api
 from tests.system.limits.generator import MAX_TOPICS, MIB, Case, Expect, Probe, body_probes, edge_probes
 
 MEMORY_CAP = 768 * MIB
@@ -110,7 +110,7 @@ class Runner:
             states = [self.cluster.client(name).get("/ha/membership")["membership"] for name in self.cluster.names]
             return {one["state_hash"] for one in states} if len({one["applied_index"] for one in states}) == 1 else None
 
-        return wait_for(at_one_index, "a follower does not catch up", TIMEOUT_S)
+        return wait_for(at_one_index, "a follower does not catch up")
 
     def peak_memory(self) -> int:
         """Return the highest peak resident memory of any node, in bytes."""
@@ -127,5 +127,5 @@ def three_nodes(directory: Path, seed: int) -> Iterator[Runner]:
             resource.prlimit(node.pid, resource.RLIMIT_DATA, (MEMORY_CAP, MEMORY_CAP))
         runner = Runner(cluster, random.Random(seed))
         with contextlib.closing(runner.api):
-            cluster.wait_founded(TIMEOUT_S)
+            cluster.wait_founded()
             yield runner

@@ -38,7 +38,7 @@ def run_pipeline(url, name, statement, stop, progress):
     with Client(url) as client:
         source = client.topic(re.search(r"from (\w+)", statement)[1])
         # A pipeline infers its column types from the records that are waiting.
-        wait_for(lambda: list(source.read()), lambda: f"{name} has no input", 60)
+        wait_for(lambda: list(source.read()), lambda: f"{name} has no input")
         client.sql_into(statement, into=name, group=name, stop=stop, progress=progress)
 
 
@@ -54,7 +54,7 @@ def running_stages(url, client, stages):
                 else:
                     into = {"kv" if keeps_table(stage) else "topic": name}
                     client.api("PUT", f"/streams/{name}", {**stage, "into": into, "idle_ms": 0})
-            wait_for(lambda: len(started) == len(pipelines), lambda: f"only {started} have started", 60)
+            wait_for(lambda: len(started) == len(pipelines), lambda: f"only {started} have started")
             yield
         finally:
             stop.set()

@@ -17,7 +17,7 @@ import pytest
 
 from ayder.client import Client
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.console.chromium import CHROMIUM, Browser
 from tests.system.console.helpers import Node, go, sign_in
@@ -85,7 +85,7 @@ def settles(measure, expected):
             if value != wanted.get(name):
                 yield f"{name} is {found.get(name)}, not {wanted.get(name)}"
 
-    wait_for(lambda: not list(differences()), lambda: "\n".join(differences()), 30, interval=0.5)
+    wait_for(lambda: not list(differences()), lambda: "\n".join(differences()), interval=0.5)
 
 
 def fired(cluster):
@@ -232,7 +232,7 @@ def check_commands(cluster):
         command = [sys.executable, "-m", "ayder", *words]
         environment = os.environ | {"AYDER_URL": url_of(cluster, "n2"), "AYDER_TOKEN": "dev"}
         return subprocess.run(
-            command, env=environment, capture_output=True, text=True, timeout=60, check=True
+            command, env=environment, capture_output=True, text=True, timeout=HANG_S, check=True
         ).stdout.splitlines()
 
     rows = [json.loads(line) for line in ayder("top", "-n", "1", "-i", "100ms", "--output", "json")]

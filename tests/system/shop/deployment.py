@@ -24,10 +24,9 @@ from ayder.client import Client
 from ayder.config.settings import HttpConfig, StorageConfig
 from tests.support.ports import free_ports
 from tests.support.server import Server, by_serve
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 
 SHOP = Path(__file__).parents[3] / "examples" / "shop"
-LIMIT_S = 120
 TASK_OPTIONS = {"timeout": 3, "backoff": [1], "max_attempts": 10_000}
 """With so many attempts, the speed of the machine decides no outcome."""
 BILLING_WORKER = "-m ayder.client.tasks worker shop.worker:tasks --queue billing --queue recalls --lease 10 --tracebacks"
@@ -114,7 +113,7 @@ class Cluster:
         for node in self.nodes:
             if not node.running:
                 node.spawn()
-        wait_for(lambda: all(node.printed_url() for node in self.nodes), "a node did not start", LIMIT_S)
+        wait_for(lambda: all(node.printed_url() for node in self.nodes), "a node did not start")
         self.leader()
 
     def leader(self):
@@ -122,7 +121,7 @@ class Cluster:
             _, status = request(f"{node.url}/ready", tls=self.tls)
             return status.get("role") == "leader"
 
-        return wait_for(lambda: next(filter(is_leader, self.nodes), None), "there is no leader", LIMIT_S)
+        return wait_for(lambda: next(filter(is_leader, self.nodes), None), "there is no leader")
 
 
 class Service:
@@ -164,7 +163,7 @@ class Shop:
         assert self.manage("deploy", "migrate") == 0
         assert self.manage("deploy", "create_queues") == 0
 
-        operator = Client(self.cluster.urls, token=self.cluster.tokens["deploy"], verify=self.cluster.tls, timeout=LIMIT_S)
+        operator = Client(self.cluster.urls, token=self.cluster.tokens["deploy"], verify=self.cluster.tls, timeout=HANG_S)
         self.operator = closing.enter_context(operator)
         self.billed = operator.topic("shop.shipping")
         self.billing_queue = operator.queue("shop.billing", "workers")
@@ -202,7 +201,7 @@ class Shop:
 
     def manage(self, token, *command):
         """Run a management command, and return its exit status."""
-        return subprocess.call([sys.executable, "manage.py", *command], cwd=SHOP, env=self.environment(token), timeout=LIMIT_S)
+        return subprocess.call([sys.executable, "manage.py", *command], cwd=SHOP, env=self.environment(token), timeout=HANG_S)
 
     def connect(self):
         variables = self.database.environment
@@ -223,6 +222,6 @@ class Shop:
             status, _ = request(f"{self.web_url}/orders/{order_id}", {"item": item, "card": card, "express": express})
             return status in (200, 201)
 
-        wait_for(is_accepted, f"order {order_id} was not accepted", LIMIT_S)
+        wait_for(is_accepted, f"order {order_id} was not accepted")
         self.orders[order_id] = card
         return order_id

@@ -11,8 +11,8 @@ import pytest
 
 from ayder.client import Conflict
 from ayder.client.tasks.redrives import REFUSED
-from tests.support.waiting import wait_for
-from tests.system.shop.deployment import CHECKOUT_WORKER, LIMIT_S, SHOP, Service, Shop, request
+from tests.support.waiting import HANG_S, wait_for
+from tests.system.shop.deployment import CHECKOUT_WORKER, SHOP, Service, Shop, request
 
 CHARGE = "    bill.using(priority=priority).enqueue(order_id).get()\n"
 SECOND_RELEASE = {
@@ -81,12 +81,12 @@ class Checkouts:
 
 
 def poll(condition, complaint):
-    wait_for(condition, complaint, LIMIT_S, interval=0.2)
+    wait_for(condition, complaint, interval=0.2)
 
 
 def stop(worker):
     worker.process.terminate()
-    assert worker.process.wait(LIMIT_S) == 0
+    assert worker.process.wait(HANG_S) == 0
     assert "scope" not in worker.log.read_text()
 
 

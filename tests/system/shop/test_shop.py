@@ -16,12 +16,11 @@ import pytest
 
 from ayder.client import Conflict, OutcomeUnknown
 from tests.support.event_streams import read_events
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import examples, text_of
 from tests.system.shop.deployment import (
     BILLING_WORKER,
     CHECKOUT_WORKER,
-    LIMIT_S,
     REMOTE_LIMIT,
     SCOPES,
     SHOP,
@@ -153,9 +152,9 @@ def redeploy_the_workers(shop):
         old_processes = with_children(billing.process.pid, live_processes()).keys()
         for service in (billing, shipping):
             os.killpg(service.process.pid, signal.SIGTERM)
-    assert billing.process.wait(LIMIT_S) == 0
+    assert billing.process.wait(HANG_S) == 0
     assert old_processes.isdisjoint(live_processes())
-    assert shipping.process.wait(LIMIT_S) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
+    assert shipping.process.wait(HANG_S) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
     assert "Application shutdown complete" in shipping.log.read_text()
     place_orders(shop, 10)
     billing.start()
@@ -206,7 +205,7 @@ def bill_an_express_order_first(shop):
     queue.limit(concurrency=1)  # so that orders are billed in the order of their delivery
     billing = shop.services["billing"]
     billing.process.terminate()
-    assert billing.process.wait(LIMIT_S) == 0
+    assert billing.process.wait(HANG_S) == 0
     # Without a backoff, no order overtakes the express order if its first attempt times out.
     billing.environment["TASK_OPTIONS"] = json.dumps(TASK_OPTIONS | {"backoff": [0]})
     billing.start()
@@ -237,7 +236,7 @@ def track_a_parcel(shop):
     report_scan("other", "Lima")
     url = shop.cluster.urls[0] + track("mine")["scans"]
     subscription = urllib.request.Request(url, headers={"Accept": "text/event-stream"})
-    with urllib.request.urlopen(subscription, timeout=LIMIT_S, context=shop.cluster.tls) as stream:
+    with urllib.request.urlopen(subscription, timeout=HANG_S, context=shop.cluster.tls) as stream:
         report_scan("other", "Quito")
         report_scan("mine", "Rome")
         events = (json.loads(event["data"]) for event in read_events(stream) if "data" in event)
@@ -318,7 +317,7 @@ def wait_until_recalled(shop):
 # -- helpers --
 def poll(condition, complaint):
     """Wait for a condition that is expensive to check."""
-    return wait_for(condition, complaint, LIMIT_S, interval=0.2)
+    return wait_for(condition, complaint, interval=0.2)
 
 
 def orders_of(jobs, task="bill"):
@@ -385,19 +384,19 @@ def test_the_applications_have_the_connection_limit_of_a_remote_address(tmp_path
         cluster.start()
         port = cluster.leader().port
         for _ in range(REMOTE_LIMIT + 20):
-            connection = http.client.HTTPSConnection("127.0.0.1", port, context=cluster.tls, timeout=LIMIT_S)
+            connection = http.client.HTTPSConnection("127.0.0.1", port, context=cluster.tls, timeout=HANG_S)
             closing.callback(connection.close)
             with suppress(OSError):  # at the limit, the node closes this connection or an idle one
                 connection.request("GET", "/health")
                 connection.getresponse().read()
-        wait_for(lambda: 0 < connections_by_port()[port] <= REMOTE_LIMIT, "the limit does not apply", 5)
+        wait_for(lambda: 0 < connections_by_port()[port] <= REMOTE_LIMIT, "the limit does not apply")
 
 
 @pytest.mark.slow
 def test_the_tests_of_the_example_pass(database):
     command = [sys.executable, "manage.py", "test"]
     done = subprocess.run(
-        command, cwd=SHOP, env=os.environ | database.environment, capture_output=True, text=True, timeout=LIMIT_S
+        command, cwd=SHOP, env=os.environ | database.environment, capture_output=True, text=True, timeout=HANG_S
     )
     assert done.returncode == 0, done.stderr
     assert "Ran 6 tests" in done.stderr

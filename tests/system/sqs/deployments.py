@@ -116,9 +116,6 @@ def deployed(folder: Path, kind: str, *, stable_leader: bool = False) -> Iterato
             yield Deployment(folder, port, ("app", "the-secret"), cluster)
 
 
-WAIT_S = 120
-
-
 def counts(sqs, queue):
     """Return the numbers of visible and in-flight messages."""
     names = ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible"]

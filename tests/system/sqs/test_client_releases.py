@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import wait_for
-from tests.system.sqs.deployments import WAIT_S, counts, deployed
+from tests.support.waiting import HANG_S, wait_for
+from tests.system.sqs.deployments import counts, deployed
 
 pytestmark = pytest.mark.soak
 BOTOCORE_1_29 = ("boto3==1.26.165", "botocore==1.29.165", "s3transfer==0.6.2", "urllib3==1.26.20")
@@ -77,7 +77,7 @@ def python_with(folder, packages):
 def test_botocore(tmp_path, packages, protocol):
     python = python_with(tmp_path, packages)
     with deployed(tmp_path, "serve") as deployment, deployment.program("log", *python, "-m", "botocore_program") as program:
-        assert program.wait(WAIT_S) == 0
+        assert program.wait(HANG_S) == 0
         assert f"protocol: {protocol}" in deployment.text("log")
 
 
@@ -93,13 +93,11 @@ def test_celery(tmp_path, packages):
         deployment.program("worker.log", *python, "-m", "celery", "-A", "celery_app", "worker", "-c", "1") as worker,
         deployment.program("producer.log", *python, "-m", "celery_app", "features") as producer,
     ):
-        assert producer.wait(WAIT_S) == 0
+        assert producer.wait(HANG_S) == 0
         expected = {"attempt 0", "attempt 1", "on time", "held"}
-        wait_for(
-            lambda: worker.poll() is not None or set(deployment.text("ran.log").splitlines()) == expected, "no task ran", WAIT_S
-        )
+        wait_for(lambda: worker.poll() is not None or set(deployment.text("ran.log").splitlines()) == expected, "no task ran")
         assert worker.poll() is None
-        wait_for(lambda: counts(sqs, "celery") == (0, 0), "the tasks were not acknowledged", WAIT_S)
+        wait_for(lambda: counts(sqs, "celery") == (0, 0), "the tasks were not acknowledged")
 
 
 @pytest.mark.timeout(600)

@@ -17,9 +17,9 @@ import pytest
 from tests.support.server import Server, by_serve
 from tests.support.soak import in_soak
 from tests.support.sqs import redrive_policy, signed_headers
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import examples, text_of
-from tests.system.sqs.deployments import WAIT_S, counts, deployed
+from tests.system.sqs.deployments import counts, deployed
 
 pytestmark = pytest.mark.slow
 GUIDE = text_of("guides/sqs.md")
@@ -84,7 +84,7 @@ def test_a_running_node_picks_up_a_new_key_and_a_new_secret(tmp_path):
             if value == "first":
                 config.write_text(f'[[sqs.credentials]]\naccess_key_id = "app"\nsecret_file = "{secret}"\n')
             server.signal(signal.SIGHUP)
-            wait_for(partial(accepts, value), "the key was not reloaded", WAIT_S)
+            wait_for(partial(accepts, value), "the key was not reloaded")
         assert not accepts("first") and "only after a restart" not in server.stderr
 
 
@@ -97,12 +97,12 @@ def test_celery_acknowledges_late_retries_and_counts_down(tmp_path, kind):
         deployment.program("worker.log", sys.executable, "-m", "celery", "-A", app, "worker", "-c", "2", "-l", "info"),
         deployment.program("producer.log", sys.executable, "-m", app, "features") as producer,
     ):
-        assert producer.wait(WAIT_S) == 0
+        assert producer.wait(HANG_S) == 0
         expected = {"attempt 0", "attempt 1", "on time", "held"}
-        wait_for(lambda: set(deployment.text("ran.log").splitlines()) == expected, "the tasks did not run", WAIT_S)
-        wait_for(lambda: counts(sqs, "celery") == (0, 1), "only the running task should be unacknowledged", WAIT_S)
+        wait_for(lambda: set(deployment.text("ran.log").splitlines()) == expected, "the tasks did not run")
+        wait_for(lambda: counts(sqs, "celery") == (0, 1), "only the running task should be unacknowledged")
         (tmp_path / "release").touch()
-        wait_for(lambda: counts(sqs, "celery") == (0, 0), "the last task was not acknowledged", WAIT_S)
+        wait_for(lambda: counts(sqs, "celery") == (0, 0), "the last task was not acknowledged")
 
 
 @pytest.mark.soak
@@ -113,9 +113,7 @@ def test_the_celery_example(tmp_path):
             deployment.program("worker.log", sys.executable, "-m", "celery", "-A", "tasks", "worker"),
             deployment.program("producer.log", sys.executable, "-c", "import tasks; tasks.add.delay(2, 3)"),
         ):
-            wait_for(
-                lambda: re.search(r"the sum is.*\b5$", deployment.text("worker.log"), re.DOTALL | re.MULTILINE), "no sum", WAIT_S
-            )
+            wait_for(lambda: re.search(r"the sum is.*\b5$", deployment.text("worker.log"), re.DOTALL | re.MULTILINE), "no sum")
 
 
 @pytest.fixture(scope="module")
@@ -138,7 +136,7 @@ def test_sqs_consumer(tmp_path, kind, node_project):
         with deployment.program("consumer.log", "node", "--no-warnings", str(script)):
             for body in bodies:
                 sqs.send_message(QueueUrl=url, MessageBody=body)
-            wait_for(lambda: counts(sqs, url) == (0, 0), "the messages were not deleted", WAIT_S)
+            wait_for(lambda: counts(sqs, url) == (0, 0), "the messages were not deleted")
             assert deployment.text("consumer.log").splitlines() == bodies
 
 

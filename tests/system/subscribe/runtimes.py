@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.console.chromium import CHROMIUM, Browser
 from tests.system.subscribe.scripted_node import MODULE, scripted_node
 
@@ -28,7 +28,7 @@ class Page:
         def state():
             return f"timed out waiting for {expression}: {self.evaluate('[log, statuses.slice(0, 9), subscription.failure]')}"
 
-        wait_for(lambda: self.evaluate(expression), state, 60, interval=0.02)
+        wait_for(lambda: self.evaluate(expression), state, interval=0.02)
 
     def log_up_to(self, value):
         self.until(f"log.includes({json.dumps(value)})")
@@ -62,6 +62,6 @@ def in_node_js(folder):
         try:
             yield Page(evaluate)
             process.stdin.close()
-            assert process.wait(60) == 0, "a closed subscription must let the process exit"
+            assert process.wait(HANG_S) == 0, "a closed subscription must let the process exit"
         finally:
             process.kill()

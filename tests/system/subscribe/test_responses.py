@@ -10,7 +10,7 @@ from ayder.http.fan_out.feeds import event
 from ayder.http.middleware.event_streams import TEMPORARY_STATUSES, retry_stream
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.soak import in_soak
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import text_of
 from tests.system.subscribe.runtimes import in_chromium, in_node_js
 from tests.system.subscribe.scripted_node import Reply, scripted_node
@@ -101,7 +101,7 @@ def test_a_topic_that_does_not_exist_yet_leads_to_one_reset(page, node):
 def test_a_browser_names_its_origin_as_a_cause_only_if_it_got_no_response(page, node, is_allowed):
     node.replies += [Reply(allowed_origin="*" if is_allowed else node.url), Reply(stays_open=True)]
     start(page, node)
-    wait_for(lambda: not node.replies, "the requests did not arrive", 60)
+    wait_for(lambda: not node.replies, "the requests did not arrive")
     origin = page.evaluate("globalThis.location?.origin")
     has_hint = f"http.cors_origins lacks {origin}" in page.evaluate("subscription.failure.message")
     assert has_hint == (origin is not None and not is_allowed)
@@ -133,7 +133,7 @@ def test_a_url_is_used_again_unless_it_was_rejected(page, node, reply, tickets):
 )
 def test_a_silent_connection_is_replaced(page, node, status, body):
     start(page, node, Reply(body, status, stays_open=True), LAST)
-    wait_for(lambda: len(node.replies) == 1, "no request arrived", 60)
+    wait_for(lambda: len(node.replies) == 1, "no request arrived")
     if body.startswith(OPENING):
         page.until("subscription.connected")
     page.evaluate("timeOut()")
@@ -142,7 +142,7 @@ def test_a_silent_connection_is_replaced(page, node, status, body):
     assert page.evaluate("statuses")[-2:] == ["timeout", "connected"]
     assert node.tickets == [1, 2]
     assert node.cursors == ["7", "7"]
-    assert node.disconnected.wait(60)
+    assert node.disconnected.wait(HANG_S)
 
 
 def test_an_event_can_arrive_byte_by_byte_and_each_byte_restarts_the_timeout(page, node):
@@ -176,7 +176,7 @@ def test_every_id_moves_the_cursor(page, node, events, shown):
 
 def test_the_empty_stream_of_a_proxy_neither_connects_nor_reports_a_reset(page, node):
     start(page, node, rejection(ErrorCode.EPOCH_CHANGED), Reply(OPENING, has_length=True), Reply(stays_open=True))
-    wait_for(lambda: not node.replies, "the requests did not arrive", 60)
+    wait_for(lambda: not node.replies, "the requests did not arrive")
     assert page.evaluate("statuses") == ["epoch_changed", "connection_lost"]
     assert page.evaluate("log") == []
 
@@ -211,7 +211,7 @@ def test_close_drops_the_events_that_have_already_arrived(page, node):
     page.evaluate("void (show = (item) => { log.push(item.value); subscription.close(); })")
     start(page, node, Reply(OPENING + record(8, "x") + record(9, "y"), stays_open=True))
 
-    assert node.disconnected.wait(60)
+    assert node.disconnected.wait(HANG_S)
     assert page.evaluate("log") == ["x"]
     assert page.evaluate("subscription.cursor") == "8"
     assert not page.evaluate("subscription.connected")
