@@ -215,7 +215,7 @@ class Groups(Kind):
     in_ci, in_soak = 2000, 99_000
     batch_lines = METRICS_LINES
     decoded_bytes = 500
-    exceptions: ClassVar = {"scrape": IN_LOOP}  # groups have metrics of their own
+    exceptions: ClassVar = {"scrape": ("loop_lines", "thread_lines")}  # each scrape visits the next 20,000 groups
 
     async def fill(self):
         await self.api.create_topic("events")
@@ -487,6 +487,7 @@ class KvNamespaces(Kind):
 
 class Schedules(Kind):
     in_ci, in_soak = 500, 9990
+    exceptions: ClassVar = {"erasure_elsewhere": COUNTS}  # it searches the schedules for the erased keys, in slices
 
     async def fill(self):
         await self.api.create_topic("ticks")
@@ -519,6 +520,7 @@ class Schedules(Kind):
 class Query(Kind):
     """A continuous query whose state has ``count`` sales, each by another user."""
 
+    batch_lines = 150_000  # the state of a deleted query is removed 500 keys at a time
     definition: dict
 
     def sale(self, number, at_ms=START_MS):

@@ -206,7 +206,7 @@ def _peak_memory_mib(pid):
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 def test_three_large_nodes_get_through_routine_operations(tmp_path):
     with Cluster(tmp_path, **DEFAULTS) as cluster:
-        cluster.mistake = LIMIT_MEMORY + full_windows.STARTUP_CODE
+        cluster.default_startup_code = LIMIT_MEMORY + full_windows.STARTUP_CODE
         cluster.start()
         cluster.wait_founded()
         scenario, traffic = Scenario(cluster, tmp_path), Traffic(cluster)
