@@ -13,7 +13,7 @@ numbered in order of arrival. The ``_retries`` namespace contains:
 * ``w`` + namespace → the first and next sequence numbers of the deduplication window.
 
 The window's limits are part of each command, so eviction depends only on the log (I-2). One command evicts a bounded number
-of keys, and requests without an idempotency key incur no cost. See guarantees I-1 to I-7 and ADR 0027.
+of keys, and requests without an idempotency key incur no cost. See guarantees I-1 to I-7 and ADR 0011.
 """
 
 from __future__ import annotations

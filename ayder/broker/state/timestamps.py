@@ -1,6 +1,6 @@
 """Record timestamps: maps log time, by which records age, to wall-clock time.
 
-Log time advances steadily and ignores changes to the wall clock (ADR 0031). A record's timestamp is its log time plus the
+Log time advances steadily and ignores changes to the wall clock (ADR 0007). A record's timestamp is its log time plus the
 *correction* in effect at that time, and a *stretch* is a period with one correction. Corrections change only through commands in
 the log, so every node reports the same timestamps and a record's timestamp never changes. ``broker/timekeeping.py`` decides when
 a correction is needed.
