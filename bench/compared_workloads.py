@@ -117,7 +117,7 @@ def packing(directory: Path) -> Iterator[Loads]:
         leader = nodes.nodes[name]
         # With few records, the fixed cost of each partition would count for more than it does in a real segment.
         while (records := sum(produce.record_counts(leader))) < 60_000:
-            load(64, 1)
+            load(64, 5)
         leader.call("POST", "/admin/snapshot")  # this seals the segment
         for node in nodes.nodes.values():
             node.kill()
