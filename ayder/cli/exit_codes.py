@@ -52,6 +52,8 @@ def outcome_of(error: Exception) -> CommandExit | None:
         message += "; set AYDER_TOKEN or pass --token-file"
     elif error.code == "storage_full":
         message += "; see `ayder docs full-disk` for how to free space"
+    elif error.code == "no_quorum":
+        message += "; the cluster may have lost its quorum, so check that a majority of its nodes are running and connected"
     elif "error_id" in error.details:
         message += f": {error.details['error_id']}"
     elif "Connection refused" in message:

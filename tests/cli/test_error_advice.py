@@ -18,7 +18,7 @@ from ayder.client import Unavailable
         ),
         ("http://a:1 did not answer: Remote end closed connection without response", "", "its URL must start with https://"),
         ("the disk is full; nothing was written", "storage_full", "see `ayder docs full-disk` for how to free space"),
-        ("no leader is known", "no_quorum", "no leader is known"),
+        ("no leader is known", "no_quorum", "a majority of its nodes are running and connected"),
     ],
 )
 def test_a_failure_is_followed_by_advice(message: str, code: str, advice: str) -> None:

@@ -245,3 +245,20 @@ def test_a_slow_request_that_fails_late_is_retried() -> None:
 
     nodes = FakeCluster(a=fail_late_once)
     assert nodes.run(nodes.policy(timeout=3).execute(SLOW_READ)) == {"done": 1}
+
+
+@pytest.mark.parametrize("timeout", [2, 3.5, 30])
+@pytest.mark.parametrize(("survivor", "code"), [([BUSY], "no_quorum"), ([BUSY, DOWN], "")])
+def test_unreachable_nodes_do_not_hide_a_lost_quorum(survivor, code, timeout) -> None:
+    nodes = FakeCluster(a=list(survivor), b=DOWN, c=DOWN)
+    with pytest.raises(Unavailable) as raised:
+        nodes.run(nodes.policy(timeout=timeout).execute(READ))
+    assert raised.value.code == code
+
+
+@pytest.mark.parametrize(("call", "kind", "code"), [(READ, Unavailable, "no_quorum"), (WRITE, OutcomeUnknown, "")])
+def test_a_read_that_times_out_waiting_for_a_leader_reports_the_lost_quorum(call, kind, code) -> None:
+    nodes = FakeCluster(a=[BUSY, Broken("timed out", silent=True)])
+    with pytest.raises(kind) as raised:
+        nodes.run(nodes.policy().execute(call))
+    assert raised.value.code == code
