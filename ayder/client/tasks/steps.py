@@ -103,13 +103,16 @@ class EndedStep:
         return bool(self.fields.get(mark))
 
 
-def outcome_of_wait(event: str, value: bytes | None) -> bytes:
-    """A timeout is stored as a success, so that a redrive cannot take the other branch."""
+def outcome_of_wait(event: str, value: bytes | None, number: int) -> bytes:
+    """A timeout is stored as a success, so that a redrive cannot take the other branch.
+
+    A wait has no job that shows when it was sent, so its ``number`` places it among the other steps.
+    """
     if not event:
-        return plain_json({"state": "succeeded", "task": SLEEP_STEP, "value": []})
+        return plain_json({"state": "succeeded", "task": SLEEP_STEP, "value": [], "number": number})
     try:
         values = [] if value is None else [json.loads(value)]
-        return plain_json({"state": "succeeded", "task": EVENT_STEP, "event": event, "value": values})
+        return plain_json({"state": "succeeded", "task": EVENT_STEP, "event": event, "value": values, "number": number})
     except (ValueError, TypeError, RecursionError):
         raise WorkflowError("the value of its event is not plain JSON; replace it, and redrive the workflow") from None
 

@@ -61,8 +61,10 @@ export async function taskOutcome({ application, name }, job, record, signal) {
     const run = await readRun(store, stepsPrefix(id || fallbackId(resultId, record)));
     if (run) {
       outcome.isWaiting = !hasEnded(job) && hasOpenWait(run);
+      const event = outcome.isWaiting && textOrNull(run.head.event);
+      const hasArrived = Boolean(event && (await readKey(store.namespace, `event:${event}`, signal)));
       const isRedriven = run.head.first_job === resultId;
-      properties.push(...runProperties(application, run.head, { isWaiting: outcome.isWaiting, isRedriven }));
+      properties.push(...runProperties(application, run.head, { isWaiting: outcome.isWaiting, hasArrived, isRedriven }));
       outcome.parts.unshift(uncoveredNotice(run.head));
       outcome.parts.push(await stepParts(store, run));
     }
@@ -109,13 +111,14 @@ function parseStep(text) {
 
 const hasOpenWait = ({ head, round, ended }) => head.until > 0 && !head.has_ended && !ended.some(({ id }) => round.has(id));
 
-function runProperties(application, head, { isWaiting, isRedriven }) {
+function runProperties(application, head, { isWaiting, hasArrived, isRedriven }) {
   if (head.has_ended) return [];
   const event = textOrNull(head.event);
   const successor = isRedriven && jobLink(parseJobId(application, head.job));
+  const awaited = event ? ["the event ", h("code", {}, keyText(event))] : ["the end of a sleep"];
   return [
-    isWaiting && ["Waits for", event ? ["the event ", h("code", {}, keyText(event))] : "the end of a sleep"],
-    isWaiting && ["Until", dateTime(head.until * 1000)],
+    isWaiting && ["Waits for", hasArrived ? ["a worker that can continue it; ", ...awaited, " has arrived"] : awaited],
+    isWaiting && !hasArrived && ["Until", dateTime(head.until * 1000)],
     ["Version", String(head.code_version ?? 1)],
     successor && ["Redriven as", successor],
   ];

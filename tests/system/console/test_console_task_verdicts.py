@@ -173,6 +173,9 @@ def test_both_say_what_a_run_waits_for(browser, app, command, show, screenshot):
     screenshot("wait")
 
     command("send-event", "paid:17", '{"state":"settled"}')
+    assert "a worker that can continue it; the event paid:17 has arrived" in show(result.id)
+    browser.see("a worker that can continue it; the event paid:17 has arrived")
+    assert "Until" not in browser.text()
     app.run()
     text = show(result.id)
     assert "the end of a sleep" in text

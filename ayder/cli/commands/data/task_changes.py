@@ -42,7 +42,7 @@ def redrive(store: Store, options: Options) -> None:
     may_be_step = (options.task and not redriven) or any(map(_is_step, others.values()))
     if may_be_step and not options.quiet:
         say(f"to repeat a step that died, redrive its workflow; `ayder tasks jobs {store.name} --state dead` lists the dead jobs")
-    _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be redriven") | _redriven_runs(store, others))
+    _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be redriven"))
 
 
 def discard(store: Store, options: Options) -> None:
@@ -51,14 +51,14 @@ def discard(store: Store, options: Options) -> None:
         raise UsageError("choose the dead jobs by JOB, --task or --reason, or else discard all of them with --all")
     dead, others = _given_jobs(store, options)
     _report_total(options, _change_dead(store, options, dead, lambda queue: queue.discard, all=options.all), "discarded")
-    _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be discarded") | _redriven_runs(store, others))
+    _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be discarded"))
 
 
 def _given_jobs(store: Store, options: Options) -> tuple[list[JobId], dict[JobId, StoredJob]]:
     """Return the dead jobs among the command's arguments, and the others."""
     if options.jobs and (options.task or options.queue or options.reason or options.count):
         raise UsageError("JOB cannot be combined with --task, --queue, --reason or --count")
-    found = dict(find_job(store, job) for job in options.jobs)
+    found = _find_current_jobs(store, options)
     others = {job: stored for job, stored in found.items() if stored.info["state"] != "dead"}
     return [job for job in found if job not in others], others
 
@@ -101,7 +101,7 @@ def _report_total(options: Options, counts: Iterator[int], outcome: str) -> int:
 def cancel(store: Store, options: Options) -> None:
     if bool(options.jobs) == bool(options.task) or (options.jobs and options.queue):
         raise UsageError("choose the jobs either by JOB, or with --task and optionally --queue")
-    given = dict(find_job(store, job) for job in options.jobs)
+    given = _find_current_jobs(store, options)
     jobs = list(given)
     if options.task:
         for queue in chosen_queues(store, options):
@@ -117,7 +117,7 @@ def cancel(store: Store, options: Options) -> None:
     report_result(options, {"cancelled": cancelled}, f"{counted(cancelled, 'job')} cancelled")
 
     explanations = {job: _why_not_cancelled(reason, given.get(job)) for job, reason in refused.items()}
-    _exit_if_unchanged(explanations | _redriven_runs(store, {job: given[job] for job in given if job in refused}))
+    _exit_if_unchanged(explanations)
 
 
 def _why_not_cancelled(reason: str, job: StoredJob | None) -> str:
@@ -130,14 +130,23 @@ def _why_not_cancelled(reason: str, job: StoredJob | None) -> str:
     return cancelling.explain(reason)
 
 
-def _redriven_runs(store: Store, jobs: Mapping[JobId, StoredJob]) -> dict[JobId, str]:
-    """Say where redriven workflows continue, because an application knows only the first id of each."""
+def _find_current_jobs(store: Store, options: Options) -> dict[JobId, StoredJob]:
+    """Find the jobs in the arguments. An application knows only the first id of a run, so that leads to its current job."""
+    jobs = dict(find_job(store, job) for job in options.jobs)
     finished = [job for job, stored in jobs.items() if stored.info["state"] == "finished"]
     try:
         heads = {job: store.head(prefix) for job, prefix in find_workflows(store, finished).items()}
     except Forbidden:
-        return {}
-    return {job: f"it was redriven as {head.job}" for job, head in heads.items() if head.first_job == str(job)}
+        return jobs
+
+    for job, head in heads.items():
+        if head.first_job == str(job):
+            current, stored = find_job(store, JobId.parse(head.job))
+            del jobs[job]
+            jobs[current] = stored
+            if not options.quiet:
+                say(f"{job.place}: it was redriven as {current.place}, so the command applies to that job")
+    return jobs
 
 
 def _exit_if_unchanged(explanations: Mapping[JobId, str]) -> None:
@@ -152,15 +161,28 @@ def _exit_if_unchanged(explanations: Mapping[JobId, str]) -> None:
 
 
 def send_event(store: Store, options: Options) -> None:
+    value = _value_to_store(store, options)
     candidates = sorted(chosen_queues(store, options), key=lambda name: name != DEFAULT_QUEUE)
     running = next((name for name in candidates if _is_running(store.queue(name).info())), None)
     queue = running or candidates[0]
 
-    if not events.send(store, options.name, options.value, queue=queue, key=options.key, keep_s=options.keep / 1000):
-        raise CommandExit(REFUSED, f"event {options.name} already exists, and keeps its value; nothing was sent")
-    report_result(options, {"event": options.name, "queue": queue}, f"event {options.name} sent through queue {queue}")
+    if not events.send(store, options.name, value, queue=queue, key=options.key, keep_s=options.keep / 1000):
+        advice = "If workflows still wait for it, omit the JSON, and add --wake-only and a --queue that has workers"
+        raise CommandExit(REFUSED, f"event {options.name} already exists, and keeps its value; nothing was sent. {advice}")
+    subject = f"a wake job for event {options.name}" if options.wake_only else f"event {options.name}"
+    report_result(options, {"event": options.name, "queue": queue}, f"{subject} sent through queue {queue}")
     if running is None:
         say(f"warning: no worker is running queue {queue}, so waiting workflows are not woken until one does")
+
+
+def _value_to_store(store: Store, options: Options) -> bytes | None:
+    if not options.wake_only:
+        return options.value or b"null"
+    if options.value is not None:
+        raise UsageError("--wake-only takes no JSON, because an event keeps its value")
+    if events.read(store, options.name) is None:
+        raise CommandExit(REFUSED, f"there is no event {options.name}; nothing was sent")
+    return None
 
 
 def _is_running(queue: Mapping[str, Any]) -> bool:

@@ -43,6 +43,7 @@ def print_job(job: Job) -> None:
             "kwargs": _json_of(job, "kwargs"),
             "value": record.get("value") if job["task"] is None else None,
             "key": record.get("key") or None,
+            "tenant": job.get("tenant"),
             time_label: rfc3339(record["timestamp_ms"] / 1000) if "timestamp_ms" in record else None,
             "attempt": job.get("attempt") or None,
             "worker": job.get("worker"),
@@ -84,6 +85,8 @@ def _step_detail(step: Job) -> str | None:
 def _wait_text(job: Job) -> str | None:
     if (wait := job.get("waits_for")) is None:
         return None
+    if wait["has_arrived"]:
+        return f"a worker that can continue it; the event {wait['event']} has arrived"
     until = rfc3339(wait["until_ms"] / 1000)
     return f"the event {wait['event']}, until {until}" if wait["event"] else f"the end of a sleep, at {until}"
 

@@ -15,6 +15,7 @@ from ayder.client.tasks.statistics.stored import OUTCOMES
 
 CHECKED_KINDS = ("no_worker", "periodic_dead", "periodic_unreadable")
 """The kinds of problem for which ``status --check`` fails."""
+PARTS_BY_TASK = ("tasks", "backlog", "periodic", "dead_jobs")
 FAILING_SHARE = 0.1
 """The share of failed attempts at which a task is failing, even if its last one succeeded."""
 IDLE_LAG_S = 5
@@ -39,11 +40,18 @@ def find_problems(status: Document, samples: Sequence[Sample], now_ms: float) ->
     ]
 
 
-def passes_check(statuses: Sequence[Document], *, strict: bool) -> bool:
+def passes_check(statuses: Sequence[Document], task: str | None, *, strict: bool) -> bool:
     kinds = {problem["kind"] for status in statuses for problem in status["problems"]}
     if strict:
-        return bool(statuses) and not kinds  # a token that sees no application must not pass for ever
+        # Neither a misspelt task nor a token that sees no application may pass for ever.
+        has_subject = any(task is None or _knows_task(status, task) for status in statuses)
+        return has_subject and not kinds
     return kinds.isdisjoint(CHECKED_KINDS)
+
+
+def _knows_task(status: Document, task: str) -> bool:
+    is_recorded = any(item["task"] == task for part in PARTS_BY_TASK for item in status[part])
+    return is_recorded or any(task in worker["tasks"] for worker in status["workers"])
 
 
 def _queue_problems(queues: Sequence[Document], workers: Sequence[Document]) -> Iterator[Document]:

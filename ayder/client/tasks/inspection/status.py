@@ -11,13 +11,12 @@ from ayder.client.errors import Forbidden
 from ayder.client.tasks.inspection.discovery import deployed_queues, periodic_schedules
 from ayder.client.tasks.inspection.jobs import PAGE, Document
 from ayder.client.tasks.inspection.periodic_runs import current_run, is_periodic_run
-from ayder.client.tasks.inspection.problems import RETAINING, find_problems
+from ayder.client.tasks.inspection.problems import PARTS_BY_TASK, RETAINING, find_problems
 from ayder.client.tasks.inspection.samples import Sample, read_samples
 from ayder.client.tasks.statistics.stored import Figures, Statistics, percentile_ms, read_statistics
 from ayder.client.tasks.store import Store
 
 _BACKLOG_STATES = ("waiting", "retrying", "delayed")
-_PARTS_BY_TASK = ("tasks", "backlog", "periodic", "dead_jobs")
 
 
 def read_status(store: Store, task: str | None = None) -> Document:
@@ -48,9 +47,9 @@ def read_status(store: Store, task: str | None = None) -> Document:
     status["notes"] = [*_notes(status), *(_partial_note(store, sample) for sample in samples if sample.is_partial)]
     status["problems"] = find_problems(status, samples, time.time() * 1000)
     if task is not None:
-        for part in (*_PARTS_BY_TASK, "problems"):
+        for part in (*PARTS_BY_TASK, "problems"):
             status[part] = [item for item in status[part] if item.get("task", task) == task]
-        if not any(status[part] for part in _PARTS_BY_TASK):
+        if not any(status[part] for part in PARTS_BY_TASK):
             status["notes"].append(f"nothing is recorded for a task named {task}")
     return status
 
