@@ -244,3 +244,28 @@ def test_no_file_has_the_data_of_an_erased_workflow():
         tasks.erase(KEY).wait(timeout=240)
         node.kill()
         assert holding(node._directory, KEY, VALUE) == []
+
+
+@pytest.mark.slow
+def test_deploy_creates_dead_letter_topics_if_the_node_does_not():
+    with running_node(topics__auto_create=False) as node, Client(node.url) as client:
+        tasks = Tasks("strict", client, fair_queues={"fair": 4})
+        fail = tasks.task(lambda: 1 / 0, name="fail", max_attempts=1)
+        tasks.deploy()
+        tasks.deploy()
+        results = [fail.using(priority=15).enqueue(), fail.using(queue="fair", tenant="ann").enqueue()]
+        drain(tasks)
+        assert [result.state() for result in results] == ["dead", "dead"]
+        assert tasks.queue().redrive() == tasks.queue("fair").redrive() == 1
+
+
+@pytest.mark.slow
+def test_eager_mode_warns_when_it_changes_the_cluster(tasks, note, caplog):
+    result = note.using(key="ann").enqueue(1)
+    assert "eager mode" not in caplog.text
+    with tasks.eager():
+        tasks.deploy()
+        tasks.erase("ann")
+    assert "deploy changes the cluster" in caplog.text
+    assert "erase changes the cluster" in caplog.text
+    assert result.state() == "finished"
