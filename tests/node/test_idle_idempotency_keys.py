@@ -24,6 +24,10 @@ async def produce(client, topic, key, ok=200):
     return (await client.call("POST", f"/broker/topics/{topic}/produce?partition=0&idempotency_key={key}", b"v", ok=ok)).json()
 
 
+async def warns_of_budget(client):
+    return any("idempotency_budget_bytes" in warning for warning in (await client.get("/ready"))["warnings"])
+
+
 async def test_only_expired_keys_are_freed_also_if_an_earlier_leader_stored_them(tmp_path, clocks, monkeypatch):
     monkeypatch.setattr(idempotency, "_NAMESPACES_AT_ONCE", 2)
     async with living(tmp_path) as client:
@@ -50,10 +54,13 @@ async def test_the_budget_follows_the_setting(tmp_path, clocks):
         catalogue = client.node.broker.state.catalogue
         await until(lambda: catalogue.key_limits.budget_bytes)
         for topic, key in (("quiet", 1), ("busy", 1), ("busy", 2)):
+            assert not await warns_of_budget(client)
             await produce(client, topic, key)
         assert (await produce(client, "busy", 3, ok=429))["error"] == "memory_full"
         assert (await produce(client, "busy", 1))["duplicate"]
+        assert await warns_of_budget(client)
         clocks.pass_ms(121_000)
+        assert not await warns_of_budget(client)
         await until(lambda: catalogue.key_sweeper.total_bytes() == KEY_BYTES)
         assert (await produce(client, "quiet", 1))["duplicate"]
         for key in (3, 4, 5):
