@@ -34,9 +34,9 @@ async def test_values_that_a_sum_cannot_use_are_counted() -> None:
         assert [one["reason"] for one in reply["explain"]["without_number"] if one["field"] == "amount"] == [
             "'amount' is the string \"12,50\"", "'amount' is null", "'amount' is missing", "'amount' is true",
         ]  # fmt: skip
-        (source, _, amount, _, _) = reply["warnings"]
+        (source, _, _, amount, _) = reply["warnings"]
         assert "1 record, first at offset 6 of partition 0: not an object" in source
-        assert "avg, sum skipped 4 records, first at offset 2 of partition 0: 'amount' is the string" in amount
+        assert "avg, sum skipped 2 records, first at offset 2 of partition 0: 'amount' is the string" in amount
 
 
 async def test_no_warnings_if_nothing_was_skipped() -> None:

@@ -48,6 +48,16 @@ def test_null_and_absent_values_are_not_of_a_wrong_type(operator):
 
 
 @operators
+@pytest.mark.parametrize("op", ["sum", "avg", "p50", "approx_p99"])
+def test_a_numeric_measure_warns_of_null_and_absent_values_only_if_there_are_no_others(op, operator):
+    body = {"aggregate": {"measures": [{"op": op, "field": "n"}]}}
+    empty = [{"n": None}, {}]
+    assert warnings_of(operator, body, [*empty, {"n": 1}]) == ""
+    assert warnings_of(operator, body, empty) == "aggregate.measures: no record has a value in n"
+    assert f"{op} skipped 1 record" in warnings_of(operator, body, [*empty, {"n": "x"}])
+
+
+@operators
 @pytest.mark.parametrize(
     ("times", "unit", "warns"),
     [
