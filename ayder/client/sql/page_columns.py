@@ -152,12 +152,16 @@ class PageColumns:
         """Return whether the page may have dead letters, which are decoded with the schema of their original topic."""
         return any(b"ayder-first-written" in headers for headers in self._headers.data)
 
-    def empty_tombstones(self) -> set[int]:
-        """Return the indexes of the tombstones that have no value."""
+    @cached_property
+    def tombstones(self) -> set[int]:
+        """The indexes of the tombstones."""
         if not any(_TOMBSTONE in headers.lower() for headers in self._headers.data):
             return set()
-        records = zip(self._binary(self._headers).to_pylist(), self.values, strict=True)
-        return {index for index, (headers, value) in enumerate(records) if not value and _is_tombstone(headers)}
+        return {index for index, headers in enumerate(self._binary(self._headers).to_pylist()) if _is_tombstone(headers)}
+
+    def empty_tombstones(self) -> set[int]:
+        """Return the indexes of the tombstones that have no value."""
+        return {index for index in self.tombstones if not self.values[index]}
 
     def hidden(self) -> set[int]:
         """Return the indexes of the records that queries skip: erased records, and dead letters that were appended again."""

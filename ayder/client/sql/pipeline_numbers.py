@@ -109,7 +109,9 @@ def rounded_to_double(row: bytes, numbers: Collection[Decimal]) -> Iterator[Deci
 
 def has_huge_double(row: bytes) -> bool:
     """Return whether a row has a double that may be a rounded integer."""
-    return any(abs(float(text)) >= MAX_EXACT_INTEGER for text in _fractions_in(row))
+    # Such a double is whole, so a number with other digits after its point is a ``DECIMAL``.
+    doubles = [text for text in _fractions_in(row) if text.endswith(b".0") or b"e" in text.lower()]
+    return any(abs(float(text)) >= MAX_EXACT_INTEGER for text in doubles)
 
 
 def _fractions_in(row: bytes) -> list[bytes]:

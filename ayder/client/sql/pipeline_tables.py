@@ -13,8 +13,9 @@ import duckdb
 
 from ayder.client.errors import Invalid
 from ayder.client.sql.pipeline_repairs import Reference
-from ayder.client.sql.pipeline_types import undeclared
+from ayder.client.sql.pipeline_types import Fields, undeclared
 from ayder.client.sql.table_rows import TableRows
+from ayder.client.sql.value_types import sql_type
 
 
 class TableCheck:
@@ -32,8 +33,11 @@ class TableCheck:
 
     def _new_reference(self) -> Reference:
         rows = self._rows
-        advice = f"declare the field's type, as in --type {rows.name}.{{field}}={{kind}}"
-        return Reference(f"table {rows.name}", rows.known_fields, rows.metadata, advice, rows.declared_fields)
+        declare = f"declare the field's type, as in --type {rows.name}.{{field}}="
+        time_advice = "" if rows.schema_type else declare + "{kind}"
+        reference = Reference(f"table {rows.name}", rows.known_fields, rows.metadata, time_advice, rows.declared_fields)
+        reference.value_advice = f"to keep the value, {declare}VARCHAR, or as DECIMAL(p,s)"
+        return reference
 
     def _add(self, values: list[bytes]) -> None:
         rows = self._rows
@@ -57,6 +61,35 @@ class TableCheck:
                 field = ".".join(path)
                 advice = f"correct the rows, or declare the type of {rows.name}.{field} as VARCHAR"
                 raise Invalid(f"field {field!r} of {rows.name} has values of different types; {advice}", code="invalid_sql")
+
+
+def type_change_warnings(rows: TableRows, before: Fields, needed: Collection[str] | None) -> Iterator[str]:
+    """Yield a sentence for each field that had another type ``before``. ``needed`` is as for ``ColumnTypes``."""
+    for name, kind in rows.known_fields.items():
+        if needed is not None and name.lower() not in needed:
+            continue
+        for field, old, new in _type_changes(name, before.get(name, "null"), kind):
+            declared = sql_type(new) if isinstance(new, str) else "JSON"
+            yield (
+                f"field {field!r} of {rows.name} has changed from {sql_type(old)} to {sql_type(new)}, which can change the "
+                f"results and keys for all its rows; to keep one type, declare it, as in --type {rows.name}.{field}={declared}"
+            )
+
+
+def _type_changes(field: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the dotted path and both types of each field whose SQL type differs, unless it had or has only nulls."""
+    is_same_container = isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys()
+    if not is_same_container:
+        if "null" not in (old, new) and sql_type(old) != sql_type(new):
+            yield field, old, new
+    elif "struct" in new:
+        for name, inner in new["struct"].items():
+            yield from _type_changes(f"{field}.{name}", old["struct"].get(name, "null"), inner)
+    else:
+        (container,) = new
+        for change in _type_changes(field, old[container], new[container]):
+            is_declarable = container == "list" and change[0] != field  # a field of the objects in a list
+            yield change if is_declarable else (field, old, new)
 
 
 def _differences(first: Any, second: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:

@@ -1,24 +1,25 @@
 """Stores the rows of a KV namespace in DuckDB, and presents them as the view ``kv.NAME``.
 
 The rows are kept twice: as JSON text, and with a column for each field, so that a pipeline does not parse them for each batch.
-Column types are inferred, and widen as rows arrive. Whenever they do, the columns are built again from the text.
+Column types come from the writer's schema or are inferred, and widen as rows arrive. Whenever they do, the columns are built
+again from the text.
 """
 
 # ruff: noqa: S608 - every name is quoted
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 import duckdb
 import pyarrow as pa
 
 from ayder.client.errors import Invalid
-from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
+from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, undeclared, with_declared
 from ayder.client.sql.pipeline_values import Inspection, to_inspect
 from ayder.client.sql.topic_copy import any_matches, is_text
 from ayder.client.sql.topic_view import select_from
-from ayder.client.sql.value_types import LOWER_CASE_TIME, MAX_COLUMNS, TypeInference, quoted, without_repeated_fields
+from ayder.client.sql.value_types import LOWER_CASE_TIME, MAX_COLUMNS, TypeInference, ValueType, quoted, without_repeated_fields
 
 _CHANGES: Final = "changes of table"
 _FLUSH_BYTES: Final = 32 << 20
@@ -43,6 +44,7 @@ class TableRows:
         self.declared = declared
         self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
         self.known_fields: Fields = {}
+        self.schema_type: ValueType | None = None
         self.text_table = quoted(f"json of table {namespace}")
         self.has_pending = False
         """Whether the view needs a ``flush``."""
@@ -105,6 +107,20 @@ class TableRows:
         return True
 
     # -- types ----------------------------------------------------------------------------------------------------
+    def use_schema(self, kind: ValueType | None) -> None:
+        """Infer the types again, starting from those of a schema. All rows must then be added again."""
+        self.schema_type = kind
+        self._inference = TypeInference(undeclared(kind))
+
+    def warnings(self) -> list[str]:
+        """Return a sentence for each declared field that is probably misspelt."""
+        if not self._stored_bytes:
+            return []
+        absent = [path for path in self._field_types if not _may_have(self._inferred_fields(), path)]
+        return [
+            f"no row of {self.name} has the declared field {path!r}, so it is null; check its name and case" for path in absent
+        ]
+
     def _inferred_fields(self) -> Fields:
         kind = self._inference.type
         if not (isinstance(kind, dict) and "struct" in kind):
@@ -122,7 +138,8 @@ class TableRows:
 
     def _for_declared_types(self, keys: list[str], values: list[bytes]) -> list[bytes]:
         """Return the values in a form that DuckDB reads exactly. It would read one of another type as null, or round it."""
-        if not self._field_types:
+        has_decimals = "'decimal(" in repr(self.schema_type)  # at any depth
+        if not (self._field_types or has_decimals):
             return values
         types = ColumnTypes(self.known_fields, None)
         readable = list(values)
@@ -131,7 +148,7 @@ class TableRows:
                 types.refined(values[index])
                 readable[index] = Inspection(types.fields, values[index]).for_duckdb
             except Misfit as misfit:
-                raise self._bad_row(keys[index], str(misfit)) from None
+                raise self._bad_row(keys[index], f"{misfit} (see --type)") from None
         return readable
 
     def _bad_row(self, key: str, reason: str) -> Invalid:
@@ -190,6 +207,20 @@ class TableRows:
         execute("CREATE SCHEMA IF NOT EXISTS kv")
         execute(f"CREATE OR REPLACE VIEW kv.{quoted(self.namespace)} AS SELECT {', '.join(columns)} FROM {self._column_table}")
         self._layout = (self.known_fields, self.has_binary_keys)
+
+
+def _may_have(fields: Fields, path: str) -> bool:
+    """Return whether values with these fields may have a dotted path. The keys in a map or in ``JSON`` are not known."""
+    kind: Any = {"struct": fields}
+    for name in [path] if path in fields else path.split("."):
+        while isinstance(kind, dict) and "list" in kind:
+            kind = kind["list"]
+        if kind == "json" or "map" in kind:
+            return True
+        if isinstance(kind, str) or name not in kind["struct"]:
+            return False
+        kind = kind["struct"][name]
+    return True
 
 
 def too_large(name: str, reason: str) -> Invalid:

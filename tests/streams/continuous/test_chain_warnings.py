@@ -45,8 +45,10 @@ async def test_the_query_that_completes_a_sum_of_running_totals_gets_a_warning(c
             body = part | {"source": {"topic": f"t{number}"}, "into": {"topic": f"t{number + 1}", **part.get("into", {})}}
             for query in ("?dry_run=1", ""):
                 warned.append("running totals" in str(await put(client, f"s{number}", body, query=query)))
+        one_off = await client.post("/broker/query", chain[-1] | {"source": {"topic": f"t{len(chain) - 1}"}})
     assert warned[-2:] == [counts_twice] * 2
     assert not any(warned[:-2])
+    assert ("running totals" in str(one_off)) == counts_twice
 
 
 @pytest.mark.parametrize(
