@@ -60,7 +60,7 @@ POST /broker/query?consistency=local {"source":{"topic":"t","partitions":"all"},
 POST /broker/query {"source":{"topic":"t","partition":1,"limit":1,"group":"c"}}
 POST /broker/query?dry_run=1 {"query":"t | where n > 1 | limit 2"}
 POST /broker/query {"query":"t | where n > 1 | limit 2"}
-POST /broker/join?consistency=local {JOIN,"explain":true}
+POST /broker/join?consistency=local {JOIN,"explain":true,"emit":{"left_fields":["n"]}}
 POST /broker/join {JOIN,"emit":{"max_rows":1}}
 PUT /streams/s?dry_run=1 {"source":{"topic":"t","partitions":"all"},"into":{"topic":"out"}}
 PUT /streams/s {"source":{"topic":"t","partitions":"all"},"into":{"topic":"out"}}

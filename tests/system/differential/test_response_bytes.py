@@ -20,7 +20,7 @@ VARYING = {
     "/tickets": "url ticket",
     "/ha/membership$": "state_hash",
     "/metrics/history": "append_p50_ms append_p99_ms bytes_out log_bytes",
-    "/admin/checkup": "release free_bytes busiest_share current newest wanted",
+    "/admin/checkup": "release free_bytes free_inodes busiest_share current newest wanted",
     "/admin/feature-level": "feature_level previous_level",
     "/admin/snapshot": "bytes ms",
 }
