@@ -22,8 +22,8 @@ def errors(caplog):
 async def test_a_stop_during_a_snapshot_upload(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     async with archiving(tmp_path / "a") as client:
-        await client.produce("t", b"x")
-        async with client.node.backups._pinning:
+        async with client.node.backups._pinning:  # before the write, during which the first upload could pass this lock
+            await client.produce("t", b"x")
             await until(lambda: client.node.archive._uploader.busy)
             client.node.begin_stop()
         await until(lambda: "snapshot upload" in caplog.text)

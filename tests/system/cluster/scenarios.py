@@ -50,7 +50,9 @@ def a_stale_node_does_not_win(directory: Path) -> None:
         requests = directory / "vote-requests"
         gate = directory / "may-campaign"
         requests.touch()
-        cluster.startup_code[fresh] = cluster.mistake + _WAITS_TO_CAMPAIGN.format(requests=str(requests), gate=str(gate))
+        cluster.startup_code[fresh] = cluster.default_startup_code + _WAITS_TO_CAMPAIGN.format(
+            requests=str(requests), gate=str(gate)
+        )
         cluster.start(stale, fresh)
         # Two requests, a pre-vote and a vote, are enough to win if they are granted.
         wait_for(lambda: requests.read_text().split().count(stale) >= 2, "the stale node did not campaign")

@@ -149,7 +149,7 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
         wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began")
         assert levels(cluster, cluster.names) == {0}
         assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 0
-        wait_for(lambda: levels(cluster, cluster.names) == {6}, "the level did not reach every node")
+        wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
         cluster.stop("n3")
         shutil.rmtree(cluster.nodes["n3"].data)
         cluster.startup_code["n3"] = old
@@ -179,8 +179,8 @@ def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_the_newest_
             assert [value for *_, value in records(client, "t")] == [b"record"], "the attempt did no harm"
             backup.write_bytes(client.api("GET", "/admin/backup").body)
         server.terminate()
-        assert "version 10" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
-        assert "version 10" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
+        assert "version 11" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert "version 11" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
 
 
 def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_damaged_chunk(tmp_path):
@@ -240,7 +240,7 @@ def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
     command += ["--set", f"raft.node_id={server.node_id}"]
     done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode != 0 and "Traceback" not in done.stderr, done
-    assert "version 10" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
+    assert "version 11" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
     assert not list(restored.glob("log/seg-*")), "a partial restore must not look like a data directory"
 
 

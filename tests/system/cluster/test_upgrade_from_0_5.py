@@ -1,4 +1,4 @@
-"""A cluster is upgraded from release 0.5.0 under continuous writes, with each release as the leader, and then to level 6."""
+"""A cluster is upgraded from release 0.5.0 under continuous writes, with each release as the leader, and then to level 7."""
 
 import json
 
@@ -30,7 +30,7 @@ def create_query(cluster, name):
     return cluster.call("GET", f"/streams/{name}").json["rules"]
 
 
-def test_a_rolling_upgrade_and_the_rise_to_level_6(tmp_path):
+def test_a_rolling_upgrade_and_the_rise_to_level_7(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.5.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:
@@ -56,6 +56,6 @@ def test_a_rolling_upgrade_and_the_rise_to_level_6(tmp_path):
                 restart(cluster, load, name, "")
             assert rows(cluster, "fares") == [FARE] * 2
             assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 4
-            assert create_query(cluster, "upgraded") == 7
+            assert create_query(cluster, "upgraded") == 8
             wait_for(lambda: rows(cluster, "upgraded") == [FARE] * 2, "the query did not read the unframed records")
         load.check()
