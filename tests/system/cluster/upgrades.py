@@ -59,7 +59,7 @@ class Load:
             for number in itertools.count():
                 step(client, number)
                 self._counts[step] = number + 1
-                if self._stop.wait(0.02):
+                if self._stop.wait(0.05):
                     return
 
     def _work(self, client, _number):

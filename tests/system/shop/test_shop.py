@@ -317,7 +317,7 @@ def wait_until_recalled(shop):
 # -- helpers --
 def poll(condition, complaint):
     """Wait for a condition that is expensive to check."""
-    return wait_for(condition, complaint, interval=0.2)
+    return wait_for(condition, complaint, interval=0.4)
 
 
 def orders_of(jobs, task="bill"):
