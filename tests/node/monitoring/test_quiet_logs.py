@@ -75,3 +75,20 @@ async def test_a_rolling_restart_and_a_failover_of_a_busy_cluster(tmp_path, capl
             await cluster.settle()
         await cluster_archived(cluster)
     assert errors(caplog) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("query", ["deleted", "created again", "kept"])
+async def test_only_a_query_that_still_exists_fails_when_its_topic_is_deleted(query, tmp_path, caplog, monkeypatch):
+    async with living(tmp_path) as client:
+        await fill_table(client)
+        # The supervisor stops no task while it removes the state of a deleted query.
+        monkeypatch.setattr(type(client.node.streams), "_reconcile", lambda *_: None)
+        if query != "kept":
+            await client.call("DELETE", "/streams/s", ok=200)
+        if query == "created again":
+            await client.produce("other", b"{}")
+            await client.call("PUT", "/streams/s", {"source": {"topic": "other"}, "into": {"topic": "copy"}}, ok=200)
+        await client.call("DELETE", "/broker/topics/t", ok=200)
+        await until(lambda: not client.node.streams.running)
+    assert ("a continuous query failed" in caplog.messages) == (query == "kept")
