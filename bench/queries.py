@@ -106,7 +106,7 @@ def load_users(node: Node, users: int) -> None:
 
 
 def measure_pipeline(node: Node, users: str, orders: int) -> tuple[float, float]:
-    """Join the orders with ``users``. Return the time of the client and the node until the pipeline starts, and after that."""
+    """Join the orders with ``users``. Return the time of the client and the node up to the first commit, and after that."""
     name, times = f"joined-{time.monotonic_ns()}", []
 
     def note_time(*_: object) -> None:
@@ -115,11 +115,11 @@ def measure_pipeline(node: Node, users: str, orders: int) -> tuple[float, float]
     statement = f"select o.*, u.city from orders o join {users} u on o.user = u.name"
     with Client(node.url, token="dev") as client:
         note_time()
-        client.sql_into(statement, into=name, group=name, source="orders", follow=False, on_start=note_time)
+        client.sql_into(statement, into=name, group=name, source="orders", follow=False, progress=note_time)
         note_time()
     output = json.loads(node.call("GET", f"/broker/topics/{name}")[0])
     assert sum(partition["high_watermark"] for partition in output["partitions"]) == orders
-    began, started, ended = times
+    began, started, *_, ended = times
     return started - began, ended - started
 
 

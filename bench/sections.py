@@ -569,9 +569,14 @@ def lookups(scale: Scale) -> Section:
         sources = {"A topic that is read once": "users", "A table (`kv.NAME`)": "kv.users"}
         loads = {label: partial(queries.measure_pipeline, node, source, orders) for label, source in sources.items()}
         found = in_turns(scale.rounds(3), loads)
-    (_, topic_s), _ = found.values()
-    rows = [(label, duration(start_s), duration(rest_s), f"{rest_s / topic_s:.2f}") for label, (start_s, rest_s) in found.items()]
-    return Section(table(("Joined with", "CPU time to start", "For the backlog", "Backlog ÷ the topic's"), rows))
+    (topic_start_s, topic_rest_s), _ = found.values()
+    rows = []
+    for label, (start_s, rest_s) in found.items():
+        ratios = rest_s / topic_rest_s, (start_s + rest_s) / (topic_start_s + topic_rest_s)
+        rows.append((label, duration(start_s), duration(rest_s), *(f"{ratio:.2f}" for ratio in ratios)))
+    return Section(
+        table(("Joined with", "CPU time to start", "For the backlog", "Backlog ÷ the topic's", "With the start"), rows)
+    )
 
 
 def sizing(scale: Scale) -> Section:
