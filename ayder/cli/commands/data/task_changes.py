@@ -34,10 +34,15 @@ def redrive(store: Store, options: Options) -> None:
     if options.force and not options.jobs:
         raise UsageError("--force needs JOB, because it can run a step twice")
     dead, others = _given_jobs(store, options)
-    if options.force:
-        for prefix in find_workflows(store, dead).values():
+    forced = find_workflows(store, dead) if options.force else {}
+    try:
+        for prefix in forced.values():
             redrives.force(store, prefix)
-    redriven = _report_total(options, _change_dead(store, options, dead, lambda queue: queue.redrive), "redriven")
+        redriven = _report_total(options, _change_dead(store, options, dead, lambda queue: queue.redrive), "redriven")
+    except AyderError:
+        if forced:
+            say("--force may have been stored before this error; if so, it applies to the next redrive of these workflows")
+        raise
 
     may_be_step = (options.task and not redriven) or any(map(_is_step, others.values()))
     if may_be_step and not options.quiet:
