@@ -18,7 +18,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.http.handlers.erase import _with_downstream_topics
 from ayder.model.commands import QueueLimits, QueueSettings
-from tests.http.handlers.queues.queue_requests import QUEUE, create, send
+from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, send
 from tests.support.in_process import running
 from tests.support.waiting import until
 
@@ -89,6 +89,20 @@ async def test_cancelled_jobs_are_counted_in_slices(calls_of, monkeypatch):
         calls, queues = calls_of(visibility._HiddenUnread, "_is_delayed"), client.node.queues
         assert (await queues.visibility.count(queues.find(client.node.broker.topic("t"), "g"))).delayed == 2
         assert list(calls.values()) == [1, 1, 1]
+
+
+async def test_the_newest_dead_jobs_are_found_in_slices(calls_of, monkeypatch):
+    monkeypatch.setattr("ayder.broker.time_slices.SLICE_S", 0)
+    monkeypatch.setattr("ayder.broker.queues.dead_letter_index._STEP", 1)
+    async with running() as client:
+        await create(client)
+        await client.produce("t", *[b"x"] * 6)
+        await finish_all(client, "dead-letter", limit=10)
+        await client.post(f"{QUEUE}/discard", {"jobs": [{"partition": 0, "offset": offset} for offset in range(1, 6)]})
+        calls = calls_of(InFlightRecords, "unfinished_among")
+        page = await client.get(f"{QUEUE}/jobs?state=dead&newest_first=1")
+        assert [job["offset"] for job in page["jobs"]] == [0]
+        assert max(calls.values()) == 1
 
 
 async def test_idle_groups_are_found_in_slices(calls_of, monkeypatch):

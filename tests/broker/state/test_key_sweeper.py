@@ -143,6 +143,12 @@ def test_idle_partitions_free_their_keys_from_level_7(level, left):
     assert log.held() == left
 
 
+def test_the_keys_of_the_last_entry_become_due_without_another_entry():
+    log = Replicas()
+    log.state.apply(log.entry(write(0, 1)), Placement(1, 0))  # `log.apply` would rank the window for its own checks
+    assert log.state.catalogue.key_sweeper.has_work(log.state.log_time_ms + 2 * WINDOW_MS)
+
+
 def test_keys_in_the_form_of_the_first_releases_are_freed_too():
     log = Replicas(level=0)
     log.fill(20, 20)

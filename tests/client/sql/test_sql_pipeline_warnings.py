@@ -62,6 +62,12 @@ def test_a_time_that_is_passed_on_gets_advice_that_keeps_its_text(pipe, ayder, c
         assert warned_fields(caplog) == fields
 
 
+def test_times_in_a_map_get_one_warning(pipe, caplog):
+    pipe.send({"seen": {f"user{number}": ZONED for number in range(300)}})
+    pipe.run("select seen from SRC")
+    assert warned_fields(caplog) == ["seen"]
+
+
 def test_a_time_of_a_reference_topic_is_kept_through_its_value(pipe, ayder, caplog):
     ayder.topic(f"{pipe.name}_r").send({"t": ZONED})
     pipe.send({"n": 1})

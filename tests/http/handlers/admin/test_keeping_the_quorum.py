@@ -283,6 +283,18 @@ async def test_a_member_that_is_down_can_be_removed_while_another_writes_into_it
 
 
 @pytest.mark.slow
+async def test_a_member_that_cannot_write_can_be_removed_while_another_writes_into_its_reserve(virtual_time):
+    async with three_nodes() as cluster:
+        on_reserve, failed = cluster.followers
+        name = await eligible(failed)
+        with disk_on_reserve(on_reserve.node), full_disk(failed.node):
+            await cluster.leader.call("PUT", "/kv/a/b", b"1", ok=200)
+            await trio.sleep(0.1)
+            removal = await cluster.leader.call("POST", "/ha/membership/remove", {"node_id": name})
+        assert removal.status == 200
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 async def test_a_refusal_advises_a_removal_only_if_that_would_succeed(size, virtual_time):
     async with three_nodes() as cluster:
