@@ -1,4 +1,4 @@
-"""What the executor has done with a job. It returns this to the worker, if necessary from a child process.
+"""The outcome of a job. The executor returns it to the worker, if necessary from a child process.
 
 Two things reach the worker in other ways, as in any queue. An exception propagates. A call of the job's ``retry``, ``release``
 or ``dead_letter`` takes effect on the job at once, so that it survives a crash.

@@ -88,7 +88,7 @@ def rebuild_exception(copy: ExceptionCopy) -> BaseException:
     """Return an exception with the type, message, frames and causes of the original. Its frames have no local variables."""
     error = _restore(copy)
     if error is None:
-        error = _stand_in(copy)
+        error = _substitute(copy)
 
     related = {"__cause__": copy.cause, "__context__": copy.context}
     attributes: dict[str, object] = {name: other and rebuild_exception(other) for name, other in related.items()}
@@ -163,7 +163,7 @@ def _restore(copy: ExceptionCopy) -> BaseException | None:
     return None
 
 
-def _stand_in(copy: ExceptionCopy) -> BaseException:
+def _substitute(copy: ExceptionCopy) -> BaseException:
     if not copy.members:
         return _class_named(copy.module, copy.name, Exception)(copy.message)
     members = [rebuild_exception(member) for member in copy.members]

@@ -41,7 +41,7 @@ class Connections(Protocol):
         """Whether waiting clients have taken file descriptors that are needed for ``http.max_connections`` others."""
 
 
-class NoRoomToWait(AyderError):
+class WaiterLimitReached(AyderError):
     """A stream or long poll was rejected while its connection was beyond ``http.max_connections``, which is then closed."""
 
     def __init__(self, reason: str) -> None:
@@ -59,18 +59,18 @@ class StreamLimiter:
         self._filters: dict[int, Counter[Matcher]] = {}
         """By topic id, the number of streams that have each limited filter."""
 
-    def _refusal(self, count: int, kind: str) -> NoRoomToWait | None:
+    def _refusal(self, count: int, kind: str) -> WaiterLimitReached | None:
         """Return the error for one more waiting client, if ``count`` are already waiting and ``max_connections`` is used up."""
         for server in self.servers:
             if not server.exceeds_max_connections:
                 continue
             if count >= self._limit:
-                return NoRoomToWait(f"the limit of {self._limit} {kind} (http.max_stream_subscribers) is reached")
+                return WaiterLimitReached(f"the limit of {self._limit} {kind} (http.max_stream_subscribers) is reached")
             if server.lacks_files:
-                return NoRoomToWait(f"this node's limit on open files allows no more {kind}")
+                return WaiterLimitReached(f"this node's limit on open files allows no more {kind}")
         return None
 
-    def long_poll_refusal(self) -> NoRoomToWait | None:
+    def long_poll_refusal(self) -> WaiterLimitReached | None:
         """Return the error for a long poll that would have to wait now, or ``None`` if it may."""
         return self._refusal(self.long_polls, "waiting long polls")
 

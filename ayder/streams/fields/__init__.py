@@ -1,4 +1,4 @@
-"""What a query takes from one decoded record: field paths, filters, projections, group keys and event time.
+"""Operations on one decoded record: field paths, filters, projections, group keys and event time.
 
 Read ``expressions.py`` first.
 """

@@ -32,7 +32,7 @@ def current_run(store: Store, schedule: Mapping[str, Any], runs: Iterable[Docume
 
 
 def _started_ms(job: Document, last_occurrence_ms: int) -> int:
-    """Return when a job was sent, unless it is known to have waited. The latest occurrence stands in for the node's clock."""
+    """Return when a job was sent, unless it is known to have waited. The latest occurrence approximates the node's clock."""
     started_ms: int = job["timestamp_ms"]
     if job["attempt"] == 1 and "running_ms" in job:
         started_ms = max(started_ms, last_occurrence_ms - job["running_ms"])

@@ -43,7 +43,7 @@ def find_problems(status: Document, samples: Sequence[Sample], now_ms: float) ->
 def passes_check(statuses: Sequence[Document], task: str | None, *, strict: bool) -> bool:
     kinds = {problem["kind"] for status in statuses for problem in status["problems"]}
     if strict:
-        # Neither a misspelt task nor a token that sees no application may pass for ever.
+        # Neither a misspelt task nor a token that sees no application may pass forever.
         has_subject = any(task is None or _knows_task(status, task) for status in statuses)
         return has_subject and not kinds
     return kinds.isdisjoint(CHECKED_KINDS)
