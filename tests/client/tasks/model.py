@@ -248,4 +248,5 @@ class World:
                 assert last[1] in self.ran | self.removed, "the last debounced job did not run"
             result = self.task.using(unique=name).enqueue("unique", name, -1)
             self.settle()
+            assert result.state() == "succeeded", "the name is stuck"
             assert result.get(0) == ["unique", name, -1], "the name is stuck"

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from ayder.streams.rules import NEWEST
 from tests.support.releases import old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
@@ -61,7 +62,7 @@ def test_queries_keep_their_rules_and_state(tmp_path):
         cluster.make_leader("n1", 30)
         count_up_to(cluster, 31_000, "before", "during", "after")
         cluster.call_until_done("POST", "/admin/feature-level/raise")
-        assert create(cluster, "newest") == 6 and create(cluster, "after") == 3
+        assert create(cluster, "newest") == NEWEST.version and create(cluster, "after") == 3
         cluster.make_leader("n2", 30)
         count_up_to(cluster, 32_000, "before", "after", "newest")
 
@@ -96,5 +97,5 @@ def test_a_join_of_release_0_4_0_keeps_comparing_times_as_text(tmp_path):
         for name in ("n2", "n3"):
             replace(cluster, name, "")
         cluster.call_until_done("POST", "/admin/feature-level/raise")
-        assert create_join("after") == 6
+        assert create_join("after") == NEWEST.version
         assert pairs_after("n3", b".00", "before", "during", "after") == [5, 5, 10]
