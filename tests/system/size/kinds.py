@@ -196,6 +196,11 @@ class Topics(Kind):
     async def check(self):
         assert (await self.api.get(f"/broker/groups/t{self.count - 1}"))["lag"] == 39
 
+    @linear
+    async def first_scrape(self):
+        for _ in range(0, self.count, 1000):  # each scrape measures the next 1,000 queues
+            await self.api.scrape()
+
     @grows_in("loop_lines")  # a listing scans the names, in slices
     async def list_pages(self):
         for listing in ("topics", "groups", "queues"):
@@ -333,6 +338,10 @@ class Jobs(Kind):
     async def show_one(self):
         await self.api.get(f"{self.QUEUE}/jobs/0/{self.count // 2}")
 
+    @linear  # a new leader's first receive indexes each group of in-flight records
+    async def run_first_job(self):
+        await self.run_another_job()
+
     @fixed
     async def run_another_job(self):
         await self.api.post("/broker/topics/jobs/produce?key=another", b"job")
@@ -411,6 +420,11 @@ class DeadLetters(Jobs):
         for numbers in batches(self.count):
             receipts = await self.receive(len(numbers))
             await self.api.post(f"{self.QUEUE}/dead-letter", {"receipts": receipts, "reason": "ConnectionError"})
+
+    async def check(self):
+        """Each description indexes a limited number of dead letters."""
+        await super().check()
+        await self.api.wait_for(self.QUEUE, lambda queue: queue.get("dead_letters") == self.count)
 
     @fixed
     async def redrive_oldest(self):

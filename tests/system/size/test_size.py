@@ -32,6 +32,7 @@ SLACK_PER_ITEM = 50
 SLACK_MEMORY = 4 << 20
 """For buffers that the smaller state does not fill."""
 MAX_TURN = LINES_PER_S // 4
+MAX_UNFLUSHED_BYTES = 16 << 20
 SETTINGS = {
     "storage__log": "aof",
     "storage__scrub_interval_hours": 0,  # scrubbing reads every file by design
@@ -61,6 +62,8 @@ class Trial:
 
     async def _send(self, method, target, body):
         await trio.lowlevel.checkpoint()  # as over a socket, each request has a turn of its own
+        while self._client.node.broker.state.kv.overlay_bytes > MAX_UNFLUSHED_BYTES:
+            await trio.sleep(0.05)  # requests take no virtual time, so the flusher's timer would never fire
         return (await self._client.call(method, target, body, ok=200)).body
 
     async def run(self, directory):
