@@ -198,7 +198,7 @@ class Topics(Kind):
 
     @linear
     async def first_scrape(self):
-        for _ in range(0, self.count, 1000):  # each scrape measures the next 1,000 queues
+        for _ in range(0, self.in_soak, 1000):  # each scrape measures the next 1,000 queues
             await self.api.scrape()
 
     @grows_in("loop_lines")  # a listing scans the names, in slices
