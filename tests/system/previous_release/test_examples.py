@@ -39,7 +39,10 @@ def check(source, command, **variables):
 def test_a_script_runs(source, url, script):
     if not (source / "examples" / script).exists():
         pytest.skip("the release does not have this example")
-    check(source, ["sh", f"examples/{script}"], URL=url)
+    variables = {"URL": url}
+    if "backup" in script:  # only a release that has the node's feature level can verify and restore its backup
+        variables |= {"PYTHONPATH": str(ROOT), "PYTHONSAFEPATH": "1"}
+    check(source, ["sh", f"examples/{script}"], **variables)
 
 
 def test_the_postgresql_script_runs(source, url):
