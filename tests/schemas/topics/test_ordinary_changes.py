@@ -225,10 +225,11 @@ def test_a_time_outside_the_day_is_decoded_and_encoded_unchanged(base, unit, dig
         assert AvroEncoder(schema).to_binary(json.dumps(decoded).encode()) == stored
 
 
-def test_older_rules_and_unions_with_text_take_24_00_for_no_time():
+def test_older_rules_and_unions_with_text_take_no_time_outside_the_day():
+    """Exactly 24:00:00 is not tested, because ``datetime`` parses it from Python 3.14 on, and so did earlier releases there."""
     with pytest.raises(Undecodable):
-        AvroEncoder(json.dumps(TIME), has_times_outside_day=False).to_binary(b'"24:00:00"')
-    assert AvroEncoder(json.dumps([TIME, "string"])).to_json(b'"24:00:00"') == b'"24:00:00"'
+        AvroEncoder(json.dumps(TIME), has_times_outside_day=False).to_binary(b'"24:00:01"')
+    assert AvroEncoder(json.dumps([TIME, "string"])).to_json(b'"24:00:01"') == b'"24:00:01"'
 
 
 async def test_24_00_keeps_its_value_in_every_way():
