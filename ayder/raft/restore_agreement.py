@@ -5,6 +5,9 @@ and entries of the others that their own disks lack. Those disks count as *stale
 stop voting, which leaves no majority to repair them. But once every voter has reported, the most complete of their logs is known
 to have every committed entry that the snapshots contain, so they can all resume from that log.
 
+Each node decides for itself, so a majority may already have resumed when the last one does. That majority elects only a node
+with the most complete log. If only stale nodes have that log, they therefore resume too, instead of waiting for a repair.
+
 Invariant: the cluster never resumes before every voter has reported, and never with a disk that lost data or was wiped,
 because such a log says nothing about what the node had acknowledged. See ADR 0030.
 """
@@ -39,9 +42,15 @@ def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerRepor
     if any(name not in reports for name in voters):
         return None
     voter_reports = [reports[name] for name in voters]
-    can_be_repaired = membership.has_quorum([report.sender for report in voter_reports if not report.damaged])
     has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)  # damaged, and not merely stale
-    if can_be_repaired or has_lost_disk:
+    if has_lost_disk:
         return None
+
     newest_term = max(report.term for report in voter_reports)
-    return RestoreAgreement(newest_term + 1, max((report.last_term, report.last_index) for report in voter_reports))
+    last_term, last_index = max((report.last_term, report.last_index) for report in voter_reports)
+    intact = [report for report in voter_reports if not report.damaged]
+    has_majority = membership.has_quorum([report.sender for report in intact])
+    has_candidate = any((report.last_term, report.last_index) == (last_term, last_index) for report in intact)
+    has_elected = last_term >= newest_term  # this leader's entries can put a stale node ahead of the others' last reports
+    can_be_repaired = has_majority and (has_candidate or has_elected)
+    return None if can_be_repaired else RestoreAgreement(newest_term + 1, (last_term, last_index))

@@ -36,3 +36,13 @@ def test_with_every_voter_present_the_most_complete_log_is_chosen() -> None:
 )
 def test_otherwise_the_nodes_wait(reports: dict[str, PeerReport]) -> None:
     assert restore_agreement(VOTERS, reports) is None
+
+
+@pytest.mark.parametrize(
+    ("term_of_others", "last_index", "expected"),
+    [(6, 31, RestoreAgreement(7, (5, 31))), (6, 30, None), (5, 31, None)],
+    ids=["they await its log", "they have its log", "their leader has sent it an entry since they reported"],
+)
+def test_a_stale_node_among_a_majority_that_may_vote(term_of_others, last_index, expected) -> None:
+    others = {name: report(name, 30, term=term_of_others, copied=False) for name in "ab"}
+    assert restore_agreement(VOTERS, others | {"c": report("c", last_index)}) == expected

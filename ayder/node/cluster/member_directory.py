@@ -289,10 +289,7 @@ class MemberDirectory:
         if consensus.rollback.reason:
             findings.append(stale_directory_message(consensus))
         if consensus.repair.resumes_after_restore:
-            findings.append(
-                "a majority of the nodes were started on stale data directories; all nodes continue from the most complete "
-                "log among them"
-            )
+            findings.append("nodes were started on stale data directories; they continue from the most complete log of all")
         for finding in (*findings, consensus.rollback.contradiction):
             if finding and finding not in self._logged:
                 self._logged.add(finding)
