@@ -13,7 +13,6 @@ ALLOWED = {
     "tofu is not installed": "OpenTofu's AWS provider has to be downloaded by hand. Other clients test the same operations.",
     "kubernetes-validate is not installed": "It is not a pinned development tool. Other tests check the same manifests.",
     "the page cache is the disk": "The test does not apply if the temporary directory is in memory.",
-    "the stream may have no event to wait for": "These cells of a table of reads have no result that a test could observe.",
     "a first election needed a second term": "By chance, the cluster did not reach the state that the test is about.",
     "somebody set the clock of this machine": "The nodes are then right to warn, and the test expects no warning.",
 }
