@@ -2,6 +2,7 @@
 
 import pytest
 
+from ayder.streams.continuous.outputs import _topics_of_running_totals
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.stream_warnings import why_windows_stay_open
@@ -49,6 +50,13 @@ async def test_the_query_that_completes_a_sum_of_running_totals_gets_a_warning(c
     assert warned[-2:] == [counts_twice] * 2
     assert not any(warned[:-2])
     assert ("running totals" in str(one_off)) == counts_twice
+
+
+def test_running_totals_are_followed_once_around_a_loop():
+    """Earlier releases accepted queries that form a loop."""
+    chain = [("in", GROUPS, "a"), ("a", COPY, "b"), ("b", COPY, "a")]
+    specs = [read_stream(part | {"source": {"topic": source}, "into": {"topic": output}}) for source, part, output in chain]
+    assert _topics_of_running_totals(specs) == {"a", "b"}
 
 
 @pytest.mark.parametrize(
