@@ -46,11 +46,11 @@ def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerRepor
     if has_lost_disk:
         return None
 
-    newest_term = max(report.term for report in voter_reports)
     last_term, last_index = max((report.last_term, report.last_index) for report in voter_reports)
+    newest_term = max(last_term, *(report.term for report in voter_reports))
     intact = [report for report in voter_reports if not report.damaged]
     has_majority = membership.has_quorum([report.sender for report in intact])
     has_candidate = any((report.last_term, report.last_index) == (last_term, last_index) for report in intact)
-    has_elected = last_term >= newest_term  # this leader's entries can put a stale node ahead of the others' last reports
+    has_elected = last_term == newest_term  # this leader's entries can put a stale node ahead of the others' last reports
     can_be_repaired = has_majority and (has_candidate or has_elected)
     return None if can_be_repaired else RestoreAgreement(newest_term + 1, (last_term, last_index))

@@ -46,3 +46,8 @@ def test_otherwise_the_nodes_wait(reports: dict[str, PeerReport]) -> None:
 def test_a_stale_node_among_a_majority_that_may_vote(term_of_others, last_index, expected) -> None:
     others = {name: report(name, 30, term=term_of_others, copied=False) for name in "ab"}
     assert restore_agreement(VOTERS, others | {"c": report("c", last_index)}) == expected
+
+
+def test_the_new_term_follows_that_of_entries_whose_term_was_not_synced() -> None:
+    reports = {"a": WHOLE, "b": report("b", 20), "c": report("c", 31, last_term=6)}
+    assert restore_agreement(VOTERS, reports) == RestoreAgreement(7, (6, 31))
