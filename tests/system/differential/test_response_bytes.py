@@ -27,7 +27,7 @@ VARYING = {
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
 ADDED = {}
 """The same for fields that the newest release does not have."""
-NEW_REQUESTS = ["GET /broker/records"]
+NEW_REQUESTS = []
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
 
 
