@@ -10,18 +10,21 @@ import ssl
 import sys
 
 TIMEOUT_S = 4.0
+LOOPBACK_FOR_WILDCARD = {"": "127.0.0.1", "*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (not bound)
 
 
 def connection() -> http.client.HTTPConnection:
-    """Return a loopback connection to ``AYDER_HTTP__PORT``, using TLS if the node has a certificate."""
+    """Return a connection to ``AYDER_HTTP__HOST`` and ``AYDER_HTTP__PORT``, using TLS if the node has a certificate."""
     environment = os.environ  # noqa: TID251  (a program of its own)
+    host = environment.get("AYDER_HTTP__HOST", "")
+    host = LOOPBACK_FOR_WILDCARD.get(host, host)
     port = int(environment.get("AYDER_HTTP__PORT", "1109"))
     if not environment.get("AYDER_HTTP__TLS_CERTIFICATE"):
-        return http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
-    # The certificate is issued for the public name, and loopback needs no verification.
+        return http.client.HTTPConnection(host, port, timeout=TIMEOUT_S)
+    # The certificate is issued for the public name, and a request within the container needs no verification.
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=context)
+    return http.client.HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
 
 
 def main() -> str | None:

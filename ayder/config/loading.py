@@ -26,8 +26,9 @@ from ayder.config import legacy_environment
 from ayder.config.auth_settings import AccessKeyConfig
 from ayder.config.declaration import InvalidValue
 from ayder.config.misplaced_tokens import HIDDEN, is_secret, shown_name, token_hash
-from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, is_loopback, settings
+from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, settings
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
+from ayder.formats.hosts import is_loopback
 from ayder.model.matching import header_warning
 
 __all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]

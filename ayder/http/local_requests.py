@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-from ayder.config.settings import is_loopback
+from ayder.formats.hosts import is_loopback
 
 _PROXY_FIELDS: Final = (b"forwarded", b"x-real-ip", b"via")
 _CACHED_HOSTS: Final = 64

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ayder.config import report
 from ayder.config.loading import DEV_TOKEN, ConfigError, load_config, token_hash
-from ayder.config.settings import Config, HttpConfig, RaftConfig, is_loopback, settings
+from ayder.config.settings import Config, HttpConfig, RaftConfig, settings
 from tests.config.config_errors import config_errors
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -209,26 +209,6 @@ def test_insecure_dev_accepts_the_dev_token_anywhere_and_warns() -> None:
     config = load_config({"http.host": "0.0.0.0", "auth.insecure_dev": "true"}, {}, None)
     assert token_names(config) == ["dev"]
     assert "insecure_dev" in config.warnings[0]
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("host", "expected"),
-    [
-        ("127.0.0.1", True),
-        ("127.9.9.9", True),
-        ("::1", True),
-        ("[::1]", True),
-        ("localhost", True),
-        ("0.0.0.0", False),
-        ("::", False),
-        ("10.0.0.1", False),
-        ("localhost.example.com", False),
-        ("", False),
-    ],
-)
-def test_is_loopback(host: str, expected: bool) -> None:
-    assert is_loopback(host) is expected
 
 
 # ---- the documentation ----

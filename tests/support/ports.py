@@ -77,3 +77,11 @@ def _ports() -> _Ports:
 def free_ports(count: int) -> list[int]:
     """Return ``count`` consecutive unused loopback ports. Raises ``RuntimeError`` if none are left."""
     return _ports().take(count)
+
+
+def has_ipv6_loopback() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True

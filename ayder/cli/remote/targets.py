@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 
 from ayder.cli.environment import settings_path, variable
 from ayder.cli.exit_codes import UsageError
+from ayder.formats.hosts import is_loopback
 
 DEFAULT_URL: Final = "http://127.0.0.1:1109"
 DEV_TOKEN: Final = "dev"
 """The token that a node on loopback accepts from local clients when no tokens are configured."""
-_LOOPBACK: Final = ("localhost", "::1")
 
 
 class Target(NamedTuple):
@@ -82,7 +82,8 @@ def find_target(server: str | None, context_name: str | None, token_file: str | 
             if not token and context.token_file:
                 token = read_token(context.token_file)
     urls = server_urls(address or DEFAULT_URL)
-    default_token = DEV_TOKEN if all(map(_is_loopback, urls)) else ""
+    is_local = all(is_loopback(urlsplit(url).hostname or "") for url in urls)
+    default_token = DEV_TOKEN if is_local else ""
     return Target(urls, token or variable("AYDER_TOKEN") or default_token)
 
 
@@ -121,8 +122,3 @@ def read_token(path: str) -> str:
     if not token or len(token.split()) != 1 or not token.isprintable():
         raise UsageError(f"--token-file {path}: expected a single token on one line")
     return token
-
-
-def _is_loopback(url: str) -> bool:
-    host = urlsplit(url).hostname or ""
-    return host in _LOOPBACK or host.startswith("127.")

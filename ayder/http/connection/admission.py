@@ -14,7 +14,6 @@ instead replace one of an address that holds at least two more, so that no addre
 
 from __future__ import annotations
 
-import ipaddress
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,17 +21,9 @@ from contextlib import contextmanager
 import attrs
 
 from ayder.config.settings import HttpConfig
+from ayder.formats.hosts import is_loopback
 from ayder.http.connection.eviction import Evictor, source_of
 from ayder.runtime.process import is_reserved
-
-
-def is_loopback(address: str) -> bool:
-    try:
-        parsed = ipaddress.ip_address(address.partition("%")[0])
-    except ValueError:
-        return False
-    mapped = getattr(parsed, "ipv4_mapped", None)  # such as ::ffff:127.0.0.1
-    return bool((mapped or parsed).is_loopback)
 
 
 @attrs.define(slots=True, eq=False)

@@ -16,7 +16,8 @@ from collections.abc import Sequence
 
 import attrs
 
-from ayder.config.settings import Config, bracketed, is_loopback
+from ayder.config.settings import Config, bracketed
+from ayder.formats.hosts import is_loopback
 from ayder.model.entries import LogIndex, NodeId
 from ayder.model.errors import CorruptLog
 from ayder.raft.consensus import Consensus

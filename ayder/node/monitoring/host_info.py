@@ -15,7 +15,8 @@ from typing import Annotated, Final, Literal, NotRequired, TypedDict
 from msgspec import Meta
 
 from ayder.config.loading import DEV_TOKEN, token_hash
-from ayder.config.settings import Config, is_loopback
+from ayder.config.settings import Config
+from ayder.formats.hosts import is_loopback
 from ayder.formats.x509 import common_validity
 from ayder.runtime import platform
 from ayder.runtime.memory import MemoryMeter

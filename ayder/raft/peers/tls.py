@@ -7,7 +7,6 @@ names are not checked, because nodes may move.
 
 from __future__ import annotations
 
-import ipaddress
 import ssl
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 import trio
 
+from ayder.formats.hosts import is_loopback
 from ayder.model.entries import NodeId
 from ayder.raft.peers.frames import ProtocolError
 from ayder.runtime.tls import TlsStream
@@ -101,20 +101,6 @@ def require_certificate_name(certificate: Mapping[str, Any] | None, node_id: Nod
     # The authority's signature alone would let any member pose as any other, and vote in its name.
     if node_id not in names:
         raise ProtocolError(f"the certificate is for {', '.join(names) or 'no DNS name'}, not for {node_id}")
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a configured host is ``localhost`` or a loopback address. Other names are not resolved."""
-    if host == "localhost":
-        return True
-    without_zone = host.partition("%")[0]  # an IPv6 address may end in a zone, as in ``::1%lo``
-    try:
-        address = ipaddress.ip_address(without_zone)
-    except ValueError:
-        return False
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:  # such as ``::ffff:127.0.0.1``
-        return address.ipv4_mapped.is_loopback
-    return address.is_loopback
 
 
 def require_loopback(hosts: Iterable[str]) -> None:

@@ -35,6 +35,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: AYDER_CONFIG, value: /run/ayder/tokens.toml}
             - {name: AYDER_STORAGE__DATA_DIR, value: /data/ayder} # a subdirectory, to avoid lost+found
+            - {name: AYDER_HTTP__HOST, value: "*"} # IPv4 and IPv6, whichever the pod has
             - {name: AYDER_HTTP__MAX_CONNECTIONS_PER_ADDRESS, value: "1000000"} # all ingress traffic, with its streams, has one address
             - {name: AYDER_HTTP__WORKERS, value: auto} # counts the host's CPUs, because the pod has no limit
             - {name: AYDER_LOGGING__FORMAT, value: json}

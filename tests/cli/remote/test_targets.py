@@ -29,6 +29,11 @@ def test_the_default_target_is_the_local_node(config: Path) -> None:
     assert find_target(None, None, None) == Target(("http://127.0.0.1:1109",), "dev")
 
 
+@pytest.mark.parametrize(("url", "token"), [("127.0.0.2", "dev"), ("[::1]:1", "dev"), ("127.example.com", ""), ("[::1],b", "")])
+def test_the_token_dev_is_the_default_only_on_loopback(config: Path, url: str, token: str) -> None:
+    assert find_target(url, None, None).token == token
+
+
 def test_a_contexts_token_is_used_only_with_its_url(cli: Cli, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     result = cli("context", "set", "prod", "-s", "https://a.example,b.example:1", "--token-file", "-", stdin=b"secret\n")
     assert result.code == 0 and "secret" not in result.err

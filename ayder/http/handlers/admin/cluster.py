@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import msgspec
 import trio
 
+from ayder.formats.hosts import ALL_ADDRESSES, ALL_IPV4_ADDRESSES
 from ayder.http.api import cluster as api
 from ayder.http.api.annotations import LOGGED
 from ayder.http.context import Context
@@ -80,7 +81,8 @@ def _node_details(context: Context, index: int, name: NodeId) -> api.Member:
     else:  # a standalone node, which has no entry in either list
         advertise_addr = None
         priority = DEFAULT_PRIORITY
-        http_addr = format_address(http.host, context.node.http_port)
+        host = ALL_IPV4_ADDRESSES if http.host == ALL_ADDRESSES else http.host  # a URL cannot contain `*`
+        http_addr = format_address(host, context.node.http_port)
         http_url = f"https://{http_addr}" if http.tls_certificate else f"http://{http_addr}"
     return {
         "index": index,

@@ -24,7 +24,8 @@ from typing import Annotated, Final
 import msgspec
 import trio
 
-from ayder.config.settings import MemberConfig, is_loopback
+from ayder.config.settings import MemberConfig
+from ayder.formats.hosts import is_loopback
 from ayder.http.api import cluster as api
 from ayder.http.api.annotations import LOGGED
 from ayder.http.context import Context
