@@ -6,6 +6,7 @@ the first use of a pattern examines every topic, and it does so in time slices.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 import trio
@@ -38,6 +39,11 @@ class TopicSet:
 
     def has_name(self, name: str) -> bool:
         return any(pattern.matches(name) for pattern in self._compiled) and self._principal.allows("read", name)
+
+    def unmatched(self, topics: Collection[Topic]) -> list[str]:
+        """Return the names and patterns that match none of ``topics``."""
+        patterns = zip(self.patterns, self._compiled, strict=True)
+        return [text for text, pattern in patterns if not any(pattern.matches(topic.name) for topic in topics)]
 
     async def topics(self, state: StateMachine) -> list[Topic]:
         """Return the current topics, oldest first. Yields to other tasks only if a topic was created since the last call.

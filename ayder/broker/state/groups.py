@@ -16,7 +16,7 @@ from ayder.model.records import partition_of, partition_uid, topic_of
 AT_START = -1
 """The committed offset of a group that was reset to the start of a partition.
 
-The group remains listed for that partition, but reads as if it had never committed.
+The group has a commit there, but has processed no record.
 """
 
 

@@ -40,7 +40,7 @@ async def test_a_backward_commit_is_reported_as_ignored_unless_reset_is_set() ->
 
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 async def test_next_offset_can_be_committed_after_an_empty_page(storage: str) -> None:
-    """Every group starts at ``next_offset`` 0, so that commit succeeds without moving or storing an offset."""
+    """Every group starts at ``next_offset`` 0, so that commit succeeds without moving the group."""
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2, "storage": storage})
         page = await client.get("/broker/consume/t/g/0")
@@ -69,7 +69,8 @@ async def test_clearing_the_committed_offset_needs_reset(nothing: dict[str, int]
         assert (await client.post("/broker/commit", commit(offset=0)))["ignored"] is False
         for _ in range(2):
             await client.post("/broker/commit", commit(**nothing, reset=True))
-        assert (await client.call("GET", "/broker/groups/g")).status == 404, "reset twice, it is forgotten"
+        is_removed = (await client.call("GET", "/broker/groups/g")).status == 404
+        assert is_removed == ("offset" in nothing)
 
 
 async def test_a_group_can_be_deleted_after_a_reset() -> None:

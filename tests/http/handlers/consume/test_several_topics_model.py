@@ -74,6 +74,7 @@ class History:
         weights = {
             self.create: 3, self.delete: 1, self.produce: 8, self.grow: 0.5, self.trim: 1, self.erase: 0.2, self.read: 10,
             self.commit: 3, self.restart_consumer: 2, self.replace_consumer: 0.5, self.delete_group: 0.5, self.restart_node: 0.2,
+            self.rewind: 1,
         }  # fmt: skip
         for step in self.random.choices(list(weights), list(weights.values()), k=count):
             topic = self.topics.get(self.random.choice(NAMES))
@@ -121,6 +122,11 @@ class History:
         await self.cluster.leader.post("/broker/erase", {"keys": ["ann"], "topics": [topic.name]})
         topic.keys = [[None if key == "ann" else key for key in keys] for keys in topic.keys]
 
+    async def rewind(self, topic):
+        for _ in range(self.random.randint(1, 2)):
+            await self.cluster.leader.post("/broker/groups/g/reset", {"topic": topic.name, "to": "earliest"})
+        topic.commits["g"] = dict(enumerate(topic.log_starts))
+
     async def restart_node(self):
         await self.cluster.stop_all()
         await self.cluster.start_all()
@@ -159,8 +165,10 @@ class History:
             committed = topic.commits.get(consumer.group, {})
             if is_first_read and not has_commit and consumer.default_from == "latest":
                 start[topic] = {partition: len(keys) for partition, keys in enumerate(topic.keys)}
+            elif is_first_read and not has_commit:
+                start[topic] = dict(enumerate(topic.log_starts))
             elif is_first_read:
-                start[topic] = dict(enumerate(topic.log_starts)) | committed
+                start[topic] = dict.fromkeys(range(len(topic.keys)), 0) | committed
             else:
                 start[topic] = dict.fromkeys(range(len(topic.keys)), 0) | consumer.position.get(topic, committed)
         return start
