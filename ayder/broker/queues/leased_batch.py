@@ -34,9 +34,11 @@ class Incomplete(enum.IntEnum):
     """A job is due, but the queue is on hold, or has reached its rate limit or its concurrency limit."""
     OTHER_WORKER = 2
     """A partition with due records belongs to a worker that is not processing it."""
-    COMMIT = 3
+    EARLIER_BATCH = 3
+    """A partition's records wait for a batch that this worker has not finished, and may never have received."""
+    COMMIT = 4
     """Proposed operations must be applied before the scan can continue."""
-    SCAN = 4
+    SCAN = 5
     """The scan stopped early, and can continue at once."""
 
 
@@ -50,6 +52,8 @@ class ReceiveOptions:
     """Whether the worker buffers the records and processes them one by one. See ``limits.prefetchable``."""
     one_per_partition: bool = False
     """Whether the worker may hold only one record of each partition at a time, if the queue is ordered by partition."""
+    one_batch_per_partition: bool = False
+    """Like ``one_per_partition``, but the worker may hold all the records that one receive took from the partition."""
     pipelined: bool = False
     """Whether to return as soon as leases are proposed. The caller must set ``LeasedBatch.on_done`` before its next ``await``."""
     is_probe: bool = False

@@ -287,6 +287,9 @@ class Picker:
             return _MOVE_ON
         if options.one_per_partition and exclusive.is_busy(now_ms):
             return _MOVE_ON  # the worker asked for one record of each partition at a time, and already holds one
+        if options.one_batch_per_partition and exclusive.is_busy(now_ms):
+            batch.stopped_early(Incomplete.EARLIER_BATCH)  # if its response was lost, these records would overtake it
+            return _MOVE_ON
 
         ops_before = len(batch.ops)
         count_before = batch.count

@@ -235,6 +235,24 @@ async def test_one_per_partition_skips_no_record_of_a_lost_response(clocks: Cloc
         assert values(page["messages"]) == ["1"]
 
 
+async def test_one_batch_per_partition_skips_no_record_of_a_lost_response(clocks: Clocks) -> None:
+    query = "worker=w&lease_ms=1000&limit=2&one_batch_per_partition=1"
+    async with running() as client:
+        await keyed(client, *[("k", value) for value in "01234"])
+        await put(client, order="partition")
+        assert values(await receive(client, query)) == ["0", "1"]
+        page = await client.post(f"{QUEUE}/receive?{query}", {})
+        assert (page["messages"], page["incomplete"]) == ([], True)
+
+        clocks.pass_ms(1500)
+        first, second = await receive(client, query)
+        assert [(one["value"], one["attempt"]) for one in (first, second)] == [("0", 2), ("1", 1)]
+        page = await client.post(f"{QUEUE}/receive?{query}", {"ack": [first["receipt"]]})
+        assert page["messages"] == []
+        page = await client.post(f"{QUEUE}/receive?{query}", {"ack": [second["receipt"]]})
+        assert [(one["value"], one["attempt"]) for one in page["messages"]] == [("2", 1), ("3", 1)]
+
+
 async def test_a_partition_keeps_its_order_after_a_nack_or_a_worker_timeout(clocks: Clocks) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
