@@ -31,6 +31,15 @@ async def test_the_requests_of_one_poll_share_an_access_check(monkeypatch):
         assert len(checks) == 1
 
 
+async def test_chunked_requests_are_served_without_coalescing():
+    chunked = produce(b"1").replace(b"Content-Length: 1\r\n\r\n1", b"Transfer-Encoding: chunked\r\n\r\n1\r\n1\r\n0\r\n\r\n")
+    async with running(0) as node, Conversation(node.client, node.port, seed=0) as talk:
+        await talk.turns(4, produce())
+        before = node.server.state.coalesced_produces
+        assert await talk.turns(4, chunked) == {200}
+        assert node.server.state.coalesced_produces == before
+
+
 async def test_declined_reads_are_served_in_time_slices_without_further_input(monkeypatch):
     async with running(0) as node, Conversation(node.client, node.port, seed=0) as talk:
         await talk.turns(4, produce())
