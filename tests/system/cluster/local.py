@@ -191,6 +191,9 @@ class Cluster:
         for name in names:
             self.nodes[name].signal(signal.SIGCONT, whole_group=True)
 
+    def advertised_url(self, name: str) -> str:
+        return f"http://127.0.0.1:{self.client_ports[name]}"
+
     def _configure(self, name: str) -> None:
         lines = ["[raft]", f"election_timeout_ms = {self.election_timeouts_ms[name]}", "[cluster]"]
         lines += [f'{setting} = "{path}"' for setting, path in self._certificates.get(name, {}).items()]
@@ -200,7 +203,7 @@ class Cluster:
         for peer in self.names:
             host, port = self.addresses[peer]
             seen_port = self.proxied.get((name, peer), port)
-            url = f"http://127.0.0.1:{self.client_ports[peer]}"
+            url = self.advertised_url(peer)
             lines.append(f'  {{ id = "{peer}", host = "{host}", raft_port = {seen_port}, http_url = "{url}" }},')
         (self._directory / name / "ayder.toml").write_text("\n".join([*lines, "]", ""]))
 
