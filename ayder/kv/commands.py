@@ -27,7 +27,7 @@ from ayder.model.errors import AyderError, CorruptLog
 
 ANY_VERSION: Final = -1
 MAX_STORED_KEY_BYTES: Final = 511
-"""LMDB's maximum key length."""
+"""The longest key that a backend must accept. It is LMDB's limit."""
 FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
 UNCHECKED_ROWS: Final = "_unchecked"

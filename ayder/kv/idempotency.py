@@ -1,6 +1,6 @@
 """Idempotency keys for KV puts and deletes: a retried request changes nothing and returns the original result.
 
-The deduplication state is kept in internal items of the store, so it is part of LMDB, exports and snapshots, and is identical
+The deduplication state is kept in internal items of the store, so it is in the backend, exports and snapshots, and is identical
 on every node. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the client
 was told that the request failed (guarantee API-0).
 

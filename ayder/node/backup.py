@@ -38,7 +38,6 @@ from ayder.model.errors import AyderError, CorruptLog, DamagedSegment, ErrorCode
 from ayder.node.cluster.snapshots import NodeSnapshots
 from ayder.raft.driver import Driver
 from ayder.storage.interface import LogStore, StorageFull
-from ayder.storage.segments.segment import segment_name
 from ayder.storage.snapshots.backup_tar import BackupManifest, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 
@@ -240,7 +239,8 @@ class Backups:
             repair_deadline = min(repair_deadline, trio.current_time() + _REPAIR_S)
             with trio.move_on_at(repair_deadline):
                 await self._cleaner.repairer.repair_all()
-            remaining = [f"{segment_name(number)}: {found}" for number, found in known_damage.segments().items()]
+            segment_files = known_damage.segment_files().values()
+            remaining = [f"{name}: {found}" for name in segment_files if (found := known_damage.files.get(name))]
             if remaining or damage == previous:
                 raise _refusal("; ".join(remaining[:3]) or damage)
             previous = damage

@@ -32,6 +32,7 @@ from ayder.model.runs import encode_values
 from tests.broker.model import Sink
 from tests.broker.queue_model import ModelQueue, assert_same
 from tests.support.drawn import drawn
+from tests.support.memory_kv import memory_kv
 
 UID = 1 << 16
 BACKOFF = (5, 50)
@@ -45,7 +46,7 @@ class QueueStateMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.state = StateMachine(Sink())
+        self.state = StateMachine(Sink(), memory_kv())
         self.now = 0
         self.end = 0
         self.committed: int | None = None
@@ -185,7 +186,7 @@ class QueueStateMachine(RuleBasedStateMachine):
             self.read_on(QueueOpKind.LEASE, 1, 1)
             self.settle_newest()
         assert snapshot.encode() == image
-        restored = StateMachine(Sink())
+        restored = StateMachine(Sink(), memory_kv())
         restored.restore(self.state.capture())
         assert restored.capture() == self.state.capture()
         self.state = restored

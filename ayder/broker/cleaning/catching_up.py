@@ -31,8 +31,7 @@ from ayder.raft.follower_pace import FollowerPace, Sample
 from ayder.raft.leader import Leader
 from ayder.raft.snapshot_stream import SnapshotSender, SnapshotStreams
 from ayder.storage.interface import LogStore
-from ayder.storage.segments.segment import segment_name
-from ayder.storage.snapshots.snapshot_set import LOG, Manifest, is_segment
+from ayder.storage.snapshots.snapshot_set import Manifest
 
 logger = logging.getLogger("ayder.log_cleaner")
 
@@ -124,17 +123,12 @@ class CatchUpWatch:
             return
         if manifest.index < self._store.first_index - 1:
             reason = "the entries after it have been removed"
-        elif self._replaced_bytes(manifest) > self._disk.free_bytes():
+        elif manifest.replaced_bytes(self._store.segments()) > self._disk.free_bytes():
             reason = "it keeps more deleted files than the disk has free space"
         else:
             return
         logger.info("withdrawing a snapshot, because %s", reason, extra={"index": manifest.index})
         sender.withdraw()
-
-    def _replaced_bytes(self, manifest: Manifest) -> int:
-        """Return the size of the snapshot's segments that the log has deleted or rewritten since."""
-        current = {(f"{LOG}/{segment_name(info.segment_id)}", info.size_bytes) for info in self._store.segments()}
-        return sum(part.size for part in manifest.parts if is_segment(part.name) and (part.name, part.size) not in current)
 
     def _log_bytes(self) -> int:
         return sum(info.size_bytes for info in self._store.segments())

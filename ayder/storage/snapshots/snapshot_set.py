@@ -43,8 +43,10 @@ from ayder.storage.filesystem.files import (
     pread_exactly,
     remove_if_exists,
 )
-from ayder.storage.interface import Pinnable
-from ayder.storage.known_damage import KnownDamage, known_damage_of
+from ayder.storage.interface import Pinnable, SegmentInfo
+from ayder.storage.internal_capabilities import known_damage_of
+from ayder.storage.known_damage import KnownDamage
+from ayder.storage.segments.segment import segment_name
 from ayder.storage.segments.verification import verify_segment_file
 from ayder.storage.snapshots.checkpoints import checkpoint_name
 
@@ -103,6 +105,11 @@ class Manifest:
     def segments(self) -> list[str]:
         """The file names of the segments, oldest first."""
         return sorted(part.name.removeprefix(f"{LOG}/") for part in self.parts if is_segment(part.name))
+
+    def replaced_bytes(self, log_segments: Iterable[SegmentInfo]) -> int:
+        """Return the size of the snapshot's segments that the log has deleted or rewritten since."""
+        current = {(f"{LOG}/{segment_name(info.segment_id)}", info.size_bytes) for info in log_segments}
+        return sum(part.size for part in self.parts if is_segment(part.name) and (part.name, part.size) not in current)
 
     def encode(self) -> bytes:
         """Return the encoding that is stored on disk and sent to peers."""

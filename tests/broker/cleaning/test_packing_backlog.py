@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from ayder.broker.cleaning.pacing import Backlog, share_for
-from ayder.storage.reserve import reserve_of
+from ayder.storage.internal_capabilities import reserve_of
 from tests.support.clocks import Clocks
 from tests.support.lives import node_on_disk, put
 from tests.support.packed_logs import cover, packed, write

@@ -46,6 +46,7 @@ from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink, digest_of
 from tests.support.drawn import drawn
+from tests.support.memory_kv import memory_kv
 
 Slot = tuple[int, bytes]
 
@@ -143,7 +144,7 @@ class Life:
     """A state machine and its unencoded snapshots, each with its expected encoding."""
 
     def __init__(self) -> None:
-        self.state = StateMachine(Sink())
+        self.state = StateMachine(Sink(), memory_kv())
         self.open: list[tuple[Snapshot, bytes]] = []
         for name in "ab":
             self.apply([encode_command(CreateTopic(name, 3, "sealed", Retention(), None, 3, 50))])
@@ -162,7 +163,7 @@ class Life:
 
     def install(self) -> None:
         """Install a snapshot from a node that is ahead. Snapshots started earlier must stay correct."""
-        other = StateMachine(Sink())
+        other = StateMachine(Sink(), memory_kv())
         other.restore(self.state.capture())
         self.apply([encode_command(CreateTopic("c", 3, "sealed", Retention(), None, 3, 50))], other)
         self.apply([run_of(1, 0, 1, b""), run_of(3, 0, 1, b"k")], other)

@@ -26,6 +26,7 @@ from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
+from tests.support.memory_kv import memory_kv
 
 ENTRIES, MINIMUM_MS, WINDOW_MS = 8, 1000, 5000
 STEPS, UPGRADE_STEP = 150, 15
@@ -73,7 +74,7 @@ def random_block(chance, state, step):
 
 
 def restored(state):
-    copy = StateMachine(Sink())
+    copy = StateMachine(Sink(), memory_kv())
     copy.restore(state.capture())
     return copy
 
@@ -88,7 +89,7 @@ def outcomes(state, entry):
 def test_replicas_agree_and_no_key_is_forgotten_early(seed, monkeypatch):
     monkeypatch.setattr(topics, "RELEASED_AT_ONCE", ENTRIES)  # so that the order of the partitions matters
     chance, now_ms = random.Random(seed), 0
-    replaying, restarting, installing = (StateMachine(Sink()) for _ in range(3))
+    replaying, restarting, installing = (StateMachine(Sink(), memory_kv()) for _ in range(3))
     first_uses, captures, seen = {}, [], Counter()
     for step in range(STEPS):
         now_ms += chance.choices([0, 30, 100, MINIMUM_MS, WINDOW_MS], [30, 30, 20, 3, 1])[0]

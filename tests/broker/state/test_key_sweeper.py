@@ -25,6 +25,7 @@ from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
+from tests.support.memory_kv import memory_kv
 
 DIGEST = b"d" * 16
 ENTRIES, PAGE = 64, 8
@@ -40,7 +41,7 @@ class Replicas:
     """One replica applies the whole log, and another starts from a checkpoint before each entry."""
 
     def __init__(self, level=7, partitions=4):
-        self.state = StateMachine(Sink())
+        self.state = StateMachine(Sink(), memory_kv())
         self.execute(CreateTopic("t", partitions, "sealed", Retention(), None, ENTRIES, WINDOW_MS))
         if level:
             self.upgrade(level)
@@ -59,7 +60,7 @@ class Replicas:
         entry = self.entry(*commands, after_ms=after_ms)
         checkpoint = self.state.snapshot()
         results = self.state.apply(entry, Placement(1, 0))
-        restarted = StateMachine(Sink())
+        restarted = StateMachine(Sink(), memory_kv())
         restarted.restore(checkpoint.encode())  # encoded late, as in a node
         restarted.apply(entry, Placement(1, 0))
         assert restarted.capture() == self.state.capture()

@@ -26,6 +26,7 @@ from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.errors import CorruptLog, ErrorCode
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
+from tests.support.memory_kv import memory_kv
 
 DIGEST = b"d" * 16
 ENTRIES, MINIMUM_MS = 16, 1000
@@ -119,13 +120,13 @@ class Log:
     """Applies each entry to a state machine, and to a second one that is restored from a checkpoint before every entry."""
 
     def __init__(self):
-        self.state, self.now_ms = StateMachine(Sink()), 0
+        self.state, self.now_ms = StateMachine(Sink(), memory_kv()), 0
         for name, entries in (("default", ENTRIES), ("explicit", ENTRIES + 1)):
             self.apply(encode_command(CreateTopic(name, 2, "sealed", Retention(), None, entries, 1 << 30)))
 
     def apply(self, *commands):
         entry = LogEntry(self.state.applied_index + 1, 1, EntryKind.BLOCK, self.now_ms, encode_block(commands))
-        restored = StateMachine(Sink())
+        restored = StateMachine(Sink(), memory_kv())
         restored.restore(self.state.capture())
         restored.apply(entry, Placement(1, 0))
         results = self.state.apply(entry, Placement(1, 0))
@@ -226,4 +227,4 @@ def test_a_checkpoint_that_lacks_keys_is_refused():
     log.send(range(100))
     log.state.catalogue.partition(1 << 16).window._pages.pop()
     with pytest.raises(CorruptLog, match="idempotency keys"):
-        StateMachine(Sink()).restore(log.state.capture())
+        StateMachine(Sink(), memory_kv()).restore(log.state.capture())

@@ -24,6 +24,7 @@ from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
 from tests.broker.queue_state_machine import QueueStateMachine
+from tests.support.memory_kv import memory_kv
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -37,7 +38,7 @@ def small_row_groups() -> Any:
 
 def test_a_queue_created_without_settings_keeps_the_original_defaults() -> None:
     """An entry must produce the same state on every node and after every restart."""
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     commands = (RaiseLevel(1), CreateTopic("t", 1, "sealed", Retention(), None, 3, 50), PutQueue(1, "g", None))
     state.apply(LogEntry(1, 1, EntryKind.BLOCK, 0, encode_block(list(map(encode_command, commands)))), Placement(1, 0))
     assert state.queues.by_name[1, "g"].settings == QueueSettings("none", 0, "", ())
@@ -45,7 +46,7 @@ def test_a_queue_created_without_settings_keeps_the_original_defaults() -> None:
 
 def test_the_state_hash_of_queue_operations_is_that_of_release_0_2() -> None:
     """Operators compare the hashes of members during and after a rolling upgrade."""
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     commands = (RaiseLevel(1), CreateTopic("t", 1, "sealed", Retention(), None, 3, 50), PutQueue(1, "g", None))
     ops = encode_op(QueueOp(QueueOpKind.LEASE, 0, 0, 1, 0, 5)) + encode_op(QueueOp(QueueOpKind.ACK, 0, 0, 2, 1, 0))
     slots = [*map(encode_command, commands), (RUN, encode_values(1, 0, [b"a", b"b"]))]

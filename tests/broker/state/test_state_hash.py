@@ -10,6 +10,7 @@ from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
 from tests.model.sample_commands import COMMANDS
+from tests.support.memory_kv import memory_kv
 
 COMMAND_HASHES = {
     "batch-head": "570a2d7ae8816b37",
@@ -68,7 +69,7 @@ OPERATION_HASHES = {
 
 
 def hash_of(*slots):
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     state.apply(LogEntry(1, 1, EntryKind.BLOCK, 0, encode_block(slots)), Placement(1, 0))
     return state.state_hash.hex()
 

@@ -37,6 +37,7 @@ from ayder.model.records import partition_uid
 from ayder.model.runs import encode_values
 from tests.broker.model import Model, Sink, assert_same, digest_of, plain
 from tests.support.drawn import drawn
+from tests.support.memory_kv import memory_kv
 from tests.support.waiting import HANG_S
 
 WINDOW_ENTRIES, WINDOW_MS = 3, 50
@@ -56,7 +57,7 @@ class Machine(RuleBasedStateMachine):
         super().__init__()
         self.model = Model()
         self.sink = Sink()
-        self.state = StateMachine(self.sink)
+        self.state = StateMachine(self.sink, memory_kv())
         self.slots: list[tuple[int, bytes]] = []
         self.expected: list[object] = []
         self.entries: list[LogEntry] = []
@@ -163,7 +164,7 @@ class Machine(RuleBasedStateMachine):
         self.state.apply(self.entry(EntryKind.NOOP, b"", 1), Placement(7, 0))
         self.model.index += 1
         image = self.state.capture()
-        restored = StateMachine(self.sink)
+        restored = StateMachine(self.sink, memory_kv())
         restored.restore(image)
         assert restored.capture() == image
         self.state = restored
@@ -175,7 +176,7 @@ class Machine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         self.end_block(0, 0)
-        again = StateMachine(Sink())
+        again = StateMachine(Sink(), memory_kv())
         for entry in self.entries:
             again.apply(entry, Placement(1, 0))
         assert again.state_hash == self.state.state_hash
@@ -209,7 +210,7 @@ def log_of_everything() -> list[LogEntry]:
 
 
 def applied(entries: list[LogEntry]) -> StateMachine:
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     for entry in entries:
         state.apply(entry, Placement(1, 0))
     return state
@@ -261,20 +262,20 @@ def test_the_state_hash_tells_histories_apart() -> None:
 @pytest.mark.parametrize("damage", [b"", b"AYSTATE\x02", b"AYSTATE\x01", b"AYSTATE\x01\xc1", b"AYSTATE\x01\x91\x01"])
 def test_an_invalid_checkpoint_is_rejected(damage: bytes) -> None:
     with pytest.raises(CorruptLog):
-        StateMachine(Sink()).restore(damage)
+        StateMachine(Sink(), memory_kv()).restore(damage)
 
 
 def test_a_truncated_checkpoint_is_rejected() -> None:
     image = applied(log_of_everything()).capture()
     for length in range(0, len(image), 7):
         with pytest.raises(CorruptLog):
-            StateMachine(Sink()).restore(image[:length])
+            StateMachine(Sink(), memory_kv()).restore(image[:length])
 
 
 # -- individual rules ---------------------------------------------------------------------------------------------
 def machine_with(*blocks: list[tuple[int, bytes]]) -> tuple[StateMachine, list[object]]:
     """A topic ``t`` of three partitions, and the results of the last block."""
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     first = [encode_command(CreateTopic("t", 3, "sealed", Retention(), None, 3, 50))]
     results: list[object] = []
     for index, block in enumerate((first, *blocks), 1):
@@ -306,7 +307,7 @@ def test_a_batch_and_a_single_record_are_not_duplicates_of_each_other() -> None:
 
 
 def test_a_batch_head_without_runs_is_invalid() -> None:
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     block = encode_block([encode_command(BatchHead(1 << 16, b"d" * 16, 0))])
     with pytest.raises(CorruptLog):
         state.apply(LogEntry(1, 1, EntryKind.BLOCK, 0, block), Placement(1, 0))
@@ -422,7 +423,7 @@ def test_a_checkpoint_uses_version_2_only_when_it_records_members() -> None:
     image = state.capture()
     assert (before[:9], image[:9]) == (b"AYSTATE\x01\x98", b"AYSTATE\x02\x9a")
     assert image.endswith(b"\xc4\x06" + entry.payload + msgspec.msgpack.encode(entry.index))
-    again = StateMachine(Sink())
+    again = StateMachine(Sink(), memory_kv())
     again.restore(image)
     assert (again.membership, again.membership_index) == (entry.payload, entry.index) and again.capture() == image
     again.restore(before)

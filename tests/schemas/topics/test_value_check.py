@@ -28,6 +28,7 @@ from ayder.model.entries import EntryKind, LogEntry, Placement
 from tests.broker.model import Sink
 from tests.schemas.orders import PROTO, V1, V2, put, record
 from tests.support.in_process import Client, running
+from tests.support.memory_kv import memory_kv
 from tests.support.three_nodes import name_of, three_nodes
 
 GOOD, BAD = b'{"id":1,"item":"bread"}', b'{"id":"one","item":"bread"}'
@@ -316,7 +317,7 @@ async def test_validation_survives_a_restart(tmp_path: Path) -> None:
 
 
 def machine_with(*commands: Any) -> StateMachine:
-    state = StateMachine(Sink())
+    state = StateMachine(Sink(), memory_kv())
     payload = encode_block([encode_command(command) for command in commands])
     state.apply(LogEntry(1, 1, EntryKind.BLOCK, 5, payload), Placement(1, 0))
     return state
@@ -334,7 +335,7 @@ def test_a_checkpoint_has_version_4_only_where_a_topic_has_a_schema() -> None:
     images = [state.capture() for state in states]
     assert [image[7] for image in images] == [1, 4, 4, 1]
     for state, image in zip(states, images, strict=True):
-        again = StateMachine(Sink())
+        again = StateMachine(Sink(), memory_kv())
         again.restore(image)
         assert again.capture() == image
         topics = {name: topic.schema for name, topic in state.catalogue.by_name.items()}
