@@ -21,6 +21,7 @@ def texts(records):
 
 
 def test_a_pattern_gives_the_same_records_as_its_topics(ayder, prefix, monkeypatch):
+    monkeypatch.setattr("ayder.client.reading.PAGE", 2)
     monkeypatch.setattr("ayder.client.several_topics.PAGE", 2)
     names = [f"{prefix}.a", f"{prefix}.b", f"{prefix}-c"]
     for number, name in enumerate(names):
@@ -78,3 +79,34 @@ def test_default_from_is_refused_if_the_node_ignores_it():
     cluster = FakeCluster(a=answer(200, page, ayder_warning="default_from is not a parameter of this endpoint"))
     with pytest.raises(Invalid, match=r"0\.10\.0"):
         cluster.run(commit_default_start(Following(cluster.policy(), None, follow=False), "t", "g"))
+
+
+@pytest.mark.parametrize("suffix", ["", "*"])
+def test_with_latest_an_unhandled_record_of_a_later_topic_comes_again(ayder, prefix, suffix, monkeypatch):
+    def publish_once_waiting(*_message):
+        ayder.topic(prefix).send("unhandled")
+
+    monkeypatch.setattr("ayder.client.requests.following.RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr("ayder.client.reading.logger.warning", publish_once_waiting)
+    read = partial(ayder.group(prefix).read, prefix + suffix, default_from="latest")
+    assert texts(read(follow=True, limit=1)) == ["unhandled"]
+    assert texts(read()) == ["unhandled"]
+
+
+@pytest.mark.parametrize("suffix", ["", "*"])
+@pytest.mark.parametrize("default_from", ["earliest", "latest"])
+def test_a_restarted_group_is_told_of_records_that_were_deleted_at_offset_0(ayder, prefix, suffix, default_from, caplog):
+    group = ayder.group(prefix)
+    ayder.topic(prefix).send("handled", partition=0)
+    group.commit(*group.read(prefix))
+    ayder.topic(prefix).send("lost", partition=1)
+    ayder.api("POST", "/broker/delete-before", {"topic": prefix, "partition": 1, "before_offset": 1})
+    assert texts(group.read(prefix + suffix, default_from=default_from)) == []
+    assert caplog.text.count(f"partition 1 of topic {prefix} resumes at offset 1") == 1
+
+
+def test_a_name_or_pattern_without_a_topic_gets_one_warning(ayder, prefix, caplog):
+    ayder.topic(prefix).send("a")
+    assert texts(ayder.group(prefix).read(f"{prefix},{prefix}.*", idle_timeout=0.01)) == ["a"]
+    (warning,) = caplog.messages
+    assert warning.startswith(f"{prefix}.* matches no topic")

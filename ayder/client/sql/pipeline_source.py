@@ -290,7 +290,7 @@ def is_empty_tombstone(record: Record) -> bool:
 
 
 def _is_redriven_or_erased(record: Record) -> bool:
-    return bool(record.headers.get("ayder-only-for")) or ("ayder-erased" in record.headers and not record.value)
+    return bool(record.headers.get("ayder-only-for")) or record.is_erased
 
 
 def _is_object(value: bytes) -> bool:

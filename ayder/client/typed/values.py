@@ -44,7 +44,14 @@ class JsonValue:
         Raises:
             ValueError: The value is not valid JSON, does not match the type, or matches several classes of a union equally.
         """
-        return json.loads(self.value) if into is None else decode(self.value, into)
+        try:
+            return json.loads(self.value) if into is None else decode(self.value, into)
+        except ValueError as error:
+            self._explain(error)
+            raise
+
+    def _explain(self, error: ValueError) -> None:
+        """Add to ``error`` what a subclass knows about why its value cannot be parsed."""
 
 
 def is_model(kind: Any) -> bool:

@@ -225,6 +225,7 @@ def test_both_name_exactly_the_runs_that_have_lost_results(browser, node, app, o
         (["OLD"], None, 0, ["old"], 1),
         (["--count", "1"], None, 0, ["old"], 1),
         ([], "y\n", 0, ["old"], 0),
+        (["--yes"], "", 0, ["old"], 0),
         ([], "\n", 1, [], 2),
         (["OLD", "--force"], "", 1, [], 2),
         (["--skip-expired"], "", 0, [], 1),

@@ -42,7 +42,7 @@ def select(store: Store, jobs: Sequence[Document], options: Options) -> Selectio
 
 
 def warn_and_confirm(expired: Sequence[Document], options: Options) -> None:
-    """Name the runs. On a terminal, raise ``CommandExit`` unless they are skipped or the user agrees."""
+    """Name the runs. On a terminal, raise ``CommandExit`` unless they are skipped or the user agrees, as with ``--yes``."""
     if not expired:
         return
     runs = counted(len(expired), "workflow")
@@ -57,7 +57,7 @@ def warn_and_confirm(expired: Sequence[Document], options: Options) -> None:
 
     say("--skip-expired leaves such workflows dead")
     can_ask = sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
-    if can_ask and not _agrees("Redrive them anyway?"):
+    if can_ask and not options.yes and not _agrees("Redrive them anyway?"):
         raise CommandExit(REFUSED, "nothing was redriven")
 
 

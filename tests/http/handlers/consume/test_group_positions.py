@@ -105,6 +105,15 @@ async def test_deleted_records_are_reported_once_the_group_has_a_commit_in_the_r
         assert resumed_at(await client.get(read + options)) == expected
 
 
+async def test_a_query_as_a_group_reports_deleted_records_too():
+    async with running() as client:
+        await client.produce("t", b"{}")
+        await client.post("/broker/commit", commit(offset=0))
+        await lose_two_records(client)
+        result = await client.post("/broker/query", {"source": {"topic": "t", "group": "g", "partition": 1}})
+        assert result["source"]["skipped_to"] == 2
+
+
 async def test_a_gap_in_a_later_topic_is_reported_until_its_cursor_is_committed():
     async with running() as client:
         await client.produce("t", b"first")
