@@ -46,6 +46,9 @@ SERVICE_LINK = re.compile(r"AYDER_(SERVICE_(HOST|PORT)|PORT)(_.*)?")
 
 LISTS_OF_TEXT = tuple[str, ...]
 
+_PLUG_IN_OPTION = re.compile(r"(storage|kv)\.options(?:\.|__)(\w+)")
+"""Matches the path of one option of a plug-in, as it is spelt in a flag or a variable. The groups are the section and name."""
+
 
 class ConfigError(Exception):
     """The settings are invalid. ``errors`` has one message per error, starting with the setting's path."""
@@ -53,6 +56,13 @@ class ConfigError(Exception):
     def __init__(self, errors: list[str]) -> None:
         super().__init__("\n".join(errors))
         self.errors = tuple(errors)
+
+
+@attrs.frozen
+class UnparsedText:
+    """The text that a flag or a variable gives a plug-in's option. ``plug_in_options.py`` knows its type, and parses it."""
+
+    text: str
 
 
 @attrs.define
@@ -84,6 +94,13 @@ class Sources:
             self.put(path, text if is_automatic else read_text(TYPES[path], text), origin)
         except InvalidValue as exc:
             self.errors.append(f"{path}: {exc.problem if is_secret(path) else exc} (from {origin})")
+
+    def put_option(self, section: str, name: str, text: str, origin: str) -> None:
+        """Store one option of a plug-in, and keep its other options."""
+        table = self.values.get(section)
+        options = table.get("options", {}) if isinstance(table, dict) else {}
+        if isinstance(options, dict):  # Otherwise structuring reports that it is not a table.
+            self.put(f"{section}.options", options | {name: UnparsedText(text)}, origin)
 
 
 _ENTRIES: tuple[type[Any], ...] = (TokenConfig, AccessKeyConfig, MemberConfig, InboundHookConfig, OutboundHookConfig)
@@ -228,6 +245,8 @@ def _take_environment(sources: Sources, environ: Mapping[str, str]) -> None:
         path = name.removeprefix(PREFIX).lower().replace("__", ".", 1)
         if path in TYPES and name.isupper():
             sources.put_text(path, text, f"environment {name}")
+        elif (option := _PLUG_IN_OPTION.fullmatch(path)) and name.isupper():
+            sources.put_option(option[1], option[2], text, f"environment {name}")
         elif "__" not in name:  # Probably meant for a surrounding script or container.
             sources.misspelt_variables += [(name, known, text) for known in TYPES if known.replace(".", "_") == path]
         else:
@@ -253,6 +272,8 @@ def _take_flags(sources: Sources, argv_settings: Mapping[str, str]) -> None:
     for path, text in argv_settings.items():
         if path in TYPES:
             sources.put_text(path, text, "flag")
+        elif option := _PLUG_IN_OPTION.fullmatch(path):
+            sources.put_option(option[1], option[2], text, "flag")
         else:
             sources.errors.append(f"flag --set {path}: no such setting{_did_you_mean(path, str)}")
 
@@ -366,6 +387,7 @@ def _converter() -> cattrs.Converter:
     for scalar, what in ((int, "a whole number"), (float, "a number"), (bool, "true or false"), (str, "a string")):
         converter.register_structure_hook(scalar, _strict_hook(scalar, what))
     converter.register_structure_hook_func(lambda kind: kind == LISTS_OF_TEXT, _structure_texts)
+    converter.register_structure_hook_func(lambda kind: kind == dict[str, Any], _strict_hook(dict, "a table"))
     for entry in _ENTRIES:
         converter.register_structure_hook_func(partial(operator.eq, GenericAlias(tuple, (entry, ...))), _structure_tables(entry))
     return converter

@@ -23,8 +23,8 @@ def token_hash(token: str) -> str:
 
 
 def is_secret(path: str) -> bool:
-    """Return whether a setting may contain a secret, as ``auth``, ``sqs``, ``webhooks`` and the archive's keys do."""
-    return re.match(r"auth\b|sqs\b|webhooks\b|archive\.\w*key\b", path) is not None
+    """Return whether a setting may contain a secret, as ``auth``, ``sqs``, ``webhooks``, keys and plug-ins do."""
+    return re.match(r"auth\b|sqs\b|webhooks\b|archive\.\w*key\b|\w+\.options\b", path) is not None
 
 
 def shown_name(name: str, digests: Iterable[str]) -> str:

@@ -116,7 +116,7 @@ class GroupLag:
             if records:
                 first = max(committed + 1, partition.log_start_offset)
                 if isinstance(partition, RocketPartition):
-                    lag.ms = max(lag.ms, self._driver.clock_ms() - partition.log_time_of(first))
+                    lag.ms = max(lag.ms, self._driver.clock_ms() - partition.records.log_time_of(first))
                 else:
                     lag.oldest.append(Place(group, partition.uid, first))
         return lag

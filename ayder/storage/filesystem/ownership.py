@@ -18,7 +18,7 @@ _READ: Final = stat.S_IROTH
 _READ_WRITE: Final = stat.S_IROTH | stat.S_IWOTH
 _ACCESS: Final = {
     **dict.fromkeys(("log", "kv", "outgoing", "incoming", "lock", "starts"), _READ_WRITE),
-    **dict.fromkeys(("checkpoints", "clock", "erased", "member", "peers", "token"), _READ),
+    **dict.fromkeys(("checkpoints", "clock", "erased", "log-store", "member", "peers", "token"), _READ),
 }
 """The access that a node needs to the files with or under each name. It replaces some files instead of writing to them."""
 _MAX_NAMED: Final = 5

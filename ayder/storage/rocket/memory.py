@@ -35,11 +35,6 @@ class RocketMemory:
         if not self.has_space(size_bytes):
             self._reclaim_or_raise(size_bytes)
 
-    def take(self, size_bytes: int) -> None:
-        """Reserve ``size_bytes`` of memory. Raises like ``require``."""
-        self.require(size_bytes)
-        self.used_bytes += size_bytes
-
     def give(self, size_bytes: int) -> None:
         self.used_bytes -= size_bytes
         assert self.used_bytes >= 0, self.used_bytes
