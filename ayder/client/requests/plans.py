@@ -83,6 +83,8 @@ class Exchange:
     the sending side of the connection. The node either withdraws the request or has already responded. After Ctrl-C or a
     cancellation, that response is passed to this function.
     """
+    is_urgent: bool = False
+    """Whether the request may use the connections that are reserved for renewals and acknowledgements."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,10 @@ class Unreachable(Exception):
     def is_certificate_error(self) -> bool:
         """Whether certificate verification failed, which a retry will not fix."""
         return CERTIFICATE_ERROR in str(self)
+
+
+class NoFreeConnection(Unreachable):
+    """The request was not sent, because it waited too long behind the client's other requests. The node is not at fault."""
 
 
 class Broken(Exception):

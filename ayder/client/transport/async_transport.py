@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 import anyio
 import anyio.lowlevel
 
-from ayder.client.requests.plans import Broken, Exchange, Plan, PlanRunner, Reply, Unreachable
+from ayder.client.requests.plans import Broken, Exchange, NoFreeConnection, Plan, PlanRunner, Reply, Unreachable
 from ayder.client.transport.connections import (
     CHECK_INTERVAL_S,
     LATE_REPLY_S,
@@ -37,10 +37,29 @@ T = TypeVar("T")
 _Check: TypeAlias = Callable[[], Awaitable[bool]] | None
 """An optional function that probes a silent node and returns whether to stop waiting (``client/requests/liveness.py``)."""
 
-MAX_ACTIVE_REQUESTS = 100
-"""Maximum number of concurrent requests in one event loop. Long polls are not counted, so they cannot starve other requests."""
+MAX_ACTIVE_REQUESTS = 64
+"""Maximum number of ordinary requests at a time in one event loop.
+
+By default a node accepts 100 connections from a remote address. A burst must leave some for urgent requests and long polls.
+"""
+MAX_URGENT_REQUESTS = 16
+"""Maximum number of renewals, acknowledgements and commits at a time, beside those. Long polls have no limit."""
 NEXT_ADDRESS_DELAY_S = 0.25
 """Time after which the next address of a host is tried while the previous attempt continues (RFC 8305)."""
+
+
+class _Slots:
+    """Limits the concurrent requests in one event loop."""
+
+    def __init__(self) -> None:
+        self.ordinary = anyio.Semaphore(MAX_ACTIVE_REQUESTS)
+        self.reserved = anyio.Semaphore(MAX_URGENT_REQUESTS)
+
+    def choose(self, exchange: Exchange) -> anyio.Semaphore:
+        """Return the semaphore to acquire. An urgent request takes an ordinary slot only if it need not wait for one."""
+        if exchange.is_urgent and not self.ordinary.value:
+            return self.reserved
+        return self.ordinary
 
 
 class AsyncTransport:
@@ -49,8 +68,8 @@ class AsyncTransport:
     def __init__(self, verify: ssl.SSLContext | bool) -> None:
         self._verify = verify
         self._pool = ConnectionPool()
-        self._slots: WeakKeyDictionary[object, anyio.Semaphore] = WeakKeyDictionary()
-        """One semaphore for each event loop, because a semaphore cannot be shared between loops."""
+        self._slots: WeakKeyDictionary[object, _Slots] = WeakKeyDictionary()
+        """The slots of each event loop, because a semaphore cannot be shared between loops."""
 
     async def exchange(self, exchange: Exchange) -> Reply:
         """Send a request and return the response. Raises ``Unreachable``, ``Broken``, or ``ValueError`` for invalid HTTP."""
@@ -58,9 +77,9 @@ class AsyncTransport:
         loop = anyio.lowlevel.current_token().native_token
         if exchange.is_long_poll:
             return await self._exchange(exchange, loop)
-        slots = self._slots.get(loop)
-        if slots is None:
-            slots = self._slots[loop] = anyio.Semaphore(MAX_ACTIVE_REQUESTS)
+        if loop not in self._slots:
+            self._slots[loop] = _Slots()
+        slots = self._slots[loop].choose(exchange)
         try:
             slots.acquire_nowait()
         except anyio.WouldBlock:
@@ -68,7 +87,7 @@ class AsyncTransport:
                 with anyio.fail_after(exchange.silence_s):
                     await slots.acquire()
             except TimeoutError:
-                raise Unreachable(f"all {MAX_ACTIVE_REQUESTS} connections of this client are in use") from None
+                raise NoFreeConnection("all connections of this client are in use") from None
         try:
             return await self._exchange(exchange, loop)
         finally:

@@ -28,7 +28,7 @@ Steps: TypeAlias = Generator[str, None, T]
 MAX_IDLE_S = 20.0
 """Maximum idle time of a connection that is reused. Nodes close idle connections after 30 seconds."""
 MAX_IDLE_CONNECTIONS = 100
-"""Maximum number of idle connections to one node: as many as the async client uses at once, so that bursts reuse them."""
+"""Maximum number of idle connections to one node: more than the async client uses at once, so that bursts reuse them."""
 CHECK_INTERVAL_S = 0.5
 """Seconds between checks of whether a silent node is still worth waiting for (``Exchange.is_gone``)."""
 LATE_REPLY_S = 2.0

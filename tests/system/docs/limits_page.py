@@ -296,6 +296,7 @@ TABLES = {
         count("Records that a producer buffers before `send` blocks", producer.WAITING_RECORDS),
         Row("Size of those records", size(producer.WAITING_BYTES)),
         count("Concurrent requests of an `AsyncClient` per event loop, except long polls", async_transport.MAX_ACTIVE_REQUESTS),
+        count("Further ones that are reserved for renewals, acknowledgements and commits", async_transport.MAX_URGENT_REQUESTS),
         count("Different top-level fields of a topic in SQL", value_types.MAX_COLUMNS),
     ],
 }
