@@ -57,7 +57,7 @@ class OutcomeUnknown(AyderError):
     def can_repeat(self) -> bool:
         """Whether ``repeat()`` is safe.
 
-        It is false only for ``api()`` requests that are neither idempotent nor ``repeatable``.
+        It is false for a request that could take effect twice, such as an erasure or the deletion of a group.
         """
         return self.again is not None
 

@@ -17,9 +17,10 @@ from ayder.cli.exit_codes import DONE, CommandExit, UsageError
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.targets import DEV_TOKEN, find_target
 from ayder.cli.remote.waiting import report_retries
-from ayder.cli.requests import Call, as_curl, path_of
+from ayder.cli.requests import Call, as_curl, json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
+from ayder.client.destructive import post_with_end_cursor
 
 
 class Node:
@@ -71,7 +72,15 @@ class Node:
         return self.json(Call("GET", path_of(*segments), query))
 
     def delete(self, *segments: str) -> Any:
-        return self.json(Call("DELETE", path_of(*segments)))
+        """Send a deletion once. A retry could delete something that was created since with the same name."""
+        return self.json(Call("DELETE", path_of(*segments), is_repeatable=False))
+
+    def post_with_end_cursor(self, topic: str, path: str, fields: dict[str, Any]) -> Any:
+        """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""
+        if self._is_printing:
+            return self.json(json_call("POST", path, fields))
+        policy = self.client._session.policy  # noqa: SLF001 - not for users of the client
+        return self.client.backend.run(post_with_end_cursor(policy, topic, path, fields))
 
     def print_call(self, call: Call) -> None:
         print(as_curl(call, self.target.urls[0], may_use_dev=self.target.token == DEV_TOKEN))

@@ -73,7 +73,8 @@ def _request(options: Options) -> Call:
         "topics": "*" if options.all_topics else options.topic,
         "stored": [{"namespace": namespace, "key": _encoded(key)} for namespace, key in stored],
     }
-    return json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"})
+    # A retry would also erase what was written with these keys meanwhile.
+    return json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"})._replace(is_repeatable=False)
 
 
 def _encoded(key: str) -> str:

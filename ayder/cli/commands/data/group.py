@@ -62,7 +62,7 @@ def _seek(options: Options) -> None:
     place = options.place
     if place.kind != "offset":
         body = without_none({"topic": options.topic, "to": place.word, "partition": options.partition})
-        response = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
+        response = node.post_with_end_cursor(options.topic, path_of("broker", "groups", options.group, "reset"), body)
     elif options.partition is None:
         raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
     else:

@@ -1,0 +1,49 @@
+"""Deletions, purges and seeks whose retries spare what was written after their first attempt.
+
+These endpoints take no idempotency key. So the client first reads what the request is meant for, which is the topic's ID or
+its current end, and sends that with every attempt. If it cannot, it sends the request once, and a lost response raises
+``OutcomeUnknown``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ayder.client.errors import Forbidden, Invalid, NotFound, OutcomeUnknown
+from ayder.client.records import as_bytes
+from ayder.client.requests.plans import Plan, Reply
+from ayder.client.requests.retry_policy import Call, RetryPolicy
+from ayder.client.requests.session import path_segment
+
+
+def delete_topic(policy: RetryPolicy, topic: str) -> Plan[None]:
+    """Delete the topic that has this name now, and never a later one."""
+    path = f"/broker/topics/{path_segment(topic)}"
+    topic_id = yield from _read_field(policy, path, "topic_id")
+    try:
+        yield from policy.execute(Call("DELETE", path, lambda _reply: None, {"topic_id": topic_id}, repeatable=bool(topic_id)))
+    except OutcomeUnknown as error:
+        if error.code != "topic_not_found":  # otherwise the retry has found that the topic is gone
+            raise
+
+
+def post_with_end_cursor(policy: RetryPolicy, topic: str, path: str, fields: Mapping[str, object]) -> Plan[Any]:
+    """Send a reset or a purge that ignores the records that ``topic`` gets from now on. Return the response's fields."""
+    cursor = yield from _read_field(policy, f"/broker/topics/{path_segment(topic)}/records?from=latest&limit=1", "next_cursor")
+    if cursor:
+        try:
+            return (yield from policy.execute(Call("POST", path, Reply.json, body=as_bytes({**fields, "end_cursor": cursor}))))
+        except Invalid as error:
+            is_older_node = "unknown field" in error.message
+            if not is_older_node:
+                raise
+    return (yield from policy.execute(Call("POST", path, Reply.json, body=as_bytes(fields), repeatable=False)))
+
+
+def _read_field(policy: RetryPolicy, target: str, name: str) -> Plan[str | None]:
+    """Return a field of a response, or ``None`` if it cannot be read. The write then reports any error in its own terms."""
+    try:
+        return (yield from policy.execute(Call("GET", target, lambda reply: reply.json().get(name), changes=False)))
+    except (Forbidden, Invalid, NotFound):
+        return None
