@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 
@@ -24,6 +25,11 @@ class Renewal:
         return max(0.0, self.renewed_at + self._duration / 6 - self._now())
 
     @property
+    def expires_in(self) -> float:
+        """The seconds for which the lock or lease is still certain to last."""
+        return max(0.0, self.renewed_at + self._duration - self._now())
+
+    @property
     def has_expired(self) -> bool:
         return self._now() >= self.renewed_at + self._duration
 
@@ -31,3 +37,12 @@ class Renewal:
     def timeout(self) -> float:
         """The time limit of a renewal that starts now. It is at least a third of the duration, even if the renewal is late."""
         return max(self.renewed_at + self._duration * 2 / 3 - self._now(), self._duration / 3)
+
+
+def first_silence_s(timeout: float, duration: float) -> float:
+    """Return how long a renewal with this time limit waits for a response before it is retried.
+
+    The retry gets a third of the duration, which a slow link may need. A renewal with little more than that is not interrupted.
+    """
+    spare_s = timeout - duration / 3
+    return spare_s if spare_s >= duration / 12 else math.inf
