@@ -19,12 +19,17 @@ MAX_RECEIPTS = 10_000
 """Maximum number of receipts that a node accepts in one request."""
 
 Messages: TypeAlias = Sequence[Mapping[str, Any]]
+OnUnknown: TypeAlias = Callable[[], None] | None
+"""A request's ``Call.on_unknown``."""
 logger = logging.getLogger("ayder.client")
 
 
 class FinishedJob(Protocol):
     receipt: str
     lost: bool
+    expected_rejections: frozenset[str]
+
+    def note_unknown_outcome(self, endpoint: str) -> None: ...
 
 
 class AckBuffer:
@@ -53,8 +58,6 @@ class AckBuffer:
         self._jobs: list[FinishedJob] = []
         """The buffered jobs, oldest first, including those whose acknowledgements are in flight."""
         self._is_sending = False
-        self._interrupted: set[str] = set()
-        """The receipts of a cancelled request, which the node may have accepted."""
 
     def add(self, job: FinishedJob, lease: float) -> bool:
         """Buffer the acknowledgement of a job leased for ``lease`` seconds. Return ``False`` instead if the buffer is closed."""
@@ -88,11 +91,12 @@ class AckBuffer:
         parameters: Mapping[str, object],
         limit_s: float,
         on_response: Callable[[Mapping[str, Any]], None] | None = None,
+        on_unknown: OnUnknown = None,
     ) -> Plan[Messages]:
         """Acknowledge the buffered jobs with a request to ``endpoint``, and return any new records in the response.
 
         ``endpoint`` is ``ack``, or ``receive`` to fetch new records as well. The receipts go in the body field ``field``.
-        ``on_response`` is called with a successful response.
+        ``on_response`` is called with a successful response, and ``on_unknown`` after an attempt with an unknown outcome.
 
         Nothing is sent if the buffer is empty or another request is in flight. An error is stored in ``failure``, not raised.
         """
@@ -101,12 +105,20 @@ class AckBuffer:
                 return []
             jobs = self._jobs[:MAX_RECEIPTS]
             self._is_sending = True
-        receipts = [job.receipt for job in jobs]
+
+        def note_unknown_outcome() -> None:
+            for job in jobs:
+                job.note_unknown_outcome("ack")
+            if on_unknown is not None:
+                on_unknown()
+
         messages: Messages = []
         try:
-            body = as_bytes({field: receipts})
+            body = as_bytes({field: [job.receipt for job in jobs]})
             timeout = min(limit_s, self._lease)
-            request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout)
+            request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout, is_urgent=True)
+            request.on_unknown = note_unknown_outcome
+            request.first_silence_s = timeout / 2
             try:
                 response, rejections = yield from self._policy.execute(request)
                 messages = response.get("messages", [])
@@ -123,13 +135,12 @@ class AckBuffer:
             with self._lock:
                 del self._jobs[: len(jobs)]
         except BaseException:  # cancelled or interrupted: the jobs stay in the buffer
-            self._interrupted.update(receipts)
+            note_unknown_outcome()
             self._set_timer()
             raise
         finally:
             self._is_sending = False
             self._sent.set()
-        self._interrupted.difference_update(receipts)
         return messages
 
     def _set_timer(self) -> None:
@@ -138,12 +149,9 @@ class AckBuffer:
             self._timer.set()
 
     def _report_rejections(self, jobs: Sequence[FinishedJob], rejections: Messages) -> None:
-        """Report the jobs whose receipts the node rejected, except those that a cancelled request had already acknowledged."""
-        lost = {
-            entry["receipt"]: entry
-            for entry in rejections
-            if not (entry["reason"] == "finished" and entry["receipt"] in self._interrupted)
-        }
+        """Report the jobs whose receipts the node rejected, except those that an earlier attempt had already acknowledged."""
+        expected = {(job.receipt, reason) for job in jobs for reason in job.expected_rejections}
+        lost = {entry["receipt"]: entry for entry in rejections if (entry["receipt"], entry["reason"]) not in expected}
         if lost:
             reasons = ", ".join(sorted({entry["reason"] for entry in lost.values()}))
             text = f"the lease was lost ({reasons}), so another worker may process the record too"

@@ -86,3 +86,9 @@ def test_the_leases_of_running_jobs_are_renewed_together(client):
 
     assert [(job.attempt, job.lost) for job in jobs] == [(1, False)] * 3
     assert not list(queue.list_jobs())
+
+
+@pytest.mark.parametrize(("order", "warnings"), [("key", 0), ("partition", 1)])
+def test_a_worker_warns_once_that_partition_order_can_break(client, caplog, order, warnings):
+    filled_queue(client, f"warned-{order}", order=order).run(lambda job: None, concurrency=2, follow=False)
+    assert caplog.text.count("out of order") == warnings
