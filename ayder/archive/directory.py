@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 from ayder.archive.bucket import INCOMPLETE_SUFFIX, BucketError, MissingObject, ObjectInfo
 from ayder.config.archive_settings import ArchiveConfig
 from ayder.runtime import platform
-from ayder.storage.filesystem.files import REAL_FILES, remove_if_exists
+from ayder.storage.filesystem.files import REAL_FILES, remove_if_exists, write_exactly
 
 
 def open_bucket(url: str, _config: ArchiveConfig) -> DirectoryBucket:
@@ -125,7 +125,8 @@ class DirectoryBucket:
 
 def _write(path: str, data: bytes) -> None:
     descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o640)
-    with open(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        platform.fsync(file.fileno())
+    try:
+        write_exactly(REAL_FILES, descriptor, data, 0)
+        REAL_FILES.fsync(descriptor)
+    finally:
+        os.close(descriptor)

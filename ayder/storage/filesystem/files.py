@@ -31,6 +31,13 @@ TEMPORARY_SUFFIX = ".tmp"
 NO_SPACE = frozenset((errno.ENOSPC, errno.EFBIG, errno.EDQUOT))
 """Out-of-space errors. The outcome of such a write is known, so the caller can undo it and continue."""
 
+SYNC_BYTES = 4 << 20
+"""A large file is synced at each multiple of this size.
+
+The log's syncs wait behind any other sync on the same disk. At 25 MB/s, one sync of a whole segment would outlast an election
+timeout, and the leader would hand over.
+"""
+
 _NO_LINKS = frozenset((errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
 """Errors that mean the file system does not support hard links, or cannot add one to this file."""
 _FILE_MODE = 0o640
@@ -240,9 +247,20 @@ def list_if_exists(files: Files, directory: str) -> list[str]:
 
 
 def write_exactly(files: Files, fd: int, data: Buffer, position: int) -> None:
-    """Write all of ``data``. A short write raises ``OSError`` with ENOSPC, as the next write would."""
-    if files.pwrite(fd, data, position) != len(data):
-        raise OSError(errno.ENOSPC, "short write")
+    """Write all of ``data``, and sync the file whenever the position reaches a multiple of ``SYNC_BYTES``.
+
+    The caller must still sync the rest, and treat an ``OSError`` like that of a failed sync. A short write raises ``OSError``
+    with ENOSPC, as the next write would.
+    """
+    written = 0
+    while written < len(data):
+        until_sync = SYNC_BYTES - (position + written) % SYNC_BYTES
+        piece = data[written : written + until_sync]
+        if files.pwrite(fd, piece, position + written) != len(piece):
+            raise OSError(errno.ENOSPC, "short write")
+        written += len(piece)
+        if len(piece) == until_sync:
+            files.fdatasync(fd)
 
 
 def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:

@@ -23,7 +23,7 @@ _CHUNK_BYTES = 1 << 20
 
 
 def rewrite_in_place(files: Files, fd: int, position: int, end: int) -> None:
-    """Overwrite the bytes from ``position`` up to ``end`` with themselves, without syncing. Raises ``OSError``."""
+    """Overwrite the bytes from ``position`` up to ``end`` with themselves. The caller must sync. Raises ``OSError``."""
     while position < end:
         try:
             data = pread_exactly(files, fd, min(_CHUNK_BYTES, end - position), position)
