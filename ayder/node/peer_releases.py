@@ -1,7 +1,7 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
 The cluster raises its feature level only when every member supports the new one. Protocol versions 3 to 9 mean levels 1 to 7.
-Version 10 adds no level.
+Versions 10 and 11 add no level.
 
 For a member that is down, the version that it last announced is used, so that it does not block the raise. The versions are
 saved on disk, so that this also works after a restart.

@@ -5,8 +5,11 @@ There are two reasons for a *hand-over*:
 * The leader's disk is *slow*: a sync takes at least four times as long as on the other voters, and at least 50 ms longer.
 * The leader is not in ``cluster.preferred_leaders``, and a listed voter could take over.
 
-A voter with a slow disk is never chosen, so the two reasons do not undo each other. A reason must hold at several consecutive
-checks, which gives the voters' measurements time to arrive.
+A voter with a slow disk is never chosen, so the two reasons do not undo each other. Nor is one that reaches fewer voters than the
+leader does, because those voters would be left without a leader.
+
+A reason must hold at several consecutive checks, which gives the voters' measurements time to arrive. A sync time is a median,
+and stays high for a while after the disk has recovered. So for a slow disk, a check counts only if the latest sample is slow too.
 
 Leadership could still move endlessly if disk speeds keep changing, or if the nodes have different preferred leaders. The cluster
 therefore makes at most four hand-overs in ten minutes. Every node keeps the start times of the latest four, and sends them to its
@@ -41,8 +44,11 @@ class Reason(enum.Enum):
     NOT_PREFERRED = "not_preferred"
 
 
-_REQUIRED_CHECKS: Final = {Reason.SLOW_DISK: 5, Reason.NOT_PREFERRED: 10}
-"""The number of consecutive checks at which each reason must hold."""
+_REQUIRED_CHECKS: Final = {Reason.SLOW_DISK: 15, Reason.NOT_PREFERRED: 10}
+"""The number of checks at which each reason must hold.
+
+An idle leader measures its disk at every fifth check, so a disk that is slow for six seconds can look slow at up to twelve.
+"""
 
 
 @attrs.frozen(kw_only=True)
@@ -52,10 +58,14 @@ class Voter:
     node_id: NodeId
     sync_s: float | None = None
     """How long it usually takes to write and sync an append (``sync_times.py``)."""
+    latest_sync_s: float | None = None
+    """The newest of the samples behind ``sync_s``. Only the leader's is known."""
     round_trip_s: float | None = None
     """The round-trip time between the leader and it."""
     can_take_over: bool = False
     """Whether it is a follower that is ready, has caught up and has disk space."""
+    unreached_voters: int = 0
+    """The number of voters that it cannot reach."""
 
 
 @attrs.frozen
@@ -88,6 +98,18 @@ def has_slow_disk(voter: Voter, voters: Iterable[Voter]) -> bool:
     return exceeds_factor and exceeds_margin
 
 
+def is_latest_sync_slow(voter: Voter, voters: Iterable[Voter]) -> bool:
+    """Return whether this voter's disk is slow, judging only by its latest sample."""
+    return has_slow_disk(attrs.evolve(voter, sync_s=voter.latest_sync_s), voters)
+
+
+def possible_successors(leader: Voter, followers: Sequence[Voter]) -> list[Voter]:
+    """Return the followers to which the leader may hand over."""
+    voters = [leader, *followers]
+    well_connected = [voter for voter in followers if voter.unreached_voters <= leader.unreached_voters]
+    return [voter for voter in well_connected if voter.can_take_over and not has_slow_disk(voter, voters)]
+
+
 def successor_rank(*, is_preferred: bool, round_trip_s: float | None) -> tuple[float, ...]:
     """Return a key that is highest for the best successor: a preferred leader, and then the nearest voter."""
     round_trip_ms = math.inf
@@ -106,7 +128,7 @@ class HandOverPolicy:
         self._reason: Reason | None = None
         """The reason for a hand-over that the latest check found, if any."""
         self._checks = 0
-        """The number of consecutive checks at which ``_reason`` has held."""
+        """The number of checks that have counted since ``_reason`` began to hold."""
 
     def learn(self, times_ms: Iterable[int]) -> None:
         """Add the start times of hand-overs to ``recent_ms``, ignoring duplicates and keeping only the latest."""
@@ -147,6 +169,10 @@ class HandOverPolicy:
         if wanted.reason is not self._reason:
             self._reason = wanted.reason
             self._checks = 0
+        # The count is kept, because a disk that is slow most of the time has fast samples too.
+        may_have_recovered = wanted.reason is Reason.SLOW_DISK and not is_latest_sync_slow(leader, followers)
+        if may_have_recovered:
+            return None
         self._checks += 1
         has_held_long_enough = self._checks >= _REQUIRED_CHECKS[wanted.reason]
         if not has_held_long_enough or self.is_at_limit(now_ms):
@@ -158,13 +184,12 @@ class HandOverPolicy:
 
     def _wanted_hand_over(self, leader: Voter, followers: Sequence[Voter]) -> HandOver | None:
         """Return the hand-over that the current measurements call for, regardless of earlier checks and of the limit."""
-        voters = [leader, *followers]
-        candidates = [voter for voter in followers if voter.can_take_over and not has_slow_disk(voter, voters)]
+        candidates = possible_successors(leader, followers)
         if not candidates:
             return None
 
         best = max(candidates, key=self._rank)
-        if has_slow_disk(leader, voters):
+        if has_slow_disk(leader, followers):
             return HandOver(Reason.SLOW_DISK, best.node_id)
         if best.node_id in self._preferred and leader.node_id not in self._preferred:
             return HandOver(Reason.NOT_PREFERRED, best.node_id)
@@ -173,11 +198,13 @@ class HandOverPolicy:
     def _rank(self, voter: Voter) -> tuple[float, ...]:
         return successor_rank(is_preferred=voter.node_id in self._preferred, round_trip_s=voter.round_trip_s)
 
-    def awaits_recovery(self, leader: Voter, followers: Sequence[Voter]) -> bool:
-        """Return whether the choice of leader would be affected if a slow disk recovered.
+    def needs_measurements(self, leader: Voter, followers: Sequence[Voter]) -> bool:
+        """Return whether the choice of leader depends on further samples of a slow disk.
 
-        That is the case if the leader's disk is slow, or that of a preferred voter which should lead instead.
+        That is the case if the leader's disk is or may be becoming slow, or if a preferred voter's disk keeps it from leading.
         """
+        if is_latest_sync_slow(leader, followers):
+            return True
         voters = [leader, *followers]
         watched = [leader]
         if leader.node_id not in self._preferred:

@@ -46,6 +46,11 @@ class SyncTimes:
         return statistics.median_low(self._samples) if self._samples else None
 
     @property
+    def latest_seconds(self) -> float | None:
+        """The newest sample, which shows a change of speed several samples before the sync time does."""
+        return self._samples[-1] if self._samples else None
+
+    @property
     def has_enough_samples(self) -> bool:
         """Whether the estimate rests on more than the first few appends, which may have had to create files."""
         return len(self._samples) > _MAX_SAMPLES // 2

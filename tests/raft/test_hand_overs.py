@@ -13,8 +13,15 @@ from tests.support.soak import in_soak
 FAST, SLOW = 0.003, 0.7
 
 
-def voter(name, sync_s=FAST, round_trip_s=0.002, *, can_take_over=True):
-    return Voter(node_id=name, sync_s=sync_s, round_trip_s=round_trip_s, can_take_over=can_take_over)
+def voter(name, sync_s=FAST, round_trip_s=0.002, *, can_take_over=True, unreached=0):
+    return Voter(
+        node_id=name,
+        sync_s=sync_s,
+        latest_sync_s=sync_s,
+        round_trip_s=round_trip_s,
+        can_take_over=can_take_over,
+        unreached_voters=unreached,
+    )
 
 
 def decision(preferred, leader, *followers):
@@ -69,6 +76,13 @@ def test_an_unlisted_leader_hands_over_to_the_nearest_listed_voter_that_is_fit(p
 def test_a_slow_leader_chooses_a_listed_voter_and_then_the_nearest(preferred, successor):
     found = decision(list(preferred), voter("a", SLOW), voter("b", round_trip_s=0.06), voter("c"))
     assert found == HandOver(Reason.SLOW_DISK, successor)
+
+
+@pytest.mark.parametrize("leader_sync_s", [FAST, SLOW])
+@pytest.mark.parametrize(("by_leader", "by_follower", "hands_over"), [(0, 1, False), (1, 1, True), (1, 0, True), (1, 2, False)])
+def test_a_successor_must_reach_as_many_voters_as_the_leader(leader_sync_s, by_leader, by_follower, hands_over):
+    found = decision(["b"], voter("a", leader_sync_s, unreached=by_leader), voter("b", unreached=by_follower))
+    assert (found is not None) == hands_over
 
 
 def test_a_reason_that_comes_and_goes_causes_no_hand_over():
@@ -128,9 +142,11 @@ class Model:
         self.now += 1
         self._exchange_probes()
         member = self.members[self.leader]
-        own = Voter(node_id=self.leader, sync_s=member.times.seconds if member.times.has_enough_samples else None)
+        own = Voter(node_id=self.leader)
+        if member.times.has_enough_samples:
+            own = attrs.evolve(own, sync_s=member.times.seconds, latest_sync_s=member.times.latest_seconds)
         followers = [voter(name, member.reported_s.get(name)) for name in self.names if name != self.leader]
-        if not self.is_idle or (self.now % 5 == 0 and member.policy.awaits_recovery(own, followers)):
+        if not self.is_idle or (self.now % 5 == 0 and member.policy.needs_measurements(own, followers)):
             for one in self.members.values():
                 one.times.record(one.disk_s * self.rng.uniform(0.8, 1.25), self.now)
         if found := member.policy.check(own, followers, 1000 * self.now):
@@ -220,3 +236,37 @@ def test_a_cluster_settles_on_a_right_leader_within_a_minute_and_keeps_it(seed):
         member.disk_s = FAST
     model.run(60)
     assert model.leader in (preferred or right)
+
+
+def hand_overs_within_a_minute(disk_s_at, writes_at, *, start):
+    """Count the hand-overs, given the first leader's sync time and whether a client writes, at each second after ``start``."""
+    model = Model(random.Random(start))
+    model.run(start)
+    leader = model.members[model.leader]
+    for second in range(60):
+        leader.disk_s = disk_s_at(second)
+        model.is_idle = not writes_at(second)
+        model.step()
+    return len(model.hand_overs)
+
+
+WRITES = {
+    "constant": lambda _: True,
+    "only at first": lambda second: second < 7,
+    "every ten seconds": lambda second: second % 10 == 0,
+    "one": lambda second: second == 0,
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("start", range(10, 15))
+@pytest.mark.parametrize("writes", WRITES)
+@pytest.mark.parametrize("slow_s", [0.15, SLOW, 3.0])
+@pytest.mark.parametrize(("slow_seconds", "expected"), [(7, 0), (60, 1)])  # six seconds can touch seven samples
+def test_only_a_disk_that_stays_slow_causes_a_hand_over(slow_seconds, expected, slow_s, writes, start):
+    count = hand_overs_within_a_minute(lambda second: slow_s if second < slow_seconds else FAST, WRITES[writes], start=start)
+    assert count == expected
+
+
+def test_a_disk_that_is_slow_most_of_the_time_causes_a_hand_over():
+    assert hand_overs_within_a_minute(lambda second: SLOW if second % 3 else FAST, WRITES["constant"], start=10) == 1

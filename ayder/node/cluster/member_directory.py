@@ -33,6 +33,7 @@ from ayder.node.cluster.members import (
     stale_directory_message,
     with_known_addresses,
 )
+from ayder.node.cluster.membership_conflicts import MembershipConflicts
 from ayder.node.cluster.missing_quorum import missing_quorum
 from ayder.raft.driver import Driver
 from ayder.raft.membership import MemberAddress, Membership
@@ -77,6 +78,7 @@ class MemberDirectory:
     endpoint: PeerEndpoint | None
     """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
     _saved_addresses: tuple[MemberAddress, ...] = ()
+    conflicts: MembershipConflicts = attrs.field(kw_only=True)
 
     def __attrs_post_init__(self) -> None:
         self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
@@ -120,6 +122,7 @@ class MemberDirectory:
             erased_index=lambda: self._erased.clean_index,
             foreign_cluster=self._on_foreign_cluster,
             poller=driver.poller,
+            epochs=self.conflicts,
         )
 
     def connected(self, endpoint: PeerEndpoint, network: PeerNetwork) -> None:
@@ -192,7 +195,9 @@ class MemberDirectory:
                 f"the logs of this node and of {unrelated} belong to different histories, so they do not vote for each other: "
                 "`ayder docs operations/lost-disk`"
             )
-        return reasons or missing_quorum(consensus, connected)
+        if reasons or self.conflicts.is_outdated:
+            return reasons
+        return missing_quorum(consensus, connected)
 
     def removal(self) -> AyderError | None:
         """Return the error to send to clients if this node knows that it was removed from the cluster, or else ``None``.

@@ -4,7 +4,7 @@ Once a second, every member probes its peers (``probes.py``). The leader then sa
 (``raft/backlog.py``), and asks ``raft/hand_overs.py`` whether another voter should lead.
 
 Sync times are measured only on real appends. While a slow disk matters and no client writes, the leader therefore appends an
-empty entry every few seconds. Otherwise an idle cluster would never notice that the disk has recovered.
+empty entry every few seconds. Otherwise an idle cluster would never learn whether the disk has recovered.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.config.settings import Config
@@ -24,7 +25,16 @@ from ayder.node.monitoring.metrics import Metrics, Series
 from ayder.raft.backlog import BacklogAges
 from ayder.raft.driver import Driver
 from ayder.raft.follower_lag import MAX_LAG_S
-from ayder.raft.hand_overs import MAX_HAND_OVERS, HandOverPolicy, Reason, Voter, has_slow_disk, others_sync_s, successor_rank
+from ayder.raft.hand_overs import (
+    MAX_HAND_OVERS,
+    HandOverPolicy,
+    Reason,
+    Voter,
+    has_slow_disk,
+    others_sync_s,
+    possible_successors,
+    successor_rank,
+)
 from ayder.raft.leader import Leader
 from ayder.raft.progress import ProgressState
 
@@ -45,6 +55,7 @@ class Placement:
         self._write_timeout_s = config.http.default_produce_timeout_ms / 1000
         self._driver = driver
         self._consensus = driver.consensus
+        self._conflicts = members.conflicts
         self._policy = HandOverPolicy(self._preferred)
         self.probes = Probes(driver, members, self._policy)
         self._term: Term = 0
@@ -57,8 +68,9 @@ class Placement:
 
     def rank(self, name: NodeId) -> tuple[float, ...]:
         """Return a key that is highest for the best of several equally up-to-date successors."""
-        peer = self.probes.health().get(name)
-        return successor_rank(is_preferred=name in self._preferred, round_trip_s=peer.round_trip_s if peer else None)
+        peer = self.probes.health().get(name, PeerHealth(is_reachable=False))
+        is_well_connected = peer.is_reachable and peer.unreached_voters <= self.probes.unreached_voters()
+        return is_well_connected, *successor_rank(is_preferred=name in self._preferred, round_trip_s=peer.round_trip_s)
 
     def count_forced_transfer(self) -> None:
         """Count a transfer that a full or hanging disk has caused.
@@ -95,7 +107,7 @@ class Placement:
         followers = self._followers(lead)
         hand_over = self._policy.check(leader, followers, self._driver.clock_ms())
         if hand_over is None:
-            self._measure_if_idle(is_needed=self._policy.awaits_recovery(leader, followers))
+            self._measure_if_idle(is_needed=self._policy.needs_measurements(leader, followers))
             return
         if hand_over.reason is Reason.SLOW_DISK:
             logger.warning("transferring leadership because %s", _slow_disk(leader, followers), extra={"to": hand_over.successor})
@@ -120,7 +132,10 @@ class Placement:
 
     def _own_voter(self) -> Voter:
         times = self._driver.sync_times
-        return Voter(node_id=self._consensus.node_id, sync_s=times.seconds if times.has_enough_samples else None)
+        voter = Voter(node_id=self._consensus.node_id, unreached_voters=self.probes.unreached_voters())
+        if not times.has_enough_samples:
+            return voter
+        return attrs.evolve(voter, sync_s=times.seconds, latest_sync_s=times.latest_seconds)
 
     def _followers(self, lead: Leader) -> list[Voter]:
         return [
@@ -129,6 +144,7 @@ class Placement:
                 sync_s=peer.sync_s,
                 round_trip_s=peer.round_trip_s,
                 can_take_over=peer.is_ready and self._keeps_up(lead, name),
+                unreached_voters=peer.unreached_voters,
             )
             for name, peer in self.probes.health().items()
             if name in self._consensus.voters
@@ -181,6 +197,8 @@ class Placement:
         warning = f"{_slow_disk(leader, followers)}, and every write waits for it"
         if self._policy.is_at_limit(self._driver.clock_ms()):
             return f"{warning}; it remains the leader, because the cluster has had {MAX_HAND_OVERS} hand-overs in ten minutes"
+        if not possible_successors(leader, followers):
+            return f"{warning}; it remains the leader, because no faster follower is ready and reaches as many voters"
         return warning
 
     def warnings(self) -> Iterator[str]:
@@ -191,8 +209,11 @@ class Placement:
                 f"the replication backlog of {name} is {age:.0f} s old, but a write times out after {self._write_timeout_s:g} s; "
                 f"check the bandwidth to {name} and its disk"
             )
+        if self._conflicts.is_outdated:
+            return
         for name, peer in sorted(self.member_health().items()):
-            if peer.unreachable_s >= _UNREACHABLE_S and self._consensus.membership.is_voter(name):
+            is_away = peer.unreachable_s >= _UNREACHABLE_S and name not in self._conflicts.outdated_peers
+            if is_away and self._consensus.membership.is_voter(name):
                 yield f"this node cannot reach the voter {name}; start it, or check the network between the nodes"
 
     def supply_metrics(self, metrics: Metrics) -> None:
@@ -212,5 +233,5 @@ def _slow_disk(leader: Voter, followers: list[Voter]) -> str:
     assert leader.sync_s is not None and others_s is not None
     return (
         f"this node's disk is much slower than its followers' (a sync takes {leader.sync_s * 1000:.0f} ms, against "
-        f"{others_s * 1000:.1f} ms)"
+        f"{others_s * 1000:.1f} ms; a CPU limit on this node looks the same)"
     )

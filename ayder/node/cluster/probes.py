@@ -5,6 +5,7 @@ log entries, so the round-trip time includes any queue on the link. A peer with 
 round-trip time is that of the latest handshake, and its sync time is unknown.
 
 A peer is *reachable* while there is a connection in each direction. A peer that hangs loses its connection after ten seconds.
+That is too late for choosing a leader, so a voter already counts as *unreached* if it has not replied to a probe for three.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from ayder.raft.peers.handshake import FIRST_WITH_PROBES
 from ayder.raft.peers.network import PeerStatus
 
 _ROUND_TRIPS: Final = 5
+_MAX_SILENCE_S: Final = 3.0
 _US_PER_S: Final = 1_000_000
 
 
@@ -41,12 +43,16 @@ class PeerHealth:
     sync_s: float | None = None
     is_ready: bool = False
     """Whether the peer reports that it is ready. An older release cannot report that, and counts as ready."""
+    unreached_voters: int = 0
+    """The number of voters that the peer reports as unreached."""
 
 
 @attrs.define
 class _Peer:
     reached_at: float
     """The Trio time at which the peer was last found reachable, or else at which it became known."""
+    replied_at: float = attrs.Factory(trio.current_time)
+    """The Trio time of the peer's latest reply, or else at which it became reachable."""
     round_trips_s: deque[float] = attrs.Factory(lambda: deque(maxlen=_ROUND_TRIPS))
     probe: Probe | None = None
     """The latest probe from the peer."""
@@ -78,6 +84,7 @@ class Probes:
             sync_us=0 if sync_s is None else max(1, round(sync_s * _US_PER_S)),
             is_ready=self.is_ready(),
             hand_overs_ms=self._policy.recent_ms,
+            unreached_voters=self.unreached_voters(),
         )
         for name in network.peers:
             network.send(name, probe)
@@ -97,6 +104,7 @@ class Probes:
     def receive(self, message: Probe | ProbeReply) -> None:
         peer = self._peers.setdefault(message.sender, _Peer(trio.current_time()))
         if isinstance(message, ProbeReply):
+            peer.replied_at = trio.current_time()
             elapsed_us = _now_us() - message.number
             if elapsed_us >= 0:  # otherwise the probe was sent before this machine was restarted
                 peer.round_trips_s.append(elapsed_us / _US_PER_S)
@@ -106,6 +114,20 @@ class Probes:
         consensus = self._driver.consensus
         assert self._members.network is not None
         self._members.network.send(message.sender, ProbeReply(consensus.current_term, consensus.node_id, message.number))
+
+    def unreached_voters(self) -> int:
+        """Return the number of other voters that are unreachable or have stopped replying."""
+        consensus = self._driver.consensus
+        reached = {name for name, status in self._members.peer_status().items() if self._is_replying(name, status)}
+        return len(set(consensus.voters) - reached - {consensus.node_id})
+
+    def _is_replying(self, name: NodeId, status: PeerStatus) -> bool:
+        if not _is_reachable(status):
+            return False
+        was_probed = name in self._peers and status.newest_version >= FIRST_WITH_PROBES
+        if not was_probed:
+            return True
+        return trio.current_time() - self._peers[name].replied_at <= _MAX_SILENCE_S
 
     def health(self) -> dict[NodeId, PeerHealth]:
         """Return the measurements of each peer. Empty for a standalone node."""
@@ -122,7 +144,13 @@ class Probes:
         if peer.probe is None:
             return PeerHealth(is_reachable=True, round_trip_s=round_trip_s)
         sync_s = peer.probe.sync_us / _US_PER_S or None
-        return PeerHealth(is_reachable=True, round_trip_s=round_trip_s, sync_s=sync_s, is_ready=peer.probe.is_ready)
+        return PeerHealth(
+            is_reachable=True,
+            round_trip_s=round_trip_s,
+            sync_s=sync_s,
+            is_ready=peer.probe.is_ready,
+            unreached_voters=peer.probe.unreached_voters,
+        )
 
 
 def _is_reachable(status: PeerStatus) -> bool:

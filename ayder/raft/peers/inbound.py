@@ -31,15 +31,27 @@ import trio
 from ayder.model.entries import NodeId
 from ayder.raft.messages import Message, PeerReport
 from ayder.raft.peers.frames import ProtocolError
-from ayder.raft.peers.handshake import FIRST_WITH_REPORTS, OLDEST_VERSION, Hello, encode_hello, encode_refusal
+from ayder.raft.peers.handshake import (
+    FIRST_WITH_EPOCHS,
+    FIRST_WITH_REPORTS,
+    OLDEST_VERSION,
+    Epoch,
+    Hello,
+    encode_epoch,
+    encode_hello,
+    encode_refusal,
+    not_a_member,
+)
 from ayder.raft.peers.link import (
     READ_BYTES,
+    EpochComparison,
     LinkLost,
     NonBlockingIO,
     PeerCounters,
     PeerLimits,
     deadline,
     non_blocking_io,
+    read_handshake,
     read_hello,
     read_some,
 )
@@ -146,6 +158,7 @@ class InboundPeers:
     _receiving: Callable[[NodeId], None] = lambda _peer: None
     _poller: Poller | None = None
     """Reads the sockets. If it is ``None``, each connection's task reads its own stream."""
+    _epochs: EpochComparison | None = None
 
     def __attrs_post_init__(self) -> None:
         self.refused = 0
@@ -238,11 +251,23 @@ class InboundPeers:
 
             reason = self._check_hello(hello, stream)
             if reason:
-                await stream.send_all(encode_refusal(reason))
+                await self._refuse(stream, hello, reason)
                 raise ProtocolError(reason)
 
             await stream.send_all(encode_hello(self._reply_to(hello)))
         return hello
+
+    async def _refuse(self, stream: trio.abc.Stream, hello: Hello, reason: str) -> None:
+        """Tell a peer why it is refused. If that is only because it is not a member, exchange epochs with it."""
+        epochs = self._epochs
+        can_compare = reason == not_a_member(hello.sender) and hello.newest >= FIRST_WITH_EPOCHS
+        if not can_compare or epochs is None or (own_epoch := epochs.own_epoch()) is None:
+            await stream.send_all(encode_refusal(reason))
+            return
+        await stream.send_all(encode_epoch(own_epoch))
+        claim = await read_handshake(stream)
+        if isinstance(claim, Epoch):
+            epochs.refused(hello.sender, claim.index)
 
     def _reply_to(self, hello: Hello) -> Hello:
         """Return this node's hello for a peer that it accepts."""
@@ -313,16 +338,16 @@ class InboundPeers:
         return self._rejection_reason(hello, stream)
 
     def _rejection_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
-        """Check a peer's hello, membership and certificate, without side effects. Return the first problem, or ``None``."""
+        """Check a peer's hello, certificate and membership, without side effects. Return the first problem, or ``None``."""
         reason = hello.refusal_reason(cluster_id=self.cluster_id, node_id=self._node_id, oldest=self._oldest_version)
         if reason is not None:
             return reason
-        if not self._is_member(hello.sender):
-            return f"{hello.sender} is not a member of the cluster"
         try:
             require_peer_name(stream, hello.sender)
         except ProtocolError as error:
             return str(error)
+        if not self._is_member(hello.sender):  # checked last, because ``_refuse`` believes what such a peer says
+            return not_a_member(hello.sender)
         return None
 
     def _register(self, connection: _Connection) -> None:

@@ -10,12 +10,14 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Protocol
 
 import attrs
 import trio
 
+from ayder.model.entries import LogIndex, NodeId
 from ayder.raft.peers.frames import ProtocolError
-from ayder.raft.peers.handshake import HANDSHAKE_BYTES, HandshakeReader, Hello, Refusal
+from ayder.raft.peers.handshake import HANDSHAKE_BYTES, Epoch, HandshakeReader, Hello, Refusal
 from ayder.raft.peers.wire import MAX_FRAME_BYTES
 from ayder.runtime.tls import TlsStream
 
@@ -71,6 +73,18 @@ class PeerCounters:
     received_bytes: int = 0
     dropped_messages: int = 0
     """Messages discarded because the queue was full or the peer was unreachable."""
+
+
+class EpochComparison(Protocol):
+    """Supplies and receives the epochs of a handshake. ``node/cluster/membership_conflicts.py`` explains each method."""
+
+    def own_epoch(self) -> LogIndex | None: ...
+
+    def claim_for(self, peer: NodeId) -> LogIndex: ...
+
+    def refused_by(self, peer: NodeId, epoch: LogIndex) -> None: ...
+
+    def refused(self, peer: NodeId, claim: LogIndex) -> None: ...
 
 
 class LinkLost(Exception):
@@ -175,6 +189,14 @@ def _join_small_buffers(pieces: list[bytes]) -> Iterator[bytes]:
 
 async def read_hello(stream: trio.abc.ReceiveStream) -> Hello:
     """Read the peer's hello. Raises ``LinkLost`` or ``ProtocolError``, such as ``Refused``. The caller sets the deadline."""
+    message = await read_handshake(stream)
+    if not isinstance(message, Hello):
+        raise ProtocolError("expected a hello, but received an epoch")
+    return message
+
+
+async def read_handshake(stream: trio.abc.ReceiveStream) -> Hello | Epoch:
+    """Like ``read_hello``, but also accept an epoch."""
     reader = HandshakeReader()
     message = None
     while message is None:

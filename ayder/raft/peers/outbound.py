@@ -30,6 +30,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from typing import NoReturn
 
 import attrs
 import trio
@@ -41,12 +42,16 @@ from ayder.raft.peers.handshake import (
     FIRST_WITH_REPORTS,
     HANDSHAKE_BYTES,
     OLDEST_VERSION,
+    Epoch,
     HandshakeReader,
     Hello,
     Refusal,
+    encode_epoch,
     encode_hello,
+    not_a_member,
 )
 from ayder.raft.peers.link import (
+    EpochComparison,
     LinkLost,
     NonBlockingIO,
     PeerCounters,
@@ -54,7 +59,7 @@ from ayder.raft.peers.link import (
     Refused,
     deadline,
     non_blocking_io,
-    read_hello,
+    read_handshake,
     read_some,
     write,
 )
@@ -87,6 +92,7 @@ class OutboundPeer:
     _jitter: Callable[[], float]
     _greet: Callable[[NodeId, int], Message | None] = lambda _peer, _version: None
     _unreachable: Callable[[NodeId], None] = lambda _peer: None
+    _epochs: EpochComparison | None = None
 
     def __attrs_post_init__(self) -> None:
         self.peer = self._hello.receiver
@@ -260,13 +266,22 @@ class OutboundPeer:
             try:
                 began = trio.current_time()
                 await stream.send_all(encode_hello(self._hello))
-                reply = await read_hello(stream)
+                reply = await read_handshake(stream)
+                if isinstance(reply, Epoch):
+                    await self._answer_epoch(stream, reply)
                 self.rtt_s = trio.current_time() - began
                 self._accept_hello(reply)
             except BaseException:
                 await trio.aclose_forcefully(stream)
                 raise
         return stream
+
+    async def _answer_epoch(self, stream: trio.abc.Stream, epoch: Epoch) -> NoReturn:
+        """Send this node's epoch to a peer that does not know it as a member, and raise ``Refused``."""
+        if self._epochs is not None:
+            self._epochs.refused_by(self.peer, epoch.index)
+            await stream.send_all(encode_epoch(self._epochs.claim_for(self.peer)))
+        raise Refused(not_a_member(self._hello.sender))
 
     def _accept_hello(self, reply: Hello) -> None:
         """Check the peer's hello and choose the protocol version. Raises ``ProtocolError``."""

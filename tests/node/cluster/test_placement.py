@@ -7,6 +7,7 @@ import trio
 
 from ayder.cli.commands.admin.diagnosis import findings
 from ayder.config.loading import ConfigError, load_config
+from ayder.raft.peers.network import PeerNetwork
 from tests.http.scrapes import only, scrape
 from tests.support.hung_disks import full_disk, hung_disk, slow_disk
 from tests.support.in_process_cluster import members_toml
@@ -81,8 +82,9 @@ async def test_a_preferred_leader_with_a_slow_disk_hands_over_once_and_returns_w
         async with slow_disk(first.node, 0.7), writes(cluster):
             await until(lambda: first.node.warnings, seconds=15, interval=0.1)
             assert await warnings(first, "much slower than its followers'")
+            assert await warnings(first, "CPU limit")
             assert only(await scrape(first), "ayder_raft_leader_disk_slow") == 1
-            await led_by(cluster, "n2", "n3", seconds=10)
+            await led_by(cluster, "n2", "n3", seconds=20)
             await trio.sleep(30)
             assert term(cluster) == before + 1
         assert "transferring leadership because this node's disk is much slower" in caplog.text
@@ -94,6 +96,67 @@ async def test_a_preferred_leader_with_a_slow_disk_hands_over_once_and_returns_w
         last_index = first.node.driver.consensus.last_index
         await trio.sleep(12)
         assert first.node.driver.consensus.last_index == last_index
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("afterwards", [nullcontext, in_soak(writes)], ids=["idle", "busy"])
+async def test_a_disk_that_was_slow_for_six_seconds_causes_no_hand_over(afterwards):
+    async with three_nodes(**TIMERS) as cluster:
+        before = term(cluster)
+        async with writes(cluster):
+            await trio.sleep(10)
+            async with slow_disk(cluster.leader.node, 0.15):
+                await trio.sleep(6)
+        async with afterwards(cluster):
+            await trio.sleep(35)
+        assert term(cluster) == before
+        assert cluster.leader.node.warnings == []
+
+
+@pytest.mark.slow
+async def test_a_disk_that_stays_slow_causes_a_hand_over_within_a_minute_of_a_single_write():
+    async with three_nodes(**TIMERS) as cluster:
+        async with writes(cluster):
+            await trio.sleep(10)
+        await trio.sleep(2)
+        async with slow_disk(cluster.leader.node, 0.15):
+            await cluster.leader.produce("t", b"x")
+            await led_by(cluster, *map(name_of, cluster.followers), seconds=60)
+
+
+def drop_messages(patch, *directions):
+    """Lose the messages from each source to its target, while their connection stays open."""
+    send = PeerNetwork.send
+
+    def send_others(network, to, message):
+        if (network.node_id, to) not in directions:
+            send(network, to, message)
+
+    patch.setattr(PeerNetwork, "send", send_others)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("direction", [("n1", "n3"), ("n3", "n1")], ids="-".join)
+async def test_a_preferred_leader_takes_over_only_when_it_reaches_every_voter_that_is_up(direction, monkeypatch):
+    async with three_nodes(cluster__preferred_leaders="n1", **TIMERS) as cluster:
+        await transfer(cluster, "n2")
+        before = term(cluster)
+        drop_messages(monkeypatch, direction)
+        await trio.sleep(20)
+        assert term(cluster) == before
+        await cluster.stop("n3")
+        await led_by(cluster, "n1", seconds=20)
+
+
+@pytest.mark.slow
+async def test_a_stopping_leader_passes_over_a_preferred_voter_that_reaches_fewer(monkeypatch):
+    async with cluster_of(5, cluster__preferred_leaders="n1", **TIMERS) as cluster:
+        await transfer(cluster, "n2")
+        drop_messages(monkeypatch, ("n1", "n3"))
+        await trio.sleep(6)
+        await cluster.stop("n2", is_orderly=True)
+        await led_by(cluster, "n1", "n3", "n4", "n5")
+        assert cluster.leader_name in ("n4", "n5")
 
 
 @pytest.mark.soak

@@ -51,6 +51,7 @@ TASKS_WITHOUT_CHECKED_WORK = {
     "kv_export": _ONLY_AFTER_DAMAGE,
     "cluster_id": "acts only on a node that joins a cluster that was a standalone node",
     "member_directory": "acts only on a node that missed a change of addresses",
+    "standalone_check": "acts only on a member that was started on a copy from before its conversion",
     "feature_level": "acts only after an upgrade",
     "memory_limit": "acts only when the process's control group is resized",
     "peer_releases": "matters only if the members run different releases",

@@ -1,4 +1,4 @@
-"""Processes with real delays: what the operator sees of a slow link and disk, and where leadership goes, also beside 0.9.0."""
+"""Processes with real delays: what the operator sees of a slow link and disk, and where leadership goes, beside old releases."""
 
 import json
 import os
@@ -72,3 +72,19 @@ def test_a_preferred_leader_may_run_the_previous_release(tmp_path):
         cluster.wait_founded()
         cluster.make_leader("n1", HANG_S)
         write_until(cluster, lambda: cluster.leader() == "n3")
+
+
+def test_a_member_of_0_10_counts_as_reaching_all_voters_and_is_sent_no_count(tmp_path):
+    (tmp_path / "released").mkdir()
+    with DistantCluster(tmp_path, stable_leader=True) as cluster:
+        cluster.startup_code["n1"] += "import sys\nsys.argv += ['--set', 'cluster.preferred_leaders=n3']\n"
+        cluster.startup_code["n3"] = old_code(released_source("0.10.0", tmp_path / "released"))
+        cluster.start()
+        cluster.wait_founded()
+        cluster.make_leader("n1", HANG_S)
+        write_until(cluster, lambda: cluster.leader() == "n3")
+
+        cluster.kill("n2")  # n1 now has an unreached voter to report
+        cluster.make_leader("n1", HANG_S)
+        write_until(cluster, lambda: cluster.leader() == "n3")
+        assert "unknown flags" not in cluster.nodes["n3"].stderr

@@ -46,7 +46,7 @@ NOT_SIMULATED = {
     "placement": "only chooses when to transfer leadership, which the nemesis does at random",
     "archive": "its object store client does real I/O in its own threads",
     **dict.fromkeys(("peer_network", "cluster_id", "member_directory", "member_file"), _PEERS),
-    **dict.fromkeys(("http_server", "frontends", "forwarding", "follower_reads", "webhooks"), _HTTP),
+    **dict.fromkeys(("http_server", "frontends", "forwarding", "follower_reads", "standalone_check", "webhooks"), _HTTP),
     **dict.fromkeys(("credential_reload", "sighup", "gc_freeze", "leader_probe", "isolation", "ticket_expiry"), _HTTP),
 }
 """The tasks of a real node that no simulated node runs, with the reason."""

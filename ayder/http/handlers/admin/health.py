@@ -11,6 +11,7 @@ from ayder.http.context import Context
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.middleware.read_index import asks_for_read_index, with_read_index
+from ayder.http.middleware.standalone_check import answer_check
 from ayder.http.parsing.parameter_types import Text
 from ayder.http.parsing.params import Query
 from ayder.http.router import Route
@@ -38,7 +39,9 @@ def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
     if asks_for_read_index(request):
         return Work(lambda: with_read_index(context.broker, lambda: _readiness(context)))
     if is_forwarded(request) or not context.leader_probe.is_due:
-        return _readiness(context)
+        response = _readiness(context)
+        response.headers += answer_check(context.node, request)
+        return response
 
     async def run() -> Response:
         await context.leader_probe.refresh()

@@ -1,0 +1,127 @@
+"""Warns of nodes that were started on disk snapshots from before a membership change.
+
+Such a node is *outdated*: it does not know the members that were added since, so it refuses their connections, and they cannot
+tell it that its directory is stale (ADR 0030). Outdated nodes that form a majority of their old membership elect a leader, which
+lacks all later writes. Nothing here prevents that, because no election waits for a node that the log does not name.
+
+A refusal alone proves nothing, because nodes that have been removed, or not added yet, are refused too. The two nodes therefore
+compare their *epochs*. An epoch is the log index of a node's newest membership.
+
+1. The refusing node sends its epoch (``own_epoch``).
+2. The refused node replies with its own, if both nodes are in its membership (``claim_for``).
+3. If the refused node's epoch is higher, they are in *conflict*, and each records that (``refused_by`` and ``refused``).
+
+Members do this in the peer handshake. A standalone node has no peer listener, and is asked over HTTP (``standalone_check.py``).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.model.entries import LogIndex, NodeId
+
+logger = logging.getLogger("ayder.node")
+
+_MIN_DURATION_S: Final = 5.0
+"""A shorter conflict is not reported. A member that was merely down during a change learns of it from its peers in this time."""
+_EXPIRY_S: Final = 10.0
+"""A conflict ends if it has not been seen for this long."""
+_MAX_CONFLICTS: Final = 16
+_ADVICE: Final = "Do not start, add or remove members before you have read `ayder docs operations/lost-disk`"
+
+
+@attrs.define
+class _Conflict:
+    first_seen_at: float
+    last_seen_at: float
+    is_reported: bool = False
+
+
+class _Conflicts:
+    """The conflicts in one direction, by peer. ``event`` is logged when one has lasted long enough to be reported."""
+
+    def __init__(self, event: str) -> None:
+        self._event = event
+        self._by_peer: dict[NodeId, _Conflict] = {}
+
+    def record(self, peer: NodeId) -> None:
+        self._by_peer = self._current()
+        if peer not in self._by_peer and len(self._by_peer) >= _MAX_CONFLICTS:
+            return
+        now = trio.current_time()
+        conflict = self._by_peer.setdefault(peer, _Conflict(now, now))
+        conflict.last_seen_at = now
+        if not conflict.is_reported and now - conflict.first_seen_at >= _MIN_DURATION_S:
+            conflict.is_reported = True
+            logger.warning("%s", self._event, extra={"peer": peer})
+
+    def reported_peers(self) -> list[NodeId]:
+        return sorted(peer for peer, conflict in self._current().items() if conflict.is_reported)
+
+    def _current(self) -> dict[NodeId, _Conflict]:
+        conflicts = self._by_peer.items()
+        return {peer: conflict for peer, conflict in conflicts if trio.current_time() - conflict.last_seen_at < _EXPIRY_S}
+
+
+class MembershipConflicts:
+    """One node's conflicts with others, whether it is the outdated side or not."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._newer = _Conflicts("this node has an outdated membership, and may lack acknowledged writes")
+        self._outdated = _Conflicts("a peer has an outdated membership, and may lack acknowledged writes")
+
+    def own_epoch(self) -> LogIndex | None:
+        """Return this node's epoch, or ``None`` if it is expected to be behind, because the node is new or catching up."""
+        driver = self._broker.driver
+        consensus = driver.consensus
+        is_following = consensus.hears_leader and consensus.leadership is None
+        is_catching_up = is_following and not driver.has_caught_up
+        if is_catching_up or consensus.last_index == 0:
+            return None
+        return self._broker.membership_epoch
+
+    def claim_for(self, peer: NodeId) -> LogIndex:
+        """Return this node's epoch if its membership contains both itself and ``peer``, and otherwise 0."""
+        consensus = self._broker.driver.consensus
+        members = consensus.membership.members
+        if consensus.node_id in members and peer in members:
+            return self._broker.membership_epoch
+        return 0
+
+    def refused_by(self, peer: NodeId, epoch: LogIndex) -> None:
+        """Record that ``peer``, at ``epoch``, does not know this node."""
+        if epoch < self.claim_for(peer):
+            self._outdated.record(peer)
+
+    def refused(self, peer: NodeId, claim: LogIndex) -> None:
+        """Record that this node does not know ``peer``, which claims that both are members at the epoch ``claim``."""
+        if self._broker.membership_epoch < claim:
+            self._newer.record(peer)
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this node is outdated. It must then not advise starting a missing voter, which may have been removed."""
+        return bool(self._newer.reported_peers())
+
+    @property
+    def outdated_peers(self) -> list[NodeId]:
+        return self._outdated.reported_peers()
+
+    def warnings(self) -> Iterator[str]:
+        if newer := self._newer.reported_peers():
+            yield (
+                f"this node has an outdated membership, which lacks {', '.join(newer)}. If it was started on an old disk "
+                f"snapshot, it lacks acknowledged writes: stop it. {_ADVICE}"
+            )
+        for peer in self.outdated_peers:
+            yield (
+                f"{peer} is running with an outdated membership, which lacks this node. If {peer} was started on an old disk "
+                f"snapshot, it lacks acknowledged writes: stop it, and keep this node's data. {_ADVICE}"
+            )

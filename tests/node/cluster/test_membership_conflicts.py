@@ -1,0 +1,133 @@
+"""Both sides warn of a node that runs on a copy from before a membership change, and ordinary changes cause no such warning."""
+
+import shutil
+
+import pytest
+import trio
+
+from ayder.cli.commands.admin.diagnosis import PROBLEM, findings
+from tests.support.growing import FIRST, growing
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+
+TIMERS = {"raft__tick_ms": 100, "raft__heartbeat_interval_ms": 200, "raft__election_timeout_ms": 2000}
+SECOND, THIRD, FOURTH = OTHERS = ("node-2", "node-3", "node-4")
+PHRASE = "outdated membership"
+
+
+async def take_snapshots(cluster, *names):
+    running = list(cluster.running)
+    await cluster.stop_all()
+    for name in names:
+        shutil.copytree(cluster.data_dir(name), cluster.disks / f"{name}.snapshot")
+    for name in running:
+        await cluster.start(name)
+    await cluster.settle()
+    await lead(cluster, FIRST)
+
+
+async def lead(cluster, name):
+    await until(lambda: all(node.driver.consensus.may_vote for node in cluster.nodes))
+    if cluster.leader_name != name:
+        await cluster.leader.post("/ha/transfer", {"node_id": name})
+    await cluster.settle()
+
+
+async def start_on_snapshots(cluster, *names):
+    for name in names:
+        shutil.rmtree(cluster.data_dir(name))
+        (cluster.disks / f"{name}.snapshot").rename(cluster.data_dir(name))
+        await cluster.start(name)
+
+
+async def readiness(cluster, name):
+    return await cluster.clients[name].get("/ready", ok=None)
+
+
+async def assert_warns(cluster, name, *, of):
+    """Check that ``/ready`` and ``ayder doctor`` name the other side, and do not advise starting anything."""
+    ready = await readiness(cluster, name)
+    assert any(PHRASE in warning and of in warning for warning in ready["warnings"]), ready
+    members = (await cluster.clients[name].get("/admin/checkup"))["members"]
+    found = list(findings({"ready": ready, "members": members}))
+    assert {(one.state, one.mend) for one in found if PHRASE in one.text} == {(PROBLEM, "see `ayder docs lost-disk`")}
+    assert not [one for one in found if one.mend.startswith("start")]
+    assert f"cannot reach the voter {of}" not in str(ready)
+
+
+@pytest.mark.parametrize("restored", [(FIRST, SECOND), (FIRST,)], ids=["majority", "minority"])
+@pytest.mark.parametrize("history", ["kept running", "restarted", "checkpointed"])
+async def test_both_sides_warn_of_snapshots_from_before_a_replacement(tmp_path, restored, history):
+    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
+        await cluster.grow(SECOND, THIRD)
+        await take_snapshots(cluster, *restored)
+        await cluster.grow(FOURTH)
+        await cluster.leader.post("/ha/membership/remove", {"node_id": THIRD})
+        await cluster.stop(THIRD)
+        await cluster.settle()
+        if history == "checkpointed":
+            await cluster.clients[FOURTH].post("/admin/snapshot")
+        await cluster.stop(FIRST)
+        await cluster.stop(SECOND)
+        if history != "kept running":
+            await cluster.stop(FOURTH)
+            await cluster.start(FOURTH)
+
+        await start_on_snapshots(cluster, *restored)
+        await trio.sleep(13)
+        for name in restored:
+            await assert_warns(cluster, name, of=FOURTH)
+            await assert_warns(cluster, FOURTH, of=name)
+            assert THIRD not in str(await readiness(cluster, name))
+
+
+@pytest.mark.parametrize("is_disk_lost", [False, True], ids=["snapshot", "empty disk"])
+async def test_a_member_that_runs_standalone_again_is_reported_until_it_stops(tmp_path, is_disk_lost):
+    async with growing(tmp_path, **TIMERS) as cluster:
+        await take_snapshots(cluster, FIRST)
+        await cluster.grow(SECOND, THIRD)
+        await cluster.settle()
+        await cluster.stop(FIRST)
+        if is_disk_lost:
+            shutil.rmtree(cluster.data_dir(FIRST))
+            await cluster.start(FIRST)
+        else:
+            await start_on_snapshots(cluster, FIRST)
+        await trio.sleep(13)
+        await assert_warns(cluster, SECOND, of=FIRST)
+        if is_disk_lost:  # it has a new cluster id, so the members' signatures mean no more to it than a stranger's
+            assert (await readiness(cluster, FIRST))["warnings"] == []
+        else:
+            await assert_warns(cluster, FIRST, of=SECOND)
+
+        await cluster.stop(FIRST)
+        await trio.sleep(11)
+        (warning,) = cluster.clients[SECOND].node.warnings
+        assert f"cannot reach the voter {FIRST}" in warning
+
+
+async def test_ordinary_changes_cause_no_warning(tmp_path, caplog):
+    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
+        await cluster.grow(SECOND, THIRD)
+
+        # A member misses the addition of the node that then leads.
+        await cluster.stop(THIRD)
+        await cluster.grow(FOURTH)
+        await lead(cluster, FOURTH)
+        await cluster.start_all()
+        await trio.sleep(8)
+
+        # Members miss their own removal, and keep dialling.
+        await lead(cluster, FIRST)
+        await cluster.stop(THIRD)
+        await cluster.leader.post("/ha/membership/remove", {"node_ids": list(OTHERS)})
+        await cluster.start(THIRD)
+        await trio.sleep(8)
+        assert f"{THIRD} is not a member" in str(await readiness(cluster, THIRD))
+
+        # The remaining node is standalone again.
+        await cluster.stop(FIRST)
+        await cluster.start(FIRST)
+        await trio.sleep(13)
+    assert PHRASE not in caplog.text
