@@ -12,12 +12,17 @@ export interface ConnectOptions {
   ca?: string | Uint8Array;
   /** The time limit for a call, including its retries. Default: 30,000. Idempotency keys may expire after two minutes. */
   timeoutMs?: number;
+  /** The number of calls that are sent at a time. The others wait, within their time limit. Default: 32. */
+  maxInFlight?: number;
   /** Receives the nodes' warnings, failed jobs and the errors that consumers and workers survive. Default: `console.warn`. */
   onWarning?: (message: string) => void;
 }
 
 export interface Client {
-  /** Store a record once, even if it has to be sent again. Anything but a string or bytes is stored as JSON. */
+  /**
+   * Store a record once, even if it has to be sent again. Anything but a string or bytes is stored as JSON.
+   * Concurrent calls have no order. To keep one, await each call or use `publishBatch`.
+   */
   publish(topic: string, value: unknown, options?: MessageFields & WriteOptions): Promise<Receipt>;
   /** Store records atomically. Returns one receipt for each partition, in order of first appearance. */
   publishBatch(topic: string, messages: readonly Message[], options?: WriteOptions): Promise<Receipt[]>;
@@ -55,7 +60,7 @@ export interface WriteOptions extends CallOptions {
 
 export interface MessageFields {
   key?: string | Uint8Array;
-  headers?: Record<string, string>;
+  headers?: Record<string, string> | Headers;
   partition?: number;
   /** In a topic that was created with priorities. */
   priority?: number;
@@ -99,7 +104,12 @@ export interface StoredRecord extends Content {
 export interface Job extends StoredRecord {
   /** The number of this delivery, starting at 1. */
   attempt: number;
-  /** Aborted if the lease is lost, or at the end of `graceMs`. The job is then not acknowledged, even if the handler returns. */
+  /** Identifies this delivery, for example in the `ack` operation of a transaction. */
+  receipt: string;
+  /**
+   * Aborted if the lease is lost, or at the end of `timeoutMs` or `graceMs`.
+   * The job is then not acknowledged, even if the handler returns.
+   */
   signal: AbortSignal;
 }
 
@@ -111,6 +121,8 @@ export interface ConsumeOptions {
   keyPrefix?: string;
   /** Only the records with one of these header values, as in `type:order.*,refund.made`. */
   header?: string;
+  /** Whether to pass erased records, which are empty, without calling the handler. Default: false. */
+  skipErased?: boolean;
   signal?: AbortSignal;
 }
 
@@ -119,6 +131,8 @@ export interface WorkOptions {
   concurrency?: number;
   /** The time after which the jobs of a dead worker are redelivered. Default: 30,000. */
   leaseMs?: number;
+  /** The time after which a job's signal is aborted and its attempt fails. Default: no limit. */
+  timeoutMs?: number;
   /** The time that running jobs get after `signal` is aborted. Default: no limit. */
   graceMs?: number;
   signal?: AbortSignal;
@@ -152,11 +166,14 @@ export interface Entry extends Content {
 
 export interface RequestOptions extends CallOptions {
   query?: Record<string, string | number | bigint | boolean | undefined>;
-  headers?: Record<string, string>;
+  headers?: Record<string, string> | Headers;
   /** Encoded like a record's value. */
   body?: unknown;
   idempotencyKey?: string;
-  /** Whether to retry after an attempt that may have taken effect. Default: only reads, and writes with an idempotency key. */
+  /**
+   * Whether to retry after an attempt that may have taken effect. Default: only reads, and writes with an idempotency key,
+   * apart from the deletions, purges, erasures and seeks that ignore the key.
+   */
   repeatable?: boolean;
   /** Extra time for a long poll or other slow request. Default: `query.wait_ms`. */
   waitMs?: number;

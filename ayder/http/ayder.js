@@ -30,8 +30,15 @@ const CONSUME_WAIT_MS = 5000;
 const RECEIVE_WAIT_MS = 1000;
 /** The time that a stopping consumer or worker allows for its last request, or for handlers that it has aborted. */
 const CLEANUP_MS = 5000;
+/** The time that a handler gets to end after its timeout, so that it does not run alongside the job's retry. */
+const HANDLER_CLEANUP_MS = 2000;
+/** Each call in flight needs a connection, and by default a node accepts 100 from all the programs of a remote machine. */
+const MAX_IN_FLIGHT = 32;
+const MAX_URGENT_IN_FLIGHT = 16;
 /** A longer delay overflows the timers of Node.js, which then fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
+/** A page in NDJSON has its cursor and gaps in headers, which for many topics exceed the default of Node.js. */
+const MAX_HEAD_BYTES = 128 * 1024;
 const MAX_RECEIPTS = 10_000;
 const MAX_REASON_LENGTH = 1000;
 const MAX_URL_KEY_LENGTH = 256;
@@ -39,6 +46,15 @@ const MAX_URL_KEY_LENGTH = 256;
 const UNKNOWN_OUTCOME_STATUSES = [500, 502, 504];
 /** These can change between attempts, so they do not prove that an earlier attempt failed. */
 const TIME_DEPENDENT_STATUSES = [401, 403, 404];
+/** For each outcome of a job, the refusals that a retry can get because its first attempt succeeded. */
+const REFUSALS_OF_A_RETRY = {
+  ack: ["finished"],
+  "dead-letter": ["finished"],
+  nack: ["finished", "given_back", "taken_over"],
+  release: ["finished", "given_back", "taken_over"],
+};
+const URGENT_PATH = /^\/broker\/(commit|queue\/[^/]+\/[^/]+\/(receive|extend|ack|nack|release|dead-letter))$/;
+const DESTRUCTIVE_PATH = /^\/broker\/(erase|delete-before|groups\/[^/]+\/reset|queue\/[^/]+\/[^/]+\/(purge|discard))$/;
 
 /** @implements {api.AyderError} */
 export class AyderError extends Error {
@@ -64,16 +80,20 @@ export class PermanentError extends Error {
 /** @type {typeof api.connect} */
 export function connect(options = {}) {
   const { urls = process.env.AYDER_URL || "http://127.0.0.1:1109", token = process.env.AYDER_TOKEN ?? "dev", ...rest } = options;
-  const { ca, timeoutMs = 30_000, onWarning = (message) => console.warn(`ayder: ${message}`), ...unknown } = rest;
+  const logWarning = (message) => console.warn(`ayder: ${message}`);
+  const { ca, timeoutMs = 30_000, maxInFlight = MAX_IN_FLIGHT, onWarning = logWarning, ...unknown } = rest;
   rejectUnknown(unknown);
+  requireInteger("maxInFlight", maxInFlight, 1, Number.MAX_SAFE_INTEGER);
   const nodes = String(urls).split(",").map(addressOf);
   if (nodes.includes("")) throw new TypeError("a node's address must be http://HOST:PORT or https://HOST:PORT");
-  return new Client(new RetryPolicy(nodes, { token: token.trim(), ca, timeoutMs, warn: onWarning }));
+  return new Client(new RetryPolicy(nodes, { token: token.trim(), ca, timeoutMs, maxInFlight, warn: onWarning }));
 }
 
 /** @implements {api.Client} */
 class Client {
   #policy;
+  /** @type {Set<Worker>} */
+  #workers = new Set();
 
   constructor(policy) {
     this.#policy = policy;
@@ -82,12 +102,26 @@ class Client {
   /** @type {api.Client["request"]} */
   async request(method, path, options = {}) {
     const { query = {}, body = "", headers = {}, idempotencyKey, signal, timeoutMs, ...rest } = options;
-    const isWrite = !/^(GET|HEAD|OPTIONS)$/i.test(method);
-    const { waitMs = Number(query.wait_ms ?? 0), repeatable = !isWrite || idempotencyKey !== undefined, ...unknown } = rest;
-    rejectUnknown(unknown);
     if (!path.startsWith("/")) throw new TypeError("the path must start with a slash");
-    const call = { query, body, headers, idempotencyKey, signal, timeoutMs, waitMs, isWrite, repeatable };
-    return this.#policy.send(method, path.replace(/[^!-~]+/g, encodeURI), { ...call, isRaw: true });
+    const { isWrite, isDestructive, isUrgent, isLongPoll, acknowledged } = classify(method, path, body);
+    const isSafeToRepeat = !isWrite || (idempotencyKey !== undefined && !isDestructive);
+    const { waitMs = Number(query.wait_ms ?? 0), repeatable = isSafeToRepeat, ...unknown } = rest;
+    rejectUnknown(unknown);
+    const call = { query, body, headers, idempotencyKey, signal, timeoutMs, waitMs, isWrite, repeatable, isUrgent, isRaw: true };
+    const target = path.replace(/[^!-~]+/g, encodeURI);
+
+    // A worker must know of these before the response arrives, because an extension may find the jobs finished first.
+    const leases = [...this.#workers].flatMap((worker) => worker.leasesOf(acknowledged));
+    for (const lease of leases) lease.handlerAcks += 1;
+    try {
+      if (waitMs > 0 || isLongPoll) return await this.#policy.sendNow(method, target, call);
+      return await this.#policy.send(method, target, call);
+    } catch (error) {
+      if (error.outcome !== "unknown") {
+        for (const lease of leases) lease.handlerAcks -= 1;
+      }
+      throw error;
+    }
   }
 
   /** @type {api.Client["publish"]} */
@@ -102,42 +136,47 @@ class Client {
     const path = `/broker/topics/${segment(topic)}/produce`;
     const result = (response) => receipts(response)[0];
     const query = { key: key || undefined, partition }; // a node does not coalesce requests with an empty parameter
-    return this.#policy.send("POST", path, { ...call, query, body: toBytes(value), result });
+    return this.#policy.send("POST", path, { ...call, query, body: toBytes(value, this.#policy.warnOnce), result });
   }
 
   /** @type {api.Client["publishBatch"]} */
   async publishBatch(topic, messages, { idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
     rejectUnknown(unknown);
     if (messages.length === 0) return [];
-    const body = messages.map(batchLine).join("\n");
+    const body = messages.map((message) => batchLine(message, this.#policy.warnOnce)).join("\n");
     const call = { query: { format: "records" }, body, idempotencyKey, signal, timeoutMs, result: receipts };
     return this.#policy.send("POST", `/broker/topics/${segment(topic)}/produce-ndjson`, call);
   }
 
   /** @type {api.Client["consume"]} */
   async consume(topics, group, handle, options = {}) {
-    const { start = "earliest", key, keyPrefix, header, signal = new AbortController().signal, ...unknown } = options;
+    const { start = "earliest", skipErased = false, signal = new AbortController().signal, ...rest } = options;
+    const { key, keyPrefix, header, ...unknown } = rest;
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
     const parameters = { default_from: start, key, key_prefix: keyPrefix, header };
-    await consume(this.#policy, { topics: [topics].flat().join(","), group, handle, parameters, signal });
+    await consume(this.#policy, { topics: [topics].flat().join(","), group, handle, parameters, skipErased, signal });
   }
 
   /** @type {api.Client["work"]} */
   async work(topic, group, handle, options = {}) {
     const { concurrency = 1, leaseMs = 30_000, graceMs = MAX_TIMER_MS, signal = new AbortController().signal, ...rest } = options;
-    const { order, deadLetter, maxAttempts, backoffMs, ...unknown } = rest;
+    const { timeoutMs, order, deadLetter, maxAttempts, backoffMs, ...unknown } = rest;
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
     requireInteger("concurrency", concurrency, 1, MAX_RECEIPTS);
     requireInteger("leaseMs", leaseMs, 1, MAX_TIMER_MS);
     requireInteger("graceMs", graceMs, 0, MAX_TIMER_MS);
+    if (timeoutMs !== undefined) requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
     const settings = { order, dead_letter: deadLetter, max_attempts: maxAttempts, backoff_ms: backoffMs };
-    await new Worker(this.#policy, { topic, group, handle, concurrency, leaseMs, graceMs, settings, signal }).run();
+    const worker = new Worker(this.#policy, { topic, group, handle, concurrency, leaseMs, graceMs, timeoutMs, settings, signal });
+    this.#workers.add(worker);
+    await worker.run().finally(() => this.#workers.delete(worker));
   }
 
   /** @type {api.Client["kv"]} */
   kv(namespace) {
+    const { warnOnce } = this.#policy;
     const send = (method, key, call) => this.#policy.send(method, `/kv/${segment(namespace)}/${segment(key)}`, call);
     return {
       async get(key, { signal, timeoutMs, ...unknown } = {}) {
@@ -152,8 +191,9 @@ class Client {
       },
       async put(key, value, { cas, ttlMs, idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
         rejectUnknown(unknown);
-        const call = { query: { cas, ttl_ms: ttlMs }, body: toBytes(value), idempotencyKey, signal, timeoutMs };
-        return send("PUT", key, { ...call, result: (fields) => BigInt(fields.cas) });
+        const call = { query: { cas, ttl_ms: ttlMs }, body: toBytes(value, warnOnce), idempotencyKey, signal, timeoutMs };
+        const isRenewal = Boolean(cas && ttlMs);
+        return send("PUT", key, { ...call, isUrgent: isRenewal, result: (fields) => BigInt(fields.cas) });
       },
       async delete(key, { cas, idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
         rejectUnknown(unknown);
@@ -163,10 +203,42 @@ class Client {
   }
 }
 
+/** Return what the client must know about an arbitrary request. `acknowledged` has the receipts of the jobs that it finishes. */
+function classify(method, target, body) {
+  const [path] = target.split("?");
+  let acknowledged = [];
+  if (path === "/broker/transaction") {
+    acknowledged = [fieldsOf(body)?.operations].flat().flatMap((operation) => operation?.ack?.receipts ?? []);
+  } else if (URGENT_PATH.test(path) && path.endsWith("/ack")) {
+    acknowledged = [fieldsOf(body)?.receipts ?? []].flat();
+  }
+  const isDeletion = /^DELETE$/i.test(method) && !path.startsWith("/kv/");
+  const isRewind = path === "/broker/commit" && [fieldsOf(body)].flat().some((commit) => commit?.reset);
+  return {
+    isWrite: !/^(GET|HEAD|OPTIONS)$/i.test(method),
+    // These ignore an idempotency key, so a retry would also affect what was written since the first attempt.
+    isDestructive: isDeletion || isRewind || DESTRUCTIVE_PATH.test(path),
+    isUrgent: URGENT_PATH.test(path) || acknowledged.length > 0,
+    isLongPoll: /[?&]wait_ms=[1-9]/.test(target),
+    acknowledged,
+  };
+}
+
+function fieldsOf(body) {
+  if (typeof body !== "string" && !isBinary(body)) return body;
+  try {
+    return JSON.parse(toBytes(body).toString());
+  } catch {
+    return undefined; // the node says what is wrong with it
+  }
+}
+
 // -- Consumers and workers ---------------------------------------------------------------------------------------------------
 
 /** Read one page after another, and process each. */
-async function consume(policy, { topics, group, handle, parameters, signal }) {
+async function consume(policy, { topics, group, handle, parameters, skipErased, signal }) {
+  const handleUnlessSkipped = (record) => (skipErased && isErased(record) ? undefined : handle(record));
+  const markedTopicIds = new Set();
   let cursor = "";
   while (!signal.aborted) {
     // The first read does not wait, and even an empty page is committed. Otherwise "latest" would apply again after a restart.
@@ -174,14 +246,30 @@ async function consume(policy, { topics, group, handle, parameters, signal }) {
     const query = { topics, group, ...parameters, encoding: "b64", wait_ms: waitMs };
     const headers = cursor ? { "last-event-id": cursor } : {}; // a cursor can be too long for a URL
     const call = { query, headers, waitMs, isWrite: false, signal, result: checkedPage };
-    const page = await policy.persist(signal, () => policy.send("GET", "/broker/records", call));
+    const page = await policy.persist(signal, () => policy.sendNow("GET", "/broker/records", call));
     if (!page) return;
     for (const notice of ["skipped", "deleted"]) {
       if (page[notice]) policy.warn(`while reading ${topics}: ${notice} ${stringify(page[notice])}`);
     }
+    if (page.unmatched) policy.warn(`no topic that this token may read matches ${page.unmatched.join(", ")}; waiting for one`);
+    if (parameters.default_from === "latest") await markStarts(policy, page, markedTopicIds, { group, signal });
     if (page.next_cursor === cursor) await pause(FIRST_BACKOFF_MS, signal);
-    else await processPage(policy, page, { group, handle, signal });
+    else await processPage(policy, page, { group, handle: handleUnlessSkipped, signal });
     cursor = page.next_cursor;
+  }
+}
+
+/**
+ * Give the group a commit in each topic of a page, without moving one that it has.
+ *
+ * If the consumer started before its topics existed, it has none, and after a crash "latest" would skip the page.
+ */
+async function markStarts(policy, page, markedTopicIds, { group, signal }) {
+  for (const [topic, topicId] of Object.entries(page.topic_ids ?? {})) {
+    if (markedTopicIds.has(topicId)) continue;
+    const body = { group, topic, topic_id: topicId, partition: 0, next_offset: 0 };
+    await policy.persist(signal, () => policy.sendNow("POST", "/broker/commit", { body, signal, tolerates: "topic_not_found" }));
+    markedTopicIds.add(topicId);
   }
 }
 
@@ -196,12 +284,25 @@ async function processPage(policy, page, { group, handle, signal }) {
       uncommitted.set(`${topic} ${partition}`, { group, topic, topic_id: page.topic_ids[topic], partition, offset });
     }
     const call = { body: { group, cursor: page.next_cursor }, signal };
-    if (await policy.persist(signal, () => policy.send("POST", "/broker/commit", call))) uncommitted.clear();
+    if (await policy.persist(signal, () => policy.sendNow("POST", "/broker/commit", call))) uncommitted.clear();
   } finally {
     if (uncommitted.size > 0) {
-      const committing = policy.send("POST", "/broker/commit", { body: [...uncommitted.values()], timeoutMs: CLEANUP_MS });
+      const committing = policy.sendNow("POST", "/broker/commit", { body: [...uncommitted.values()], timeoutMs: CLEANUP_MS });
       await committing.catch((error) => policy.warn(`some records may be read again: ${error.message}`));
     }
+  }
+}
+
+/** What a worker knows about a job, from its start until its outcome has been reported. */
+class Lease {
+  controller = new AbortController();
+  extendedAt = performance.now();
+  isRunning = true;
+  /** The number of the handler's own requests, such as transactions, that may have acknowledged the job. */
+  handlerAcks = 0;
+
+  abort(reason) {
+    if (this.isRunning) this.controller.abort(new Error(reason));
   }
 }
 
@@ -210,8 +311,10 @@ async function processPage(policy, page, { group, handle, signal }) {
  *
  * - Free. One long poll at a time takes all free slots, and asks for that many jobs.
  * - Receiving. It becomes free again if the response has no job for it.
- * - Running a job, whose lease is extended with those of all others. After a failure is reported, the slot is free.
+ * - Running a job. After a failure is reported, the slot is free.
  * - Acknowledging. One request at a time acknowledges all finished jobs, and also receives the next jobs for their slots.
+ *
+ * One request extends all leases. That includes those of finished jobs, because an acknowledgement may need a retry.
  *
  * The node keeps the order. It delivers a key's or a partition's next job only after the previous one is finished, so even a
  * lost response cannot make this worker skip a job.
@@ -219,8 +322,8 @@ async function processPage(policy, page, { group, handle, signal }) {
 class Worker {
   #name = `${hostname().replace(/[^A-Za-z0-9]/g, "").slice(0, 64) || "node"}-${process.pid}-${randomUUID().slice(0, 8)}`;
   #stop = new AbortController();
-  /** @type {Map<string, { controller: AbortController, extendedAt: number }>} The running jobs, by receipt. */
-  #running = new Map();
+  /** @type {Map<string, Lease>} By receipt. */
+  #leases = new Map();
   /** @type {string[]} The receipts that the next request acknowledges. */
   #finished = [];
   #isAcknowledging = false;
@@ -258,8 +361,12 @@ class Worker {
     }
   }
 
+  leasesOf(receipts) {
+    return receipts.flatMap((receipt) => this.#leases.get(receipt) ?? []);
+  }
+
   #endGracePeriod() {
-    for (const { controller } of this.#running.values()) controller.abort(new Error("the worker is stopping"));
+    for (const lease of this.#leases.values()) lease.abort("the worker is stopping");
     return setTimeout(() => {
       this.policy.warn(`${this.path}: stopped with unfinished jobs, which are redelivered when their leases expire`);
       this.#hasGivenUp = true;
@@ -273,7 +380,7 @@ class Worker {
     // Only the first request waits for the topic. One that is created again has lost the queue's settings, such as its order.
     let waitsForTopic = true;
     if (Object.values(settings).some((value) => value !== undefined)) {
-      const configure = () => this.policy.send("PATCH", this.path, { body: settings, signal });
+      const configure = () => this.policy.sendNow("PATCH", this.path, { body: settings, signal });
       await this.policy.persist(signal, configure, { waitsForTopic });
       waitsForTopic = false;
     }
@@ -298,45 +405,60 @@ class Worker {
   async #receive(slots, { waitMs = 0, ...call }) {
     const { leaseMs } = this.options;
     const query = { limit: slots, lease_ms: leaseMs, wait_ms: waitMs, worker: this.#name, one_per_partition: 1, encoding: "b64" };
-    const result = (fields, headers) => ({ page: checkedPage(fields), warning: headers["ayder-warning"] ?? "" });
+    const result = (fields, { headers, wasRepeated }) => ({ page: checkedPage(fields), headers, wasRepeated });
+    const sentAt = performance.now();
     let started = 0;
     try {
-      const { page, warning } = await this.policy.send("POST", `${this.path}/receive`, { ...call, query, waitMs, result });
-      this.#warnOfRefused(page);
+      const receiving = this.policy.sendNow("POST", `${this.path}/receive`, { ...call, query, waitMs, result });
+      const { page, headers, wasRepeated } = await receiving;
+      this.#warnOfLost("ack", page, wasRepeated);
       this.#ownsPartitions = page.order === "partition";
+      // After a slow response, another worker may have taken over a partition, and started its later jobs.
+      const mayHaveExpired = this.#ownsPartitions && performance.now() - sentAt > (2 * leaseMs) / 3;
+      const messages = mayHaveExpired ? await this.#stillLeased(page.messages) : page.messages;
       // A node before 0.10.0 ignores the parameter, and running its jobs would break their order.
-      const mayBreakOrder = this.#ownsPartitions && warning.includes("one_per_partition");
-      if (page.messages.length > 0 && (this.#stop.signal.aborted || mayBreakOrder)) {
-        await this.#report("release", { receipts: page.messages.map((message) => message.receipt) }, CLEANUP_MS);
+      const mayBreakOrder = this.#ownsPartitions && headers["ayder-warning"]?.includes("one_per_partition");
+      if (messages.length > 0 && (this.#stop.signal.aborted || mayBreakOrder)) {
+        await this.#report("release", { receipts: messages.map((message) => message.receipt) }, CLEANUP_MS);
         if (mayBreakOrder) throw new AyderError("not_supported", "order by partition needs ayder 0.10.0", { temporary: true });
         return 0;
       }
-      started = page.messages.length;
-      for (const message of page.messages) this.#runJob(message);
+      started = messages.length;
+      for (const message of messages) this.#runJob(message);
       return started;
     } finally {
       this.#free(slots - started);
     }
   }
 
+  async #stillLeased(messages) {
+    if (messages.length === 0) return [];
+    const lost = await this.#sendExtension(messages.map((message) => message.receipt));
+    return messages.filter((message) => !lost.has(message.receipt));
+  }
+
   async #runJob(message) {
+    const { topic, handle, timeoutMs } = this.options;
     const { receipt, attempt } = message;
-    const controller = new AbortController();
+    const lease = new Lease();
+    const { signal } = lease.controller;
     /** @type {api.Job} */
-    const job = Object.assign(new StoredRecord(this.options.topic, message), { attempt, signal: controller.signal });
-    this.#running.set(receipt, { controller, extendedAt: performance.now() });
+    const job = Object.assign(new StoredRecord(topic, message), { attempt, receipt, signal });
+    this.#leases.set(receipt, lease);
     let failure;
     try {
-      await this.options.handle(job);
+      await (timeoutMs === undefined ? handle(job) : withTimeout(() => handle(job), timeoutMs, lease.controller));
     } catch (error) {
       failure = { reason: describe(error), isPermanent: error instanceof PermanentError };
     }
-    this.#running.delete(receipt);
+    lease.isRunning = false;
 
     const receipts = [receipt];
-    if (controller.signal.aborted) {
+    const hasTimedOut = signal.reason?.name === "TimeoutError";
+    if (hasTimedOut) failure = { reason: describe(signal.reason), isPermanent: false };
+    if (signal.aborted && !hasTimedOut) {
       // The handler may have returned early, so an acknowledgement could lose the job.
-      this.policy.warn(`${this.path}: job ${job.partition}/${job.offset} was aborted: ${controller.signal.reason.message}`);
+      this.policy.warn(`${this.path}: job ${job.partition}/${job.offset} was aborted: ${signal.reason.message}`);
       await this.#report("release", { receipts });
     } else if (failure) {
       const { reason, isPermanent } = failure;
@@ -348,6 +470,7 @@ class Worker {
       if (!this.#isAcknowledging) this.#acknowledge();
       return;
     }
+    this.#leases.delete(receipt);
     this.#free(1);
   }
 
@@ -363,41 +486,49 @@ class Worker {
         const receiving = this.#receive(receipts.length, { body: { ack: receipts } });
         await receiving.catch((error) => this.policy.warn(`${this.path}: jobs may be redelivered: ${error.message}`));
       }
+      for (const receipt of receipts) this.#leases.delete(receipt);
     }
     this.#isAcknowledging = false;
   }
 
-  /** Extend the leases of the running jobs, and abort those that another worker may get. */
+  /** Extend all leases, and abort the jobs that another worker may get. */
   async #extend() {
-    if (this.#running.size === 0) return;
+    if (this.#leases.size === 0) return;
     const { leaseMs } = this.options;
-    const receipts = [...this.#running.keys()];
+    const leases = new Map(this.#leases);
     const sentAt = performance.now();
     // A third of the lease has passed, so it expires when this request times out.
     const timeoutMs = Math.ceil((2 * leaseMs) / 3);
-    const call = { query: { worker: this.#name }, body: { receipts, lease_ms: leaseMs }, timeoutMs };
+    const firstSilenceMs = Math.ceil(leaseMs / 6);
     let lost;
     let reason = "its lease was lost";
     try {
-      const { refused = [] } = await this.policy.send("POST", `${this.path}/extend`, call);
-      lost = new Set(refused.map(({ receipt }) => receipt));
+      lost = await this.#sendExtension([...leases.keys()], { timeoutMs, firstSilenceMs });
     } catch (error) {
-      lost = new Set(receipts);
+      lost = new Set(leases.keys());
       reason = `its lease could not be extended: ${error.message}`;
     }
-    for (const receipt of receipts) {
-      const job = this.#running.get(receipt);
-      const isUpToDate = !job || job.extendedAt > sentAt;
+    for (const [receipt, lease] of leases) {
+      const isUpToDate = lease.extendedAt > sentAt;
       if (isUpToDate) continue;
-      if (lost.has(receipt)) job.controller.abort(new Error(reason));
-      else job.extendedAt = sentAt;
+      if (lost.has(receipt)) lease.abort(reason);
+      else lease.extendedAt = sentAt;
     }
   }
 
-  /** Send an outcome, and return whether it was accepted. If not, the jobs are redelivered when their leases expire. */
+  /** Extend leases, and return the receipts of those that are lost. */
+  async #sendExtension(receipts, timeLimits = {}) {
+    const body = { receipts, lease_ms: this.options.leaseMs };
+    const call = { query: { worker: this.#name }, body, tolerates: "lease_lost", ...timeLimits };
+    return this.#lostReceipts(await this.policy.sendNow("POST", `${this.path}/extend`, call));
+  }
+
+  /** Send an outcome, and return whether the node handled it. If not, the jobs are redelivered when their leases expire. */
   async #report(action, body, timeoutMs = undefined) {
+    const result = (fields, { wasRepeated }) => this.#warnOfLost(action, fields, wasRepeated);
+    const call = { body, timeoutMs, result, tolerates: "lease_lost", isUrgent: true };
     try {
-      this.#warnOfRefused(await this.policy.send("POST", `${this.path}/${action}`, { body, timeoutMs }));
+      await this.policy.send("POST", `${this.path}/${action}`, call);
       return true;
     } catch (error) {
       this.policy.warn(`${this.path}: cannot ${action}: ${error.message}`);
@@ -405,9 +536,19 @@ class Worker {
     }
   }
 
-  #warnOfRefused({ refused = [] }) {
-    const lost = refused.filter(({ reason }) => reason !== "finished"); // a retry finds the jobs that it has finished itself
-    if (lost.length > 0) this.policy.warn(`${this.path}: ${lost.length} jobs may run again, because their leases were lost`);
+  #warnOfLost(action, fields, wasRepeated) {
+    const { size } = this.#lostReceipts(fields, wasRepeated ? REFUSALS_OF_A_RETRY[action] : []);
+    if (size > 0) this.policy.warn(`${this.path}: ${size} jobs may run twice, because their leases were lost`);
+  }
+
+  /** Return the receipts that a response refuses, unless this worker or its handler has caused that. */
+  #lostReceipts({ refused = [] }, expectedReasons = []) {
+    const lost = new Set();
+    for (const { receipt, reason } of refused) {
+      const isFinishedByHandler = reason === "finished" && this.#leases.get(receipt)?.handlerAcks > 0;
+      if (!isFinishedByHandler && !expectedReasons.includes(reason)) lost.add(receipt);
+    }
+    return lost;
   }
 
   #free(slots) {
@@ -420,7 +561,67 @@ class Worker {
   }
 }
 
+/** Wait for `handle()`. After `timeoutMs`, abort `controller`, and wait only for the handler's clean-up. */
+async function withTimeout(handle, timeoutMs, controller) {
+  let timer;
+  const abandoned = new Promise((resolve) => {
+    const timeOut = () => {
+      controller.abort(new DOMException(`the handler did not return within ${timeoutMs} ms`, "TimeoutError"));
+      timer = setTimeout(resolve, HANDLER_CLEANUP_MS);
+    };
+    timer = setTimeout(timeOut, timeoutMs).unref(); // a worker that has stopped must not keep the process alive
+  });
+  try {
+    await Promise.race([handle(), abandoned]);
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
 // -- Requests ----------------------------------------------------------------------------------------------------------------
+
+/** Limits the number of calls in flight. The others wait in order of arrival. */
+class Semaphore {
+  #free;
+  #waiting = new Set();
+  /** A set's iterator also yields later additions. A new one would have to pass all the deleted entries again. */
+  #oldest = this.#waiting.values();
+
+  constructor(size) {
+    this.#free = size;
+  }
+
+  /** Take a slot. Resolves to false if the time `timeoutAt` comes, or `signal` is aborted, before one is free. */
+  async acquire(timeoutAt, signal) {
+    if (signal?.aborted) return false;
+    if (this.#free > 0) {
+      this.#free -= 1;
+      return true;
+    }
+    return new Promise((resolve) => {
+      const end = (isAcquired) => {
+        this.#waiting.delete(waiter);
+        clearTimeout(timer);
+        stopListening();
+        resolve(isAcquired);
+      };
+      const waiter = { timeoutAt, end };
+      const timer = setTimeout(end, Math.max(1, Math.ceil(timeoutAt - performance.now())), false);
+      const stopListening = onAbort(signal, () => end(false));
+      this.#waiting.add(waiter);
+    });
+  }
+
+  release() {
+    while (this.#waiting.size > 0) {
+      const { timeoutAt, end } = this.#oldest.next().value;
+      const isInTime = performance.now() < timeoutAt;
+      end(isInTime);
+      if (isInTime) return;
+    }
+    this.#free += 1;
+  }
+}
 
 /**
  * Sends requests and retries them. The outcomes are those of the Python client.
@@ -428,6 +629,11 @@ class Worker {
  * A request goes to the node that last worked, and then to the others in turn, with a pause after each round. Followers are asked
  * to forward it, so the token is sent only to the given addresses. Once an attempt may have taken effect, the outcome stays
  * unknown until a response settles it.
+ *
+ * A burst of calls must not open a connection for each, so `send` waits for a slot. Urgent calls, on which a lease depends, have
+ * slots of their own. Long polls use `sendNow`, as do the requests of which a consumer or worker makes only one or two at a time.
+ * An agent's `maxSockets` would not do: a request in its queue has no timeout, cannot move to another node, and does not learn
+ * that its socket is already connected, so it would count as unsent.
  */
 class RetryPolicy {
   #nodes;
@@ -436,9 +642,13 @@ class RetryPolicy {
   #authorization;
   #timeoutMs;
   #agents;
+  #slots;
+  #urgentSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
   #lastWarning = "";
+  #givenWarnings = new Set();
 
-  constructor(nodes, { token, ca, timeoutMs, warn }) {
+  constructor(nodes, { token, ca, timeoutMs, maxInFlight, warn }) {
+    this.#slots = new Semaphore(maxInFlight);
     this.#nodes = nodes;
     this.#preferred = nodes[0];
     this.#authorization = token ? { authorization: `Bearer ${token}` } : {};
@@ -447,6 +657,11 @@ class RetryPolicy {
     this.#agents = { http: new http.Agent(options), https: new https.Agent({ ...options, ca }) };
     this.warn = warn;
   }
+
+  warnOnce = (message) => {
+    if (!this.#givenWarnings.has(message)) this.warn(message);
+    this.#givenWarnings.add(message);
+  };
 
   /** Repeat `action` through any outage. Return its result, or undefined once `signal` is aborted. */
   async persist(signal, action, { waitsForTopic = false } = {}) {
@@ -465,24 +680,53 @@ class RetryPolicy {
     }
   }
 
-  /**
-   * Send a request until a response is conclusive or the time is over, and return `call.result(fields, headers)`.
-   *
-   * `call.signal` interrupts an attempt, whereas `call.retriesUntil` only prevents the next one.
-   */
+  /** Like `sendNow`, but first wait for a slot. That counts towards the call's timeout. */
   async send(method, path, call) {
-    const { isWrite = true, repeatable = true, timeoutMs = this.#timeoutMs, waitMs = 0, signal, retriesUntil = signal } = call;
+    const { signal, idempotencyKey } = call;
+    const request = this.#encode(method, path, call); // now, because the caller may go on to change its values
+    const timeoutAt = this.#timeoutAt(call);
+    const slots = call.isUrgent ? this.#urgentSlots : this.#slots;
+    if (!(await slots.acquire(timeoutAt, signal))) {
+      const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
+      const error = signal?.aborted ? abortedBy(signal) : new AyderError("unreachable", message, { temporary: true });
+      throw Object.assign(error, { idempotencyKey });
+    }
+    try {
+      return await this.#retry(`${method} ${path}`, request, timeoutAt, call);
+    } finally {
+      slots.release();
+    }
+  }
+
+  /**
+   * Send a request until a response is conclusive or the time is over, and return `call.result(fields, details)`.
+   *
+   * - `call.signal` interrupts an attempt, whereas `call.retriesUntil` only prevents the next one.
+   * - `call.tolerates` is the code of an error whose response counts as a result.
+   * - `call.firstSilenceMs` ends a silent first attempt early, which leaves time for a retry within a short timeout.
+   * - `details` has the response's `headers`, and `wasRepeated`: whether an earlier attempt may have taken effect.
+   */
+  async sendNow(method, path, call) {
+    return this.#retry(`${method} ${path}`, this.#encode(method, path, call), this.#timeoutAt(call), call);
+  }
+
+  #timeoutAt({ timeoutMs = this.#timeoutMs }) {
     requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
+    return performance.now() + timeoutMs;
+  }
+
+  async #retry(description, request, timeoutAt, call) {
+    const { isWrite = true, repeatable = true, waitMs = 0, firstSilenceMs = Infinity, signal, retriesUntil = signal } = call;
     requireInteger("waitMs", waitMs, 0, MAX_TIMER_MS);
-    const request = this.#encode(method, path, call);
-    const timeoutAt = performance.now() + timeoutMs;
+    // Giving up early on a request that cannot be repeated would gain nothing.
+    const maxSilenceMs = repeatable ? SILENCE_MS + waitMs : MAX_TIMER_MS;
     let deadline = timeoutAt;
     let mayHaveHappened = false;
     let problem;
     const giveUp = (error) => {
       error.idempotencyKey = call.idempotencyKey;
       if (!mayHaveHappened) return error;
-      return Object.assign(error, { outcome: "unknown", message: `${method} ${path} may have happened: ${error.message}` });
+      return Object.assign(error, { outcome: "unknown", message: `${description} may have happened: ${error.message}` });
     };
 
     for (let backoffMs = FIRST_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
@@ -493,8 +737,8 @@ class RetryPolicy {
         if (retriesUntil?.aborted) throw giveUp(abortedBy(retriesUntil));
         const sentAt = performance.now();
         if (problem && sentAt >= deadline) throw giveUp(problem);
-        // Giving up early on a request that cannot be repeated would gain nothing.
-        const silenceMs = Math.min(repeatable ? SILENCE_MS + waitMs : MAX_TIMER_MS, Math.max(1, timeoutAt + waitMs - sentAt));
+        const remainingMs = Math.max(1, timeoutAt + waitMs - sentAt);
+        const silenceMs = Math.min(maxSilenceMs, remainingMs, problem ? Infinity : firstSilenceMs);
         const { response, error, wasSent, isUntrusted } = await this.#attempt(node, request, silenceMs, signal);
         // Only the part of `waitMs` that was really used extends the time for retries.
         deadline = Math.max(deadline, timeoutAt + Math.min(waitMs, performance.now() - sentAt));
@@ -506,10 +750,10 @@ class RetryPolicy {
           const code = wasSent ? "no_response" : "unreachable";
           problem = new AyderError(code, `${node}: ${error.message || error.code}`, { temporary: true, cause: error });
           this.#failedAt.set(node, performance.now());
-        } else if (response.status < 300 || response.status === 304) {
+        } else if (response.status < 300 || response.status === 304 || errorOf(response, node).code === call.tolerates) {
           this.#prefer(node, response.headers["ayder-leader"]);
           try {
-            return call.isRaw ? response : this.#convert(response, call.result);
+            return call.isRaw ? response : this.#convert(response, call.result, mayHaveHappened);
           } catch (cause) {
             mayHaveHappened = isWrite;
             const message = `${node} did not send an ayder response; check the address and any proxy`;
@@ -519,7 +763,8 @@ class RetryPolicy {
           const { status, headers } = response;
           problem = errorOf(response, node);
           if (!isRetried(response)) {
-            mayHaveHappened &&= TIME_DEPENDENT_STATUSES.includes(status);
+            const mayHaveEndedLease = problem.code === "lease_lost";
+            mayHaveHappened &&= TIME_DEPENDENT_STATUSES.includes(status) || mayHaveEndedLease;
             throw giveUp(problem);
           }
           mayHaveHappened ||= isWrite && UNKNOWN_OUTCOME_STATUSES.includes(status);
@@ -543,9 +788,9 @@ class RetryPolicy {
   }
 
   #encode(method, path, { query = {}, headers = {}, body = "", idempotencyKey = undefined }) {
-    const bytes = toBytes(body);
+    const bytes = toBytes(body, this.warnOnce);
     const isJson = typeof body !== "string" && !isBinary(body);
-    const allHeaders = { ...this.#authorization, ...(isJson && { "content-type": "application/json" }), ...headers };
+    const allHeaders = { ...this.#authorization, ...(isJson && { "content-type": "application/json" }), ...plainHeaders(headers) };
     allHeaders["content-length"] = bytes.length;
     if (idempotencyKey !== undefined) {
       // A node ignores an empty key, so a retry would be stored again.
@@ -566,7 +811,8 @@ class RetryPolicy {
       const isTls = node.startsWith("https:");
       const agent = isTls ? this.#agents.https : this.#agents.http;
       const timeout = Math.min(CONNECT_MS, silenceMs);
-      const request = (isTls ? https : http).request(node, { method, path, headers, agent, timeout });
+      const options = { method, path, headers, agent, timeout, maxHeaderSize: MAX_HEAD_BYTES };
+      const request = (isTls ? https : http).request(node, options);
       let wasSent = false;
       const stopListening = onAbort(signal, () => request.destroy(new Error("aborted")));
       const end = (outcome) => {
@@ -599,14 +845,14 @@ class RetryPolicy {
   }
 
   /** Return the result for a response, and pass on its warning, but not again for every record of a producer. */
-  #convert(response, result) {
+  #convert(response, result, wasRepeated) {
     const fields = response.json();
     const { warning } = fields;
     if (warning && warning !== this.#lastWarning) {
       this.#lastWarning = warning;
       this.warn(warning);
     }
-    return result ? result(fields, response.headers) : fields;
+    return result ? result(fields, { headers: response.headers, wasRepeated }) : fields;
   }
 }
 
@@ -653,6 +899,8 @@ const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const BIG_INTEGER = randomUUID();
 const MARKED_INTEGER = new RegExp(`"${BIG_INTEGER}(-?\\d+)"`, "g");
 const OPAQUE_TYPES = [Map, Set, Promise, Blob, ArrayBuffer];
+/** JSON has none of their content either, but programs that store them must keep working. */
+const EMPTIED_TYPES = ["Error", "DOMException", "Headers", "FormData", "URLSearchParams"];
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 class Content {
@@ -690,15 +938,37 @@ class StoredRecord extends Content {
     this.key = this.keyBytes.toString();
     this.headers = message.headers ?? {};
   }
+
+  json() {
+    if (!isErased(this)) return super.json();
+    const record = `the record at offset ${this.offset} of ${this.topic}/${this.partition}`;
+    throw new SyntaxError(`${record} was erased, so it has no JSON; consume with skipErased: true to pass such records`);
+  }
 }
 
-/** Like JSON.stringify, but keep the digits of a bigint, and refuse what would silently become `null` or `{}`. */
-function stringify(data) {
+function isErased({ value, headers }) {
+  return value.length === 0 && "ayder-erased" in headers;
+}
+
+/** Return the name of a built-in type. Unlike `instanceof`, this also recognises the classes of other libraries for fetch. */
+function typeName(value) {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
+}
+
+function plainHeaders(headers) {
+  if (typeName(headers) !== "Headers") return headers;
+  return Object.fromEntries([...headers.keys()].map((name) => [name, headers.get(name)]));
+}
+
+/** Like JSON.stringify, but keep the digits of a bigint, and refuse or warn of what would silently become `null` or `{}`. */
+function stringify(data, warn = undefined) {
   const text = JSON.stringify(data, (_name, value) => {
     if (typeof value === "bigint") return BIG_INTEGER + value;
     if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
     const isOpaque = OPAQUE_TYPES.some((type) => value instanceof type) || value?.[Symbol.asyncIterator];
     if (isOpaque) throw new TypeError(`JSON cannot hold a ${value.constructor.name}`);
+    const isEmptied = typeof value === "object" && EMPTIED_TYPES.includes(typeName(value)) && Object.keys(value).length === 0;
+    if (isEmptied) warn?.(`a value of type ${typeName(value)} is stored as {}; convert it to a string or a plain object`);
     return value;
   });
   if (text === undefined) throw new TypeError(`JSON cannot hold a value of type ${typeof data}`);
@@ -710,22 +980,22 @@ function isBinary(value) {
 }
 
 /** Encode a value. Bytes are copied, so that a retry sends the same ones even if the caller has reused its buffer. */
-function toBytes(value) {
+function toBytes(value, warn = undefined) {
   if (ArrayBuffer.isView(value)) return Buffer.from(new Uint8Array(value.buffer, value.byteOffset, value.byteLength));
   if (value instanceof ArrayBuffer) return Buffer.from(value.slice(0));
-  if (typeof value !== "string") return Buffer.from(stringify(value));
+  if (typeof value !== "string") return Buffer.from(stringify(value, warn));
   if (!value.isWellFormed()) throw new TypeError("a string with a lone surrogate cannot be encoded as UTF-8");
   return Buffer.from(value);
 }
 
-function batchLine(message) {
+function batchLine(message, warn) {
   const { value, key = "", headers, partition, priority, delayMs = 0, ...unknown } = message;
   rejectUnknown(unknown);
   if (typeof key !== "string" && !isBinary(key)) throw new TypeError("a key must be a string or bytes");
-  const line = { value_b64: toBytes(value).toString("base64"), headers, partition, priority };
+  const line = { value_b64: toBytes(value, warn).toString("base64"), headers: plainHeaders(headers), partition, priority };
   line.key_b64 = toBytes(key).toString("base64") || undefined;
-  if (delayMs !== 0) line.headers = { ...headers, "ayder-deliver-after-ms": String(delayMs) };
-  return stringify(line);
+  if (delayMs !== 0) line.headers = { ...line.headers, "ayder-deliver-after-ms": String(delayMs) };
+  return stringify(line, warn);
 }
 
 function receipts(fields) {

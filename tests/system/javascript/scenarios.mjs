@@ -58,6 +58,18 @@ async function throughProxy(intercept, options = PATIENT) {
   return connect({ ...options, onWarning, urls: `127.0.0.1:${server.address().port}` });
 }
 
+/** Return a promise, and the function that resolves it. */
+function deferred() {
+  let resolve;
+  const promise = new Promise((given) => (resolve = given));
+  return { promise, resolve };
+}
+
+function acknowledgeInTransaction(job, via = client, ...operations) {
+  const ack = { topic, group: "g", receipts: [job.receipt] };
+  return via.request("POST", "/broker/transaction", { body: { operations: [...operations, { ack }] } });
+}
+
 // -- Publishing, KV and other requests ---------------------------------------------------------------------------------------
 
 export async function everyKindOfValueIsStoredAsItWasMeant() {
@@ -198,6 +210,105 @@ export async function aWarningOfTheNodeIsPassedOnOnce() {
   assert.deepEqual(warnings, ["look"]);
 }
 
+export async function aValueThatBecomesAnEmptyObjectGetsOneWarning() {
+  const writes = [
+    (via, value) => via.publish(topic, value),
+    (via, value) => via.publishBatch(topic, [{ value }]),
+    (via, value) => via.kv(topic).put("k", value),
+    (via, body) => via.request("PUT", `/kv/${topic}/k`, { body }),
+  ];
+  const values = { Error: new RangeError("a"), Headers: new Headers({ a: "b" }), FormData: new FormData() };
+  values.URLSearchParams = new URLSearchParams("a=b");
+  for (const write of writes) {
+    const fresh = connect({ ...PATIENT, onWarning });
+    await write(fresh, [{}, Object.assign(new Error(), { toJSON: () => "described" })]);
+    assert.deepEqual(warnings, []);
+    for (const [name, value] of Object.entries(values)) {
+      await write(fresh, { nested: [value] });
+      assert.match(warnings.pop(), RegExp(`type ${name} is stored as {}`));
+      await write(fresh, value);
+      assert.deepEqual(warnings, []);
+    }
+  }
+  assert.equal((await client.kv(topic).get("k")).text(), "{}");
+}
+
+export async function aHeadersObjectWorksAsHeaders() {
+  await create();
+  const headers = new Headers({ type: "sale" });
+  await client.publish(topic, "v", { headers });
+  await client.publishBatch(topic, [{ value: "v", headers, delayMs: 1 }]);
+  const raw = { body: "v", headers: new Headers({ "ayder-header-type": "sale" }) };
+  await client.request("POST", `/broker/topics/${topic}/produce`, raw);
+  assert.deepEqual((await stored()).map((record) => record.headers?.type), ["sale", "sale", "sale"]);
+  assert.deepEqual(warnings, []);
+}
+
+// -- Bursts ------------------------------------------------------------------------------------------------------------------
+
+export async function aWriteThatHasWaitedInABurstIsNotRepeated() {
+  const arrived = [];
+  const server = http.createServer((request, response) => {
+    if (arrived.push(request.url) % 3 === 0) request.socket.destroy();
+    else response.end("{}");
+  });
+  await once(server.listen(0, "127.0.0.1").unref(), "listening");
+  const cut = connect({ ...PATIENT, urls: `127.0.0.1:${server.address().port}` });
+  const results = await Promise.allSettled(range(150).map((number) => cut.request("POST", `/${number}`)));
+  server.closeAllConnections();
+  assert.equal(arrived.length, 150);
+  assert.equal(results.filter(({ reason }) => reason?.outcome === "unknown").length, 50);
+}
+
+export async function aCallThatWaitsInABurstCanTimeOutOrBeAborted() {
+  await create();
+  const released = deferred();
+  const narrow = await throughProxy((_url, pass) => released.promise.then(() => pass()), { ...PATIENT, maxInFlight: 1 });
+  const first = narrow.publish(topic, "first");
+  const aborted = narrow.publish(topic, "aborted", { signal });
+  const body = ["last"];
+  const last = narrow.request("POST", `/broker/topics/${topic}/produce`, { body });
+  body.pop();
+  const late = narrow.publish(topic, "late", { timeoutMs: 20, idempotencyKey: "i" });
+  await assert.rejects(late, { outcome: "not_applied", temporary: true, idempotencyKey: "i" });
+  stop.abort();
+  await assert.rejects(aborted, { code: "aborted", outcome: "not_applied" });
+  released.resolve();
+  await Promise.all([first, last]);
+  await assert.rejects(narrow.request("GET", "/nothing"), { status: 404 });
+  await narrow.publish(topic, "later");
+  assert.deepEqual((await stored()).map((record) => atob(record.value_b64)), ["first", '["last"]', "later"]);
+}
+
+export async function leasesAndLongPollsDoNotWaitBehindABurst() {
+  await fill(["a", "b"]);
+  const cas = await client.kv(topic).put("lock", "");
+  const released = deferred();
+  const extended = deferred();
+  const busy = await throughProxy(async (url, pass) => {
+    if (url.includes("/produce")) await released.promise;
+    if (url.includes("/extend")) extended.resolve();
+    return pass();
+  });
+  const burst = Promise.all(range(50).map((value) => busy.publish(`${topic}.burst`, value)));
+
+  await busy.kv(topic).put("lock", "", { cas, ttlMs: LONG_LEASE_MS });
+  await busy.request("GET", `/broker/topics/${topic}/records`, { query: { wait_ms: 1 } });
+  await busy.request("GET", `/broker/topics/${topic}/records?wait_ms=1`);
+  const consumed = new AbortController();
+  await busy.consume(topic, "readers", () => consumed.abort(), { signal: consumed.signal });
+  const [job] = (await busy.request("POST", `${queue}/receive?limit=1`)).json().messages;
+  await acknowledgeInTransaction(job, busy);
+  const handle = ({ attempt }) => (attempt === 1 ? Promise.reject(new Error()) : extended.promise);
+  const working = work(handle, { leaseMs: 900, backoffMs: [] }, busy);
+  await until(async () => (await jobs()).length === 0);
+  stop.abort();
+  await working;
+
+  released.resolve();
+  await burst;
+}
+
 // -- Workers -----------------------------------------------------------------------------------------------------------------
 
 export async function aWorkerWaitsForItsTopicAndFillsItsSlotsWithFewRequests() {
@@ -317,6 +428,85 @@ export async function aJobWhoseLeaseCannotBeExtendedIsAbortedAndNotAcknowledged(
   assert.deepEqual(await jobs(), [["a", "waiting", 0]]);
 }
 
+export async function aSilentExtensionIsRetriedBeforeTheLeaseExpires() {
+  await fill(["a"]);
+  // The test starts the only extension, so the second request must be its retry.
+  let extend;
+  globalThis.setInterval = (callback) => void (extend = callback);
+  let extensions = 0;
+  const silent = await throughProxy((url, pass) => (url.includes("/extend") && ++extensions === 1 ? deferred().promise : pass()));
+  await work(() => extend().then(() => stop.abort()), { leaseMs: 10_000 }, silent);
+  assert.equal(extensions, 2);
+}
+
+export async function aLeaseIsExtendedWhileItsAcknowledgementIsDelayed() {
+  await fill(["a"]);
+  const extended = deferred();
+  const slow = await throughProxy(async (url, pass) => {
+    if (url.includes("/extend")) extended.resolve();
+    if (url.includes("/ack")) await extended.promise;
+    return pass();
+  });
+  await work(() => stop.abort(), { leaseMs: 300 }, slow);
+  assert.deepEqual(await jobs(), []);
+}
+
+export async function aJobThatArrivesAfterItsPartitionHasMovedOnIsNotStarted() {
+  await fill(["a", "b"]);
+  const started = [];
+  let receives = 0;
+  const slow = await throughProxy(async (url, pass) => {
+    const reply = await pass();
+    if (!url.includes("/receive")) return reply;
+    const done = new AbortController();
+    if (++receives === 1) await work((job) => started.push(job.text()) === 2 && done.abort(), { signal: done.signal });
+    else stop.abort();
+    return reply;
+  });
+  await work((job) => started.push(job.text()), { order: "partition", leaseMs: 300 }, slow);
+  assert.deepEqual(started, ["a", "b"]);
+}
+
+export async function aFirstAcknowledgementOfAFinishedJobIsALostLease() {
+  await fill(["acknowledged with a receive", "acknowledged alone"]);
+  const other = connect(PATIENT);
+  await work(async (job) => {
+    await acknowledgeInTransaction(job, other);
+    await assert.rejects(acknowledgeInTransaction(job), { code: "lease_lost" });
+    if (job.offset === 1n) stop.abort();
+  });
+  assert.deepEqual(warnings.map((message) => message.includes("leases were lost")), [true, true]);
+}
+
+export async function aJobThatItsTransactionAcknowledgedIsNotLost() {
+  await fill(["a"]);
+  let extend;
+  globalThis.setInterval = (callback) => void (extend = callback);
+  await work(async (job) => {
+    stop.abort();
+    await acknowledgeInTransaction(job, client, { put: { namespace: topic, key: "k", value: job.text() } });
+    await extend();
+  });
+  assert.deepEqual(warnings, []);
+  assert.deepEqual(await jobs(), []);
+  assert.equal((await client.kv(topic).get("k")).text(), "a");
+}
+
+export async function aHandlerThatTimesOutFailsItsAttempt() {
+  const handlers = {
+    returns: (job) => once(job.signal, "abort"),
+    throws: (job) => sleep(LONG_LEASE_MS, null, { signal: job.signal }),
+    hangs: () => deferred().promise,
+    succeeds: () => stop.abort(),
+  };
+  await fill(Object.keys(handlers));
+  const deadLetter = `dead.${topic}`;
+  await create(deadLetter);
+  await work((job) => handlers[job.text()](job), { timeoutMs: 20, deadLetter, maxAttempts: 1 });
+  const reasons = (await stored(deadLetter)).map(({ headers }) => headers["ayder-dead-reason"]);
+  assert.deepEqual(reasons, Array(3).fill("TimeoutError: the handler did not return within 20 ms"));
+}
+
 export async function aStopFinishesJobsUntilTheGracePeriodEnds() {
   await fill(["quick", "slow", "later"]);
   async function handle(job) {
@@ -330,7 +520,7 @@ export async function aStopFinishesJobsUntilTheGracePeriodEnds() {
 
 export async function aStopDoesNotWaitForeverForAHandlerThatIgnoresItsSignal() {
   await fill(["a"]);
-  await work(() => new Promise(() => stop.abort()), { graceMs: 0 });
+  await work(() => new Promise(() => stop.abort()), { graceMs: 0, timeoutMs: LONG_LEASE_MS });
   assert.deepEqual(await jobs(), [["a", "leased", 1]]);
 }
 
@@ -389,6 +579,36 @@ export async function aConsumerStartsAtTheLatestRecordOnlyOnce() {
   await fill(["new"], `${topic}.b`);
   await fill(["new"], `${topic}.a`);
   assert.deepEqual((await take(2, `${topic}.*`, { start: "latest" })).map((record) => record.text()), ["new", "new"]);
+}
+
+export async function aConsumerFromTheLatestRecordGetsAnUnhandledOneAgain() {
+  const { promise: hasStarted, resolve } = deferred();
+  const watched = await throughProxy((_url, pass) => pass().finally(resolve));
+  const consuming = watched.consume(`${topic}.*`, "g", () => Promise.reject(new Error("down")), { start: "latest" });
+  const failing = assert.rejects(consuming, /down/);
+  await hasStarted;
+  await client.publish(`${topic}.a`, "first", { partition: 1 });
+  await failing;
+  const { messages } = await api("GET", `/broker/records?topics=${topic}.*&group=g&default_from=latest`);
+  assert.deepEqual(messages.map((record) => record.value), ["first"]);
+}
+
+export async function aConsumerWarnsOnceOfANameThatMatchesNothing() {
+  await fill([0]);
+  const handle = (record) => (record.json() === 2 ? stop.abort() : fill([record.json() + 1]));
+  await client.consume([topic, "misspelt.*"], "g", handle, { signal });
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /matches misspelt\.\*;/);
+}
+
+export async function aConsumerCanSkipErasedRecords() {
+  await create();
+  await client.publish(topic, 1, { key: "ann" });
+  await fill(["", 2]);
+  await api("POST", "/broker/erase", { keys: ["ann"], topics: [topic] });
+  const consuming = client.consume(topic, "g", (record) => record.json());
+  await assert.rejects(consuming, { name: "SyntaxError", message: /offset 0 .* erased.*skipErased/ });
+  assert.deepEqual((await take(2, topic, { skipErased: true })).map((record) => record.text()), ["", "2"]);
 }
 
 export async function aConsumerFiltersAndGetsWholeRecords() {

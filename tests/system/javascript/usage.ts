@@ -8,6 +8,9 @@ const offset: bigint = (await client.publish("t", { id: 1 }, { key: new Uint8Arr
 const count: number = (await client.publishBatch("t", [{ value: "a", key: "k" }], { idempotencyKey: "i" }))[0].count;
 await client.consume(["a.*", "b"], "g", (record) => record.json<{ id: number }>().id, { start: "latest", signal });
 await client.work("t", "g", (job) => Promise.reject(new PermanentError(`${job.attempt}`)), { order: "key", backoffMs: [1] });
+await client.publish("t", "v", { headers: new Headers({ type: "x" }) });
+await client.consume("t", "g", () => {}, { skipErased: true });
+await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1 });
 const entry = await client.kv("n").get("k");
 try {
   await client.kv("n").put("k", count, { cas: entry?.cas ?? 0, ttlMs: 1 });

@@ -37,11 +37,11 @@ class Cell:
     lost response, so that only they expire.
     """
 
-    def __init__(self, node, fault=None, target=None):
+    def __init__(self, node, fault=None, target=None, only=""):
         self.node = node
         self.fault = fault
         self.name = "t" + uuid.uuid4().hex[:10]
-        self.proxy = LossyProxy(node.port, fault, target, on_lost=self._shorten_lost_leases)
+        self.proxy = LossyProxy(node.port, fault, target, only=only, on_lost=self._shorten_lost_leases)
         self.client = Client(self.proxy.url, token="dev")
         self.direct = Client(node.url, token="dev")
         self.topic = self.direct.topic(self.name)

@@ -28,7 +28,6 @@ RESPONSE_FAULTS = ("drop-response", "cut-response", "502", "silence")
 """The node handles the request in time, and the client does not learn the result."""
 DELAY_FAULTS = ("late", "last")
 """The node handles the request after its retry."""
-_CONCURRENT_CELLS = 4
 
 
 @attrs.frozen(kw_only=True)
@@ -61,17 +60,16 @@ class _Outcome:
         return f"--- request {self.target}, {self.victim}\n{''.join(traceback.format_exception(self.error))}"
 
 
-def row(*excepted, in_ci=("drop-response",), only="", max_requests=16):
+def row(*excepted, in_ci=("drop-response",), **options):
     """Turn a scenario into a test with one case for each fault. Its arguments after ``cell`` are fixtures or parameters.
 
-    The faults that are not ``in_ci`` are left to the soak. The test harms the first ``max_requests`` requests whose method and
-    path match the pattern ``only`` in the unharmed run.
+    The faults that are not ``in_ci`` are left to the soak. The ``options`` are those of ``check_row``.
     """
 
     def decorate(scenario):
         @functools.wraps(scenario)
         def test(node, fault, **arguments):
-            check_row(node, functools.partial(scenario, **arguments), fault, excepted, only=only, max_requests=max_requests)
+            check_row(node, functools.partial(scenario, **arguments), fault, excepted, **options)
 
         _, *others = inspect.signature(scenario).parameters
         names = ["node", "fault", *others]
@@ -82,14 +80,16 @@ def row(*excepted, in_ci=("drop-response",), only="", max_requests=16):
     return decorate
 
 
-def check_row(node, scenario, fault, excepted=(), *, only="", max_requests=16):
+def check_row(node, scenario, fault, excepted=(), *, only="", max_requests=16, concurrency=4):
+    """Harm each of the first ``max_requests`` requests whose method and path match the pattern ``only``."""
     for exception in excepted:
         assert exception.is_documented(), f"{exception.page} does not say: {exception.sentence}"
 
     with Cell(node) as unharmed:
         scenario(unharmed)
-    targets = [number for number, request in enumerate(unharmed.proxy.requests) if re.search(only, request)]
-    outcomes = _run_cells(node, scenario, fault, targets[:max_requests])
+    requests = [request for request in unharmed.proxy.requests if re.search(only, request)]
+    new_cell = functools.partial(Cell, node, fault, only=only)
+    outcomes = _run_cells(new_cell, scenario, range(min(len(requests), max_requests)), concurrency)
 
     failed = [outcome for outcome in outcomes if outcome.error is not None]
     wrong = [outcome for outcome in failed if not any(exception.covers(fault, outcome) for exception in excepted)]
@@ -97,12 +97,12 @@ def check_row(node, scenario, fault, excepted=(), *, only="", max_requests=16):
     assert any(outcome.victim for outcome in outcomes), "no request was harmed"
 
 
-def _run_cells(node, scenario, fault, targets):
-    slots = threading.Semaphore(_CONCURRENT_CELLS)
+def _run_cells(new_cell, scenario, targets, concurrency):
+    slots = threading.Semaphore(concurrency)
 
     def run(outcome):
         try:
-            with slots, Cell(node, fault, outcome.target) as cell:
+            with slots, new_cell(outcome.target) as cell:
                 try:
                     scenario(cell)
                 finally:

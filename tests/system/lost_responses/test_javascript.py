@@ -1,9 +1,12 @@
 """The rows of the JavaScript client."""
 
+import json
+
 import pytest
 
 from tests.support.soak import in_soak
 from tests.support.waiting import LONG_LEASE_S
+from tests.system.lost_responses.cell import VALUES
 from tests.system.lost_responses.table import row
 
 LEASE = f"const leaseMs = {LONG_LEASE_S * 1000};"
@@ -23,3 +26,109 @@ def test_jobs_start_once_and_in_order(cell, order):
     """
     cell.started = cell.js(LEASE + source)
     cell.check_jobs(order)
+    assert cell.messages == ""
+
+
+@row(only="/nack|/dead-letter")
+def test_failures_are_reported_once_and_are_not_lost_leases(cell):
+    cell.fill("key", ["0"], dead_letter=cell.name + ".dead")
+    source = """
+        const handle = (job) => {
+          console.log(job.attempt);
+          if (job.attempt === 1) throw new Error();
+          stop.abort();
+          throw new PermanentError();
+        };
+        await bus.work(name, name, handle, { leaseMs, signal });
+    """
+    assert cell.js(LEASE + source) == ["1", "2"]
+    assert cell.stored(".dead") == ["0"]
+    assert [line for line in cell.messages.splitlines() if " failed: " not in line] == []
+
+
+@row(max_requests=3)
+def test_a_transaction_writes_each_result_once(cell):
+    cell.fill("partition")
+    cell.direct.topic(cell.name + ".out").create(1)
+    source = """
+        async function handle(job) {
+          const produce = { topic: `${name}.out`, value: job.text() };
+          const ack = { topic: name, group: name, receipts: [job.receipt] };
+          const body = { operations: [{ produce }, { ack }] };
+          if (job.text() === "3") stop.abort();
+          await bus.request("POST", "/broker/transaction", { body, idempotencyKey: job.receipt });
+        }
+        await bus.work(name, name, handle, { leaseMs, signal });
+    """
+    cell.js(LEASE + source)
+    assert cell.stored(".out") == VALUES
+    assert cell.unread() == []
+    assert cell.messages == ""
+
+
+@row(only="/ack")
+def test_a_repeated_acknowledgement_is_not_said_to_have_failed(cell):
+    cell.fill("none", ["0"])
+    cell.js("""
+        const queue = `/broker/queue/${name}/${name}`;
+        const [{ receipt }] = (await bus.request("POST", `${queue}/receive`)).json().messages;
+        const acknowledging = bus.request("POST", `${queue}/ack`, { body: { receipts: [receipt] }, repeatable: true });
+        await acknowledging.catch((error) => assert.equal(error.outcome, "unknown"));
+    """)
+    assert cell.unread() == []
+
+
+@row(in_ci=("drop-response", "last"))
+def test_records_and_keys_are_written_once(cell):
+    cell.js("""
+        await bus.publish(name, "0", { key: "k" });
+        await bus.publishBatch(name, [..."123"].map((value) => ({ value, key: "k" })));
+        const keys = bus.kv(name);
+        const cas = await keys.put("k", "old", { cas: 0 });
+        assert.equal((await keys.get("k")).cas, cas);
+        assert.equal(await keys.delete("k"), true);
+    """)
+    cell.direct.kv(cell.name).put("k", "later")
+    assert cell.stored() == VALUES
+    assert cell.direct.kv(cell.name).get("k").text == "later"
+
+
+@pytest.mark.parametrize("start", [in_soak("earliest"), "latest"])
+@row()
+def test_a_consumer_that_starts_before_its_topic_and_fails_skips_nothing(cell, start):
+    source = """
+        // The first warning says that no topic matches yet.
+        const publish = () => bus.publishBatch(name, [..."0123"].map((value) => ({ value, key: "k" })));
+        const fail = () => Promise.reject(new Error("down"));
+        await assert.rejects(connect({ onWarning: publish }).consume(name, name, fail, { start }), /down/);
+        const handle = (record) => {
+          console.log(record.text());
+          if (record.text() === "3") stop.abort();
+        };
+        await bus.consume(name, name, handle, { start, signal });
+    """
+    cell.started = cell.js(f'const start = "{start}";' + source)
+    cell.check_jobs("key")
+
+
+DESTRUCTIVE_REQUESTS = {
+    "delete-topic": ("DELETE", "/broker/topics/NAME", ""),
+    "delete-queue": ("DELETE", "/broker/queue/NAME/NAME", ""),
+    "purge": ("POST", "/broker/queue/NAME/NAME/purge", ""),
+    "seek": ("POST", "/broker/groups/NAME/reset", {"topic": "NAME", "to": "latest"}),
+    "rewind": ("POST", "/broker/commit", {"topic": "NAME", "group": "NAME", "partition": 0, "offset": -1, "reset": True}),
+    "erase": ("POST", "/broker/erase", {"topics": ["NAME"], "keys": ["k"]}),
+}
+
+
+@pytest.mark.parametrize("kind", DESTRUCTIVE_REQUESTS)
+@row()
+def test_a_request_that_ignores_its_idempotency_key_is_not_repeated(cell, kind):
+    cell.fill("none", ["old"])
+    request = json.dumps(DESTRUCTIVE_REQUESTS[kind]).replace("NAME", cell.name)
+    source = """
+        const sending = bus.request(method, path, { body, idempotencyKey: "ignored" });
+        console.log(await sending.then(() => "done", (error) => error.outcome));
+    """
+    assert cell.js(f"const [method, path, body] = {request};" + source) == ["unknown" if cell.fault else "done"]
+    assert len(cell.proxy.requests) == 1
