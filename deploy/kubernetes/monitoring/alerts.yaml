@@ -35,7 +35,7 @@ spec:
           expr: ayder_raft_backlogs_overdue > 0
           for: 2m
           annotations: {summary: "a voter lags by more than a write's timeout; see /ready on {{ $labels.instance }}"}
-        - alert: AyderLeaderDiskSlow # if it can, such a leader hands over within seconds
+        - alert: AyderLeaderDiskSlow # if it can, such a leader hands over within a minute
           expr: ayder_raft_leader_disk_slow == 1
           for: 1m
           annotations: {summary: "every write waits for the slow disk of the leader {{ $labels.instance }}; see its /ready"}
