@@ -34,6 +34,8 @@ class Call(NamedTuple):
     """Whether the request needs an idempotency key, because a retry would otherwise apply it twice."""
     is_repeatable: bool = True
     """Whether the request is safe to retry, because it is idempotent or carries an idempotency key."""
+    upload_s: float = 0.0
+    """Extra seconds to allow for sending the body."""
 
     @property
     def target(self) -> str:

@@ -21,14 +21,25 @@ def durations(mbit, fixed_s, sizer):
 
 @pytest.mark.parametrize("fixed_s", [0.001, 0.06, 0.7])
 @pytest.mark.parametrize("mbit", [1, 5, 20])
-def test_every_batch_finishes_well_within_the_nodes_timeout(mbit, fixed_s):
-    assert max(durations(mbit, fixed_s, BatchSizer(MAX_BYTES))) < 3
+def test_every_batch_after_the_first_finishes_well_within_the_nodes_timeout(mbit, fixed_s):
+    assert max(durations(mbit, fixed_s, BatchSizer(MAX_BYTES))[1:]) < 3
 
 
 @pytest.mark.parametrize("fixed_s", [0.001, 0.06, 0.3, 0.7])
 @pytest.mark.parametrize("mbit", [100, 10_000])
-def test_a_fast_link_costs_at_most_three_more_requests_however_long_it_is(mbit, fixed_s):
-    assert len(durations(mbit, fixed_s, BatchSizer(MAX_BYTES))) <= TOTAL_BYTES // MAX_BYTES + 3
+def test_every_batch_on_a_fast_link_is_full(mbit, fixed_s):
+    assert len(durations(mbit, fixed_s, BatchSizer(MAX_BYTES))) == TOTAL_BYTES // MAX_BYTES
+
+
+def test_a_large_batch_has_time_for_one_megabit_until_the_link_has_proved_fast():
+    slow_s = MAX_BYTES / 125_000
+    sizer = BatchSizer(MAX_BYTES)
+    sizer.record(100, 0.06)
+    assert sizer.upload_s(MAX_BYTES) > slow_s
+    sizer.record(MAX_BYTES, 0.1)
+    assert sizer.upload_s(MAX_BYTES) == 0
+    sizer.record(MAX_BYTES, slow_s)
+    assert sizer.upload_s(MAX_BYTES) > slow_s
 
 
 def test_the_limit_follows_a_link_that_slows_down_and_recovers():

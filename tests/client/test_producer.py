@@ -1,10 +1,10 @@
 """A producer stores each record or raises, whatever state it is in."""
 
-import math
 import subprocess
 import sys
 import threading
 import uuid
+from contextlib import nullcontext
 
 import anyio
 import pytest
@@ -12,6 +12,7 @@ import pytest
 from ayder.client import AsyncClient, Client, NotFound, OutcomeUnknown
 from ayder.client.requests import background as background_module
 from ayder.client.requests.plans import Reply
+from tests.client.fake_cluster import LOST, answer
 from tests.support.waiting import HANG_S
 
 BACKENDS = pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -78,20 +79,31 @@ def test_threads_share_a_producer(topic):
         assert [int(one[2:]) for one in found if one[0] == name] == list(range(200))
 
 
-def test_batches_grow_from_a_small_first_one(ayder, topic, monkeypatch):
-    def count_records(request):
-        counts.append(len(request.body.splitlines()))
-        return exchange(request)
-
-    counts = []
-    exchange = ayder.backend.http.exchange
-    monkeypatch.setattr("ayder.client.batch_sizes.FIRST_BYTES", 2500)
-    monkeypatch.setattr("ayder.client.batch_sizes._MAX_S", math.inf)  # a busy machine must not lower the limit
-    monkeypatch.setattr(ayder.backend.http, "exchange", count_records)
+def test_a_megabyte_is_one_batch(topic):
     with topic.producer(linger=600) as producer:
-        for _ in range(10):
+        for _ in range(900):
             producer.send("x" * 1000)
-    assert counts == [2, 8]
+        assert len(producer.unsent) == 900
+    assert len({(record.partition, record.timestamp_ms) for record in topic.read()}) == 1
+
+
+@pytest.mark.parametrize("is_response_lost", [False, True])
+def test_a_batch_that_gets_408_is_split_unless_it_may_be_stored(ayder, topic, monkeypatch, is_response_lost):
+    def slow_link(request):
+        if losses:
+            exchange(request)
+            raise losses.pop()
+        return answer(408, {"error": "request_timeout"}) if len(request.body) > 90_000 else exchange(request)
+
+    losses = [LOST] if is_response_lost else []
+    values = [letter * 25_000 for letter in "abcd"]
+    exchange = ayder.backend.http.exchange
+    monkeypatch.setattr(ayder.backend.http, "exchange", slow_link)
+    outcome = pytest.raises(OutcomeUnknown) if is_response_lost else nullcontext()
+    with outcome, topic.producer(linger=600) as producer:
+        for value in values:
+            producer.send(value, partition=0)
+    assert stored(topic) == values
 
 
 def test_flush_does_not_wait_for_later_records(ayder, topic, monkeypatch):

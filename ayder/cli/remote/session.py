@@ -62,7 +62,7 @@ class Node:
             idempotency_key=key,
             repeatable=call.is_repeatable or None,
             timeout=timeout_s,
-            wait=(call.query.get("wait_ms") or 0) / 1000,
+            wait=(call.query.get("wait_ms") or 0) / 1000 + call.upload_s,
         )
 
     def json(self, call: Call, timeout_s: float | None = None) -> Any:

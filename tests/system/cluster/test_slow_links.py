@@ -82,7 +82,7 @@ def test_eight_producers_load_400_mb_while_a_small_clients_writes_succeed(tmp_pa
 
 @pytest.mark.parametrize("sender", ["producer", "command"])
 def test_batches_finish_on_an_uplink_of_one_megabit(tmp_path, sender):
-    """A batch of all these records would take longer than the client's timeout."""
+    """A batch of all these records takes longer than the client's timeout."""
     values = [os.urandom(2000).hex() for _ in range(1000)]
     with Server(tmp_path) as server, LinkProxy() as proxy:
         server.start()

@@ -35,7 +35,7 @@ from ayder.client import AyderError, Forbidden, Refused
 from ayder.formats.json_documents import is_unfinished
 
 NAMESPACE: Final = "ayder-once"
-SPLIT_AFTER: Final = ("payload_too_large", "idempotency_key_reused")
+SPLIT_AFTER: Final = ("payload_too_large", "request_timeout", "idempotency_key_reused")
 """The error codes after which a batch is split in half and sent again.
 
 The first part has the same idempotency key as the whole, so a reused key can mean that an earlier run split the batch, under a
