@@ -230,6 +230,7 @@ class MemberDirectory:
             self._reply(peer)
         elif isinstance(message, MembersReply):
             self._learn(message)
+            self.conflicts.received_members(message)
         elif isinstance(message, RecordsRequest | RecordsReply | EntryRequest):
             self.repair_message(message)
         elif isinstance(message, Probe | ProbeReply):
@@ -239,6 +240,7 @@ class MemberDirectory:
         elif isinstance(message, PeerReport):
             assert self.network is not None
             self.network.reported(message)
+            self.conflicts.received_report(message)
             self._driver.receive(peer, message)
             self._log_findings()
         else:
@@ -291,6 +293,10 @@ class MemberDirectory:
                 reported_index = consensus.confirmed_index
                 for name in network.peers:
                     network.send(name, consensus.report_to(name))
+            has_leader_lost_entries = consensus.rollback.contradiction and not consensus.rollback.has_other_history
+            if has_leader_lost_entries:  # they may include a membership, and a leader does not ask
+                for name in network.peers:
+                    self._reply(name)
             knows_all_addresses = {consensus.node_id, *network.peers}.issuperset(consensus.membership.members)
             if not (consensus.hears_leader and knows_all_addresses):
                 for name in network.peers:

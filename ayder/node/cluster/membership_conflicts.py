@@ -12,6 +12,9 @@ compare their *epochs*. An epoch is the log index of a node's newest membership.
 3. If the refused node's epoch is higher, they are in *conflict*, and each records that (``refused_by`` and ``refused``).
 
 Members do this in the peer handshake. A standalone node has no peer listener, and is asked over HTTP (``standalone_check.py``).
+
+If the snapshot already names the newer member, as a learner for example, the two do connect. Their ordinary messages then show
+the conflict (``received_report`` and ``received_members``).
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.model.entries import LogIndex, NodeId
+from ayder.raft.messages import MembersReply, PeerReport
 
 logger = logging.getLogger("ayder.node")
 
@@ -81,7 +85,7 @@ class MembershipConflicts:
         """Return this node's epoch, or ``None`` if it is expected to be behind, because the node is new or catching up."""
         driver = self._broker.driver
         consensus = driver.consensus
-        is_following = consensus.hears_leader and consensus.leadership is None
+        is_following = consensus.hears_leader and not self._is_leader
         is_catching_up = is_following and not driver.has_caught_up
         if is_catching_up or consensus.last_index == 0:
             return None
@@ -99,11 +103,33 @@ class MembershipConflicts:
         """Record that ``peer``, at ``epoch``, does not know this node."""
         if epoch < self.claim_for(peer):
             self._outdated.record(peer)
+        elif self._is_leader:  # if the peer's epoch is higher, this node leads although it has been removed
+            self._record_if_newer(peer, epoch)
 
     def refused(self, peer: NodeId, claim: LogIndex) -> None:
         """Record that this node does not know ``peer``, which claims that both are members at the epoch ``claim``."""
-        if self._broker.membership_epoch < claim:
+        self._record_if_newer(peer, claim)
+
+    def received_report(self, report: PeerReport) -> None:
+        """Record a peer whose stale directory ends before this node's membership, unless there is a leader to repair it."""
+        lacks_membership = report.copied and report.last_index < self.claim_for(report.sender)
+        if lacks_membership and not self._broker.driver.consensus.hears_leader:
+            self._outdated.record(report.sender)
+
+    def received_members(self, reply: MembersReply) -> None:
+        """Record a peer that has applied a newer membership, unless this node may simply not have received that yet."""
+        consensus = self._broker.driver.consensus
+        is_stale_without_leader = consensus.is_stale and not consensus.hears_leader
+        if self._is_leader or is_stale_without_leader:
+            self._record_if_newer(reply.sender, reply.index)
+
+    def _record_if_newer(self, peer: NodeId, epoch: LogIndex) -> None:
+        if epoch > self._broker.membership_epoch:
             self._newer.record(peer)
+
+    @property
+    def _is_leader(self) -> bool:
+        return self._broker.driver.consensus.leadership is not None
 
     @property
     def is_outdated(self) -> bool:
@@ -117,11 +143,11 @@ class MembershipConflicts:
     def warnings(self) -> Iterator[str]:
         if newer := self._newer.reported_peers():
             yield (
-                f"this node has an outdated membership, which lacks {', '.join(newer)}. If it was started on an old disk "
+                f"this node has an outdated membership, according to {', '.join(newer)}. If it was started on an old disk "
                 f"snapshot, it lacks acknowledged writes: stop it. {_ADVICE}"
             )
         for peer in self.outdated_peers:
             yield (
-                f"{peer} is running with an outdated membership, which lacks this node. If {peer} was started on an old disk "
+                f"{peer} is running with an outdated membership. If it was started on an old disk "
                 f"snapshot, it lacks acknowledged writes: stop it, and keep this node's data. {_ADVICE}"
             )

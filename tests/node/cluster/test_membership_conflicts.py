@@ -7,6 +7,7 @@ import trio
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, findings
 from tests.support.growing import FIRST, growing
+from tests.support.soak import in_soak
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
@@ -57,7 +58,7 @@ async def assert_warns(cluster, name, *, of):
 
 
 @pytest.mark.parametrize("restored", [(FIRST, SECOND), (FIRST,)], ids=["majority", "minority"])
-@pytest.mark.parametrize("history", ["kept running", "restarted", "checkpointed"])
+@pytest.mark.parametrize("history", ["kept running", "restarted", in_soak("checkpointed")])
 async def test_both_sides_warn_of_snapshots_from_before_a_replacement(tmp_path, restored, history):
     async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
         await cluster.grow(SECOND, THIRD)
@@ -105,6 +106,54 @@ async def test_a_member_that_runs_standalone_again_is_reported_until_it_stops(tm
         await trio.sleep(11)
         (warning,) = cluster.clients[SECOND].node.warnings
         assert f"cannot reach the voter {FIRST}" in warning
+
+
+async def add_learners(cluster, *names):
+    for name in names:
+        await cluster.start(name)
+        await cluster.leader.post("/ha/membership/add", cluster.addition(name))
+    await cluster.settle()
+
+
+async def go_back(cluster, *names):
+    await trio.sleep(3)  # the members report their progress every second
+    for name in names:
+        await cluster.stop(name)
+    await start_on_snapshots(cluster, *names)
+    await trio.sleep(15)
+
+
+async def test_both_sides_warn_of_snapshots_from_the_middle_of_a_replacement(tmp_path):
+    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
+        await cluster.grow(SECOND, THIRD)
+        await add_learners(cluster, FOURTH)
+        await take_snapshots(cluster, FIRST, SECOND)
+        await cluster.promote(FOURTH)
+        await cluster.leader.post("/ha/membership/remove", {"node_id": THIRD})
+        await cluster.stop(THIRD)
+        await go_back(cluster, FIRST, SECOND)
+        await assert_warns(cluster, FIRST, of=FOURTH)
+        await assert_warns(cluster, FOURTH, of=FIRST)
+        assert THIRD not in str(await readiness(cluster, FIRST))
+
+
+async def test_both_sides_warn_of_a_snapshot_from_the_middle_of_a_conversion(tmp_path):
+    async with growing(tmp_path, **TIMERS) as cluster:
+        await add_learners(cluster, SECOND, THIRD)
+        shutil.copytree(cluster.data_dir(FIRST), tmp_path / f"{FIRST}.snapshot")
+        await cluster.promote(SECOND, THIRD)
+        await go_back(cluster, FIRST)
+        await assert_warns(cluster, FIRST, of=SECOND)
+        assert "lost entries that it had acknowledged" in str(await readiness(cluster, SECOND))
+
+
+async def test_removed_nodes_that_elect_a_leader_on_their_snapshots_warn(tmp_path):
+    async with growing(tmp_path, **TIMERS) as cluster:
+        await cluster.grow(SECOND, THIRD)
+        await take_snapshots(cluster, SECOND, THIRD)
+        await cluster.leader.post("/ha/membership/remove", {"node_ids": [SECOND, THIRD]})
+        await go_back(cluster, SECOND, THIRD)
+        await assert_warns(cluster, (await readiness(cluster, SECOND))["leader"], of=FIRST)
 
 
 async def test_ordinary_changes_cause_no_warning(tmp_path, caplog):
