@@ -14,6 +14,7 @@ import trio
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
 from ayder.node.offline.restore import restore
+from ayder.node.offline.restore_counters import VERSION_JUMP
 from ayder.node.offline.verify import verify
 from tests.support.archiving import archived, archiving, command
 from tests.support.backups import download
@@ -127,7 +128,7 @@ async def test_every_pair_of_lost_derived_files(tmp_path, harm):
                 assert {b"key 0", b"recent"} <= keys(client).keys() and keys(client).items() < all_keys.items()
             else:
                 assert keys(client) == all_keys, pair
-                assert has_lost_topics or kv_contents(client) == before, pair
+                assert has_lost_topics or kv_contents(client) == before.in_new_cluster(), pair
         if not (has_lost_topics or has_lost_keys):
             async with node_on_disk(data) as client:
                 assert kv_contents(client) == before, pair
@@ -229,7 +230,7 @@ async def test_a_bad_block_in_a_record_costs_only_that_record(tmp_path, is_check
     assert listed_offsets(recover(tmp_path / "a", tmp_path / "b")) == [4]
     async with node_on_disk(tmp_path / "b") as client:
         assert await values(client) == [*VALUES[:4], "", *VALUES[5:]]
-        assert kv_contents(client) == before
+        assert kv_contents(client) == before.in_new_cluster()
 
 
 @pytest.mark.parametrize("form", ["plain", "idempotent", "packed"])
@@ -315,3 +316,15 @@ async def test_a_node_starts_without_the_state_of_its_queries(tmp_path):
     async with node_on_disk(tmp_path / "b") as client:
         await trio.sleep(5)
         assert client.node.broker.state.streams.by_name["totals"].state == "failed"
+
+
+async def test_a_key_that_is_saved_after_a_gap_gets_a_version_that_was_never_given_out(tmp_path):
+    async with node_on_disk(tmp_path / "a", **ONE_SEGMENT) as client:
+        kept = await put(client, b"kept", b"before the gap")
+        await put(client, b"price", b"in the gap")
+        newest = await put(client, b"price", b"after the gap")
+    destroy_entry(tmp_path / "a", b"in the gap")
+    recover(tmp_path / "a", tmp_path / "b")
+    async with node_on_disk(tmp_path / "b") as client:
+        versions = {key: version for key, _, version in kv_contents(client).listed}
+    assert versions == {b"kept": kept.version, b"price": newest.version + VERSION_JUMP + 1}

@@ -11,6 +11,7 @@ from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
 from ayder.node import backup
 from ayder.node.offline.restore import WrongIdentity, restore
+from ayder.node.offline.restore_counters import VERSION_JUMP
 from ayder.node.offline.verify import verify
 from ayder.storage.filesystem.directory_lock import DirectoryInUse
 from tests.node.backup_settings import SMALL, TOML
@@ -60,7 +61,7 @@ async def test_the_last_node_of_three_bootstraps_a_new_cluster(tmp_path, monkeyp
         await cluster.stop(first_lost)
         await leader.post("/admin/snapshot")
         await leader.produce("jobs", b"acknowledged")
-        before = await everything(leader)
+        before = (await everything(leader)).in_new_cluster()
         await cluster.stop(follower)
         end = leader.node.broker.store.last_index
         async with trio.open_nursery() as nursery:
@@ -127,7 +128,9 @@ async def test_a_directory_without_a_checkpoint_is_restored_once_its_node_has_st
 @pytest.mark.parametrize("release", RELEASES)
 async def test_a_directory_of_an_earlier_release_is_restored(tmp_path, release):
     async with node_on_disk(restored(FIXTURES / release / "data", tmp_path / "new", new_cluster=True)) as client:
-        await check(client, expected_of(release), later=True)
+        expected = expected_of(release)
+        expected["revision"] += VERSION_JUMP
+        await check(client, expected, later=True)
 
 
 @pytest.mark.slow
@@ -141,7 +144,7 @@ async def test_a_trimmed_log_is_restored_unless_it_is_damaged(tmp_path):
         await put(client, b"after the checkpoint", b"yes")
         await sealed(client)
         assert client.node.broker.store.first_index > 1
-        before = kv_contents(client)
+        before = kv_contents(client).in_new_cluster()
 
     def copy(name):
         return shutil.copytree(tmp_path / "a", tmp_path / name, ignore=shutil.ignore_patterns("kv", "lock"))

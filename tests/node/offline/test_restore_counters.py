@@ -1,0 +1,220 @@
+"""After a restore with ``--new-cluster``, no KV version or lease number is reused, however a node arrives at its state."""
+
+import shutil
+
+import pytest
+
+from ayder.config.loading import load_config
+from ayder.model.errors import CorruptLog
+from ayder.node.offline import restore_counters
+from ayder.node.offline.point_in_time import restore_from_archive
+from ayder.node.offline.restore import RUNNING_CLIENTS_WARNING, restore
+from ayder.node.offline.restore_counters import LEASE_JUMP, VERSION_JUMP
+from ayder.node.offline.verify import verify
+from tests.node.backup_settings import SMALL, TOML
+from tests.support.archiving import archived, archiving
+from tests.support.backups import download
+from tests.support.in_process_cluster import Cluster, peer_ports
+from tests.support.lives import kv_contents, node_on_disk, put, remove_lmdb, write_randomly
+from tests.support.three_nodes import NAMES, QUICK_TIMERS, name_of, three_nodes
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+
+SOURCES = ["backup", "directory", "archive"]
+QUEUE = "/broker/queue/jobs/workers"
+
+
+def restore_into(directory, source, toml="", *, new_cluster=True, **settings):
+    """Restore any kind of source, and return the lines of the report."""
+    config = load_config({"storage.data_dir": str(directory), **settings}, {}, toml)
+    options = {"new_cluster": new_cluster, "incarnation": 77}
+    if source.name == "archive":
+        findings = restore_from_archive(source.as_uri(), config, until_ms=None, on_progress=lambda size: None, **options)
+    else:
+        findings = restore(str(source), config, **options)
+    assert verify(str(directory)).damages == []
+    return findings.report
+
+
+def restore_member(directory, name, source):
+    restore_into(directory / name, source, TOML, **{"raft.node_id": name, "cluster.name": "fresh"})
+
+
+async def lease(client):
+    """Send a job, and return the receipt of its first delivery."""
+    await client.produce("jobs", b"a job")
+    (job,) = (await client.post(f"{QUEUE}/receive?limit=1&lease_ms=3600000"))["messages"]
+    return job["receipt"]
+
+
+async def use(client):
+    """Use both counters, also in commands that depend on their values."""
+    await client.post(f"{QUEUE}/ack", {"receipts": [await lease(client)]})
+    first = await put(client, b"price", b"1")
+    await put(client, b"price", b"2", expected=first.version)
+
+
+def counters(client):
+    state = client.node.broker.state
+    return state.kv.revision, state.queues.last_lease
+
+
+async def saved(directory, kind, fill=use):
+    """Fill the node in ``directory / "old"``, and return a source from which to restore it."""
+    source = directory / "saved" / kind
+    source.parent.mkdir(parents=True)
+    async with archiving(directory / "old") as client:
+        await archived(client)  # so that the writes follow the newest checkpoint, and the restore has to apply them
+        await fill(client)
+        await archived(client)
+        if kind == "backup":
+            return await download(client, source)
+    return shutil.copytree(directory / ("archive" if kind == "archive" else "old"), source)
+
+
+async def assert_agreement(cluster):
+    await use(await cluster.settle())
+    leader = await cluster.settle()
+    assert counters(leader)[0] > VERSION_JUMP
+    assert counters(leader)[1] > LEASE_JUMP
+    for follower in cluster.followers:
+        assert counters(follower) == counters(leader)
+        assert follower.node.broker.state.kv.state_hash == leader.node.broker.state.kv.state_hash
+        assert follower.node.broker.state.state_hash == leader.node.broker.state.state_hash
+
+
+# -- what clients hold ------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("kind", SOURCES)
+@pytest.mark.parametrize("was_used", [True, False], ids=["used", "empty"])
+async def test_what_was_given_out_after_the_restored_point_is_rejected(tmp_path, kind, was_used):
+    source = await saved(tmp_path, kind, use if was_used else archived)
+    async with node_on_disk(tmp_path / "old") as client:
+        revision, last_lease = counters(client)
+        lost_version = (await put(client, b"price", b"lost")).version
+        lost_receipt = await lease(client)
+
+    restore_into(tmp_path / "new", source)
+    async with node_on_disk(tmp_path / "new") as client:
+        assert counters(client) == (revision + 1_000_000_000_000, last_lease + 100_000_000_000)
+        await put(client, b"price", b"new")
+        await lease(client)
+        await client.call("PUT", f"/kv/ns/price?cas={lost_version}", b"stale", ok=409)
+        await client.call("POST", f"{QUEUE}/ack", {"receipts": [lost_receipt]}, ok=409)
+        for since in (revision, lost_version):
+            watch = await client.get(f"/kv/ns?watch=1&since={since}", ok=None)
+            assert watch["error"] == "revision_compacted"
+        watch = await client.get(f"/kv/ns?watch=1&since={revision + VERSION_JUMP}")
+        assert [change["key"] for change in watch["changes"]] == ["price"]
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+async def test_what_was_given_out_before_the_restored_point_means_the_same(tmp_path, kind):
+    held = {}
+
+    async def fill(client):
+        await write_randomly(client, seed=1)
+        held["version"] = (await put(client, b"price", b"1", retry_key=b"once")).version
+        held["receipt"] = await lease(client)
+        held["keys"] = kv_contents(client).listed
+
+    restore_into(tmp_path / "new", await saved(tmp_path, kind, fill))
+    async with node_on_disk(tmp_path / "new") as client:
+        assert (await put(client, b"price", b"1", retry_key=b"once")).first.version == held["version"]
+        assert kv_contents(client).listed == held["keys"]
+        await client.call("PUT", f"/kv/ns/price?cas={held['version']}", b"2", ok=200)
+        await client.call("POST", f"{QUEUE}/ack", {"receipts": [held["receipt"]]}, ok=200)
+
+
+@pytest.mark.parametrize("kind", ["backup", "archive"])
+async def test_without_new_cluster_nothing_jumps_and_the_report_warns(tmp_path, kind):
+    source = await saved(tmp_path, kind)
+    assert RUNNING_CLIENTS_WARNING not in restore_into(tmp_path / "new", source)
+    assert RUNNING_CLIENTS_WARNING in restore_into(tmp_path / "same", source, new_cluster=False)
+    async with node_on_disk(tmp_path / "same") as client:
+        assert counters(client) == (2, 1)
+
+
+async def test_restoring_a_restored_directory_jumps_again(tmp_path):
+    restore_into(tmp_path / "once", await saved(tmp_path, "backup"))
+    restore_into(tmp_path / "twice", tmp_path / "once")
+    async with node_on_disk(tmp_path / "twice") as client:
+        assert counters(client) == (2 + 2 * VERSION_JUMP, 1 + 2 * LEASE_JUMP)
+        assert len((await client.get("/broker/topics/jobs/0/records"))["messages"]) == 1
+
+
+async def test_counters_that_are_near_their_limits_stay_and_the_report_warns(tmp_path, monkeypatch):
+    source = await saved(tmp_path, "backup")
+    with monkeypatch.context() as patch:  # as after thousands of restores
+        patch.setattr(restore_counters, "VERSION_JUMP", 2**52 - 2)
+        patch.setattr(restore_counters, "LEASE_JUMP", 2**47 - 1)
+        restore_into(tmp_path / "high", source)
+    assert "restart all clients" in "\n".join(restore_into(tmp_path / "new", tmp_path / "high"))
+    async with node_on_disk(tmp_path / "new") as client:
+        await use(client)
+        assert counters(client) == (2**52 + 2, 2**47 + 1)
+
+
+# -- agreement --------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("kind", SOURCES)
+async def test_initial_members_agree_and_so_does_one_that_is_wiped(tmp_path, kind):
+    source = await saved(tmp_path, kind)
+    for name in NAMES:
+        restore_member(tmp_path / "new", name, source)
+    async with three_nodes(tmp_path / "new", **SMALL) as cluster:
+        await assert_agreement(cluster)
+        wiped = name_of(cluster.followers[0])
+        await cluster.stop(wiped)
+        shutil.rmtree(cluster.data_dir(wiped))
+        await cluster.start(wiped)
+        await assert_agreement(cluster)
+
+
+async def test_a_member_that_is_added_later_agrees(tmp_path, nursery):
+    cluster = Cluster(tmp_path / "new", peer_ports(NAMES[:2]), nursery=nursery, settings=dict(QUICK_TIMERS), is_converted=True)
+    restore_into(cluster.data_dir("n1"), await saved(tmp_path, "backup"), **{"raft.node_id": "n1"})
+    await cluster.start("n1")
+    leader = await cluster.settle()
+    await cluster.start("n2")
+    addresses = {name: {"advertise_addr": f"127.0.0.1:{port}"} for name, port in cluster.ports.items()}
+    await leader.post("/ha/membership/add", {"node_id": "n2", **addresses["n2"], "this_node": addresses["n1"]})
+    await assert_agreement(cluster)
+    await cluster.stop_all()
+
+
+async def test_a_member_from_an_unrelated_source_is_detected(tmp_path, nursery):
+    """The two logs have the same length and terms, and differ only before the restore entry."""
+    earlier = await saved(tmp_path / "earlier", "backup")
+    later = await saved(tmp_path / "later", "backup")
+    for name, source in zip(NAMES, (later, later, earlier), strict=True):
+        restore_member(tmp_path / "new", name, source)
+    cluster = Cluster(tmp_path / "new", peer_ports(NAMES), nursery=nursery, settings=QUICK_TIMERS | {"cluster.name": "fresh"})
+    await cluster.start("n1")
+    await cluster.start("n2")
+    await cluster.settle()
+    await cluster.start("n3")
+    await until(lambda: cluster.running["n3"].node.driver.consensus.rollback.has_other_history)
+    await cluster.stop_all()
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+async def test_a_rebuilt_kv_store_agrees(tmp_path, kind):
+    restore_into(tmp_path / "new", await saved(tmp_path, kind))
+    async with node_on_disk(tmp_path / "new") as client:
+        await use(client)
+        before = kv_contents(client)
+    remove_lmdb(tmp_path / "new")
+    async with node_on_disk(tmp_path / "new") as client:
+        assert kv_contents(client) == before
+        assert counters(client) == (4 + VERSION_JUMP, 2 + LEASE_JUMP)
+
+
+@pytest.mark.parametrize("lost", ["*.kvx", "*.ckp"])
+async def test_the_earlier_log_is_never_replayed_in_place_of_a_lost_file(tmp_path, lost):
+    restore_into(tmp_path / "new", await saved(tmp_path, "backup"))
+    (path,) = (tmp_path / "new").glob(f"checkpoints/{lost}")
+    path.unlink()
+    assert verify(str(tmp_path / "new")).damages
+    with pytest.raises(CorruptLog, match="restore a backup"):
+        async with node_on_disk(tmp_path / "new"):
+            pass
