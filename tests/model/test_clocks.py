@@ -78,7 +78,7 @@ def test_without_a_boot_id_the_boot_clock_is_trusted_if_the_wall_clock_agrees(
         (reading("other"), NEWEST_MS + 9, WALL_MS, (NEWEST_MS + 9, False)),
         (reading(after_ms=6_000), NEWEST_MS, WALL_MS, (NEWEST_MS, False)),
         (ClockReading("", 0, 0), NEWEST_MS, WALL_MS, (NEWEST_MS, False)),
-        (reading(log_time_ms=0), NEWEST_MS, WALL_MS, (NEWEST_MS, True)),
+        (reading(log_time_ms=0), NEWEST_MS, WALL_MS, (NEWEST_MS, False)),
         (reading(log_time_ms=0), 0, WALL_MS, (WALL_MS, True)),
     ],
     ids=[
@@ -86,7 +86,7 @@ def test_without_a_boot_id_the_boot_clock_is_trusted_if_the_wall_clock_agrees(
         "and one that is a month ahead: a day is believed", "in one run of the machine the clock that nobody sets counts",
         "however wrong the wall clock is", "an older release wrote meanwhile", "after a reboot the time between is not known",
         "and the newest entry may be newer", "a clock that runs backwards is another run", "a damaged file tells nothing",
-        "nothing goes on from a wall clock", "an empty log still begins with it",
+        "a reading from before the first entry is like a reboot", "an empty log still begins with it",
     ],
 )  # fmt: skip
 def test_log_time_at_startup(saved: ClockReading | None, newest_ms: int, wall_ms: int, expected: tuple[int, bool]) -> None:

@@ -47,10 +47,7 @@ ELECTION_TIMEOUT_MS = 1000
 LONG_ELECTION_TIMEOUT_MS = 3000
 """Longer than a busy machine pauses a process."""
 NO_IDLE_ENTRIES = "import ayder.broker.cleaning.log_cleaner as cleaner\ncleaner._ENTRIES_FOR_FOLLOWERS = 0\n"
-"""Start-up code for tests that compare log positions. An idle leader's log cleaner otherwise appends an entry every 4 s.
-
-It does not stop a correction of the clock, which follows if the whole cluster is killed within a second of its first entry.
-"""
+"""Start-up code for tests that compare log positions. An idle leader's log cleaner otherwise appends an entry every 4 s."""
 
 
 @attrs.frozen
