@@ -14,7 +14,11 @@ import attrs
 from ayder.config.archive_settings import ArchiveConfig
 
 INCOMPLETE_SUFFIX: Final = ".part"
-"""Suffix of a file that is being written to a directory bucket. Files left by a crash appear in listings and are pruned later."""
+"""Suffix of a file that is being written to a directory bucket.
+
+A listing omits the bucket's own uploads in progress. It includes the files of other processes, which may have been killed, so
+that pruning and erasures can delete them.
+"""
 
 
 class BucketError(Exception):

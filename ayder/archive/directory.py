@@ -31,6 +31,8 @@ class DirectoryBucket:
 
     def __init__(self, root: str) -> None:
         self._root = root.rstrip("/") or "/"
+        self._uploading: set[str] = set()
+        """The paths of the temporary files that calls of ``put_new`` are writing."""
 
     def _require_root(self) -> None:
         if not os.path.isdir(self._root):
@@ -39,6 +41,7 @@ class DirectoryBucket:
     def put_new(self, name: str, data: bytes) -> bool:
         path = f"{self._root}/{name}"
         temporary = f"{path}.{secrets.token_hex(4)}{INCOMPLETE_SUFFIX}"
+        self._uploading.add(temporary)
         try:
             self._require_root()
             self._make_folder(os.path.dirname(name))
@@ -53,6 +56,8 @@ class DirectoryBucket:
             platform.sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
         except OSError as error:
             raise BucketError(f"{path}: {error.strerror}") from error
+        finally:
+            self._uploading.discard(temporary)
         return is_new
 
     def _make_folder(self, folder: str) -> None:
@@ -88,6 +93,8 @@ class DirectoryBucket:
         except FileNotFoundError:
             return
         for name in (f"{folder}/{child}" for child in names):
+            if f"{self._root}/{name}" in self._uploading:
+                continue
             try:
                 status = os.stat(f"{self._root}/{name}")
             except FileNotFoundError:

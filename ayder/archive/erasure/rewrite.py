@@ -2,8 +2,8 @@
 
 The order of the steps keeps every retained point in time restorable. A replacement is written under a new name before the
 original is deleted: a log object gets the next *revision* number, and a snapshot gets new pieces and then a new manifest.
-Unreferenced pieces are deleted at the end. Last of all, the caller deletes the list of pending erasures. Until then, a restore
-applies those erasures itself.
+Unfinished uploads and unreferenced pieces are deleted at the end. Last of all, the caller deletes the list of pending erasures.
+Until then, a restore applies those erasures itself.
 
 If a pass is interrupted, a later one skips the objects that are already clean and finishes the work.
 """
@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from ayder.archive.bucket import MissingObject, ObjectInfo
+from ayder.archive.bucket import INCOMPLETE_SUFFIX, MissingObject, ObjectInfo
 from ayder.archive.catalog import ArchiveCatalog, histories_of, snapshots_of
 from ayder.archive.erasure.entries import ArchivedErasure, EntryMasks
 from ayder.archive.erasure.files import clear_kv_checksum, erase_damaged_segment, erase_file
@@ -85,6 +85,7 @@ class ErasurePass:
                 if (history_id, snapshot) not in self._snapshots_done:
                     yield from self._erase_snapshot(history_id, snapshot)
                     self._snapshots_done.add((history_id, snapshot))
+        self._drop_unfinished_uploads()
         if not self.problems:
             yield
             self._drop_pieces()
@@ -211,6 +212,12 @@ class ErasurePass:
         self._catalog.bucket.delete([manifest_name(history_id, snapshot)])
         self.written += 1
         yield
+
+    def _drop_unfinished_uploads(self) -> None:
+        """Delete the temporary files of other processes. If such a process still runs, its upload fails and is retried."""
+        bucket = self._catalog.bucket
+        for history_id in histories_of(bucket):
+            bucket.delete([info.name for info in bucket.objects(str(history_id)) if info.name.endswith(INCOMPLETE_SUFFIX)])
 
     def _drop_pieces(self) -> None:
         """Delete the snapshot data that no manifest refers to, except that of a newer snapshot that may still be uploading."""
