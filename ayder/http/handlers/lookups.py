@@ -38,7 +38,8 @@ def require_topic_id(context: Context, topic: Topic, topic_id: str | None) -> No
     if topic_id and topic_id != (current := topic.identity(context.broker.store.cluster_id)):
         raise AyderError(
             ErrorCode.TOPIC_NOT_FOUND,
-            f"topic {topic.name!r} does not have the given topic_id; it was deleted and recreated, so the offsets do not apply",
+            f"topic {topic.name!r} does not have the given topic_id; it was deleted and recreated, or the cluster was "
+            "restored, so the offsets do not apply. Start a new read",
             topic=topic.name,
             topic_id=current,
         )

@@ -15,7 +15,7 @@ from tests.system.aging import swarm
 from tests.system.aging.features.events import Events
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
 from tests.system.aging.features.jobs import Jobs
-from tests.system.aging.features.operations import Restarts
+from tests.system.aging.features.operations import Archive, Restarts, Restores
 from tests.system.aging.features.tasks import TaskCalls
 from tests.system.aging.features.workers import Workers
 from tests.system.aging.run import Plan, run
@@ -92,3 +92,9 @@ def test_the_blocking_client(seed, steps, tmp_path):
 @pytest.mark.parametrize(("seed", "steps"), [(108, 40), *(in_soak(seed, 160) for seed in SOAK_SEEDS[::5])])
 def test_workflows_that_wait(seed, steps, tmp_path):
     run(Plan(seed, steps, features=(Events, Restarts), uses_blocking_client=True), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", SOAK_SEEDS[:4])
+def test_services_live_through_one_restore_after_another(seed, tmp_path):
+    run(Plan(seed, steps=8, features=(Restores, Archive), takes_each_step=True), tmp_path)

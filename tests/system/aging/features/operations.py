@@ -7,6 +7,7 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
+from ayder.archive.bucket import INCOMPLETE_SUFFIX
 from ayder.archive.catalog import snapshots_of
 from ayder.client import NotFound
 from ayder.node.offline.point_in_time import restore_from_archive
@@ -15,6 +16,7 @@ from tests.support.hung_disks import hung_disk
 from tests.support.waiting import until
 from tests.system.aging.application import Feature
 from tests.system.aging.nodes import ENTRY
+from tests.system.aging.services import running_services
 
 
 class Restarts(Feature):
@@ -188,46 +190,62 @@ class Restores(Feature):
     def steps(self):
         return {self.restore_a_backup: 0.6, self.restore_a_data_directory: 0.3}
 
-    async def prepare(self):
-        await self.app.nodes.start_all()
-        await self.app.check()  # lets the continuous queries and webhooks finish
-        await self.app.nodes.settle()
-
     async def restore_a_backup(self):
-        await self.prepare()
-        path = self.app.nodes.directory / "backup.tar"
-        backup = await self.app.request("GET", "/admin/backup", node=self.random.choice(self.app.nodes.names))
-        assert backup.status == 200 and backup.is_complete, backup.body[:500]
-        path.write_bytes(backup.body)
-        await self.api("POST", "/broker/topics/after-the-backup/produce", "lost", partition=0)
-        await self.app.nodes.stop_all(is_orderly=False)
-        await self.carry_on(partial(restore, str(path)), as_new_cluster=self.random.random() < 0.5)
+        await self.restore(self.save_a_backup, as_new_cluster=self.random.random() < 0.5)
         with pytest.raises(NotFound):
             await self.api("GET", "/broker/topics/after-the-backup")
 
-    async def restore_a_data_directory(self):
-        await self.prepare()
-        nodes = self.app.nodes
-        survivor = nodes.directory / "survivor"
-        await nodes.stop_all(is_orderly=False)
-        nodes.data_dir(self.random.choice(nodes.names)).rename(survivor)
-        await self.carry_on(partial(restore, str(survivor)), as_new_cluster=True)
-        shutil.rmtree(survivor)
+    async def save_a_backup(self, directory):
+        backup = await self.app.request("GET", "/admin/backup", node=self.random.choice(self.app.nodes.names))
+        assert backup.status == 200 and backup.is_complete, backup.body[:500]
+        (directory / "backup.tar").write_bytes(backup.body)
+        await self.api("POST", "/broker/topics/after-the-backup/produce", "lost", partition=0)
+        return partial(restore, str(directory / "backup.tar"))
 
-    async def carry_on(self, restore_into, *, as_new_cluster):
+    async def restore_a_data_directory(self):
+        await self.restore(self.save_a_data_directory, as_new_cluster=True)
+
+    async def save_a_data_directory(self, directory):
+        nodes = self.app.nodes
+        await nodes.stop_all(is_orderly=False)
+        survivor = shutil.copytree(nodes.data_dir(self.random.choice(nodes.names)), directory / "survivor")
+        return partial(restore, str(survivor))
+
+    async def restore(self, save, *, as_new_cluster):
+        """``save`` puts a source in a directory, and returns the function that restores it. It may leave the nodes stopped."""
         nodes = self.app.nodes
         as_new_cluster |= nodes.is_cluster  # only a standalone node can be restored as itself
         self.note("  as a new cluster:", as_new_cluster)
+        await nodes.start_all()
+        await self.app.check()  # lets the continuous queries and webhooks finish
+        await nodes.settle()
+
+        directory = nodes.directory / "source"
+        directory.mkdir()
+        if as_new_cluster:
+            async with running_services(self.app) as services:
+                restore_into = await save(directory)
+                await nodes.start_all()
+                await services.work_in_vain()
+                await self.replace_nodes(partial(restore_into, new_cluster=True))
+            for feature in self.app.features:
+                await feature.cluster_replaced()
+        else:
+            await self.replace_nodes(partial(await save(directory), new_cluster=False))
+        shutil.rmtree(directory)
+
+        await self.app.check()
+        await self.app.pass_time(1)  # the archive orders the events of two histories by their times
+
+    async def replace_nodes(self, restore_into):
+        nodes = self.app.nodes
+        await nodes.stop_all(is_orderly=False)
         shutil.rmtree(nodes.directory / "data")
         nodes.settings["cluster.name"] = f"restored-{next(self.app.numbers)}"
         for name in nodes.names:
-            restore_into(nodes.config(name), new_cluster=as_new_cluster, incarnation=nodes.next_incarnation())
+            restore_into(nodes.config(name), incarnation=nodes.next_incarnation())
         await nodes.start_all()
         self.app.leader_changed()
-        for feature in self.app.features if as_new_cluster else ():
-            await feature.cluster_replaced()
-        await self.app.check()
-        await self.app.pass_time(1)  # the archive orders the events of two histories by their times
 
 
 class Archive(Restores):
@@ -262,14 +280,15 @@ class Archive(Restores):
                 await trio.sleep(0.5)
 
     async def restore_the_archive(self):
-        await self.prepare()
+        await self.restore(self.save_the_archive, as_new_cluster=self.random.random() < 0.5)
+        self.app.effects.add("archive")
+
+    async def save_the_archive(self, directory):
         await self.archived()
         await self.expire_a_piece()
         await self.archived()
         await self.app.nodes.stop_all(is_orderly=self.random.random() < 0.5)
-
-        def restore_into(config, **options):
-            restore_from_archive(config.archive.url, config, until_ms=None, on_progress=lambda size: None, **options)
-
-        await self.carry_on(restore_into, as_new_cluster=self.random.random() < 0.5)
-        self.app.effects.add("archive")
+        # An abandoned thread may still be uploading, and its temporary file would vanish during the copy.
+        without_uploads = shutil.ignore_patterns(f"*{INCOMPLETE_SUFFIX}")
+        copy = shutil.copytree(self.app.nodes.directory / "archive", directory / "archive", ignore=without_uploads)
+        return partial(restore_from_archive, copy.as_uri(), until_ms=None, on_progress=lambda size: None)
