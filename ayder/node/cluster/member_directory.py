@@ -11,7 +11,6 @@ replies with the last membership that it has applied. See section 4.1 of the Raf
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
@@ -23,8 +22,9 @@ from ayder.broker.reading.erasure_mask import ErasedRecords
 from ayder.broker.state.machine import StateMachine
 from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
-from ayder.model.entries import EntryKind, LogIndex, NodeId
-from ayder.model.errors import AyderError, CorruptLog, ErrorCode
+from ayder.model.entries import LogIndex, NodeId
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.node.cluster.log_samples import mark_stored_entries
 from ayder.node.cluster.members import (
     PeerEndpoint,
     client_urls,
@@ -52,13 +52,11 @@ from ayder.raft.messages import (
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import FIRST_WITH_REPORTS
 from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerStatus, PeerTls
-from ayder.raft.raft_log import RaftLog
 from ayder.storage.capabilities import has_segment_files
 from ayder.storage.interface import LogStore
 
 _QUERY_INTERVAL_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 10.0
-_MAX_SKIPPED_NOOPS: Final = 16
 logger = logging.getLogger("ayder.node")
 
 
@@ -97,7 +95,7 @@ class MemberDirectory:
         """Whether the current addresses include nodes whose removal is not committed yet."""
         self.network = None if self.endpoint is None else self.new_network(self.endpoint)
         if self.endpoint is not None:
-            _mark_stored_entries(self._driver.consensus.log, self._store)
+            mark_stored_entries(self._driver.consensus.log, self._store)
         self.client_urls: dict[str, str] = {}
         """The URL at which each member serves clients, by node id."""
         self.renew()
@@ -319,23 +317,6 @@ class MemberDirectory:
             if finding and finding not in self._logged:
                 self._logged.add(finding)
                 logger.error("this node or the cluster has lost acknowledged data", extra={"reason": finding})
-
-
-def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
-    """Add up to three entries from ``store`` to ``log.history``, a sample that members compare to detect unrelated logs.
-
-    The entries are the oldest one, the first of the last term, and the newest one. If one is a no-op, the next entry with content
-    is used instead.
-    """
-    before_last_term, _ = log.last_not_after(log.last_index, log.last_term - 1)
-    for first in {log.first_index, max(log.first_index, before_last_term + 1), max(log.first_index, log.last_index)}:
-        # The sample is optional, so a read error must not prevent the start. The store itself records any damage that it finds.
-        with contextlib.suppress(LookupError, CorruptLog, OSError):
-            for index in range(first, min(first + _MAX_SKIPPED_NOOPS, log.last_index) + 1):
-                entry = store.read_entries(index, index, 1)[0]
-                if entry.kind is not EntryKind.NOOP:
-                    log.history.add(entry)
-                    break
 
 
 def _merged(known: Membership, reported: Membership) -> Membership:

@@ -12,7 +12,7 @@ from ayder.model.entries import LogEntry, LogIndex
 from ayder.storage.filesystem.files import REAL_FILES, Files
 from ayder.storage.segments.frame import decode_entry
 from ayder.storage.segments.handles import FileHandles
-from ayder.storage.segments.sealed import SegmentReader
+from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 
 
 def sealed_entries(directory: str, names: Sequence[str], after: LogIndex, files: Files = REAL_FILES) -> Iterator[LogEntry]:
@@ -27,5 +27,10 @@ def sealed_entries(directory: str, names: Sequence[str], after: LogIndex, files:
             if trailer.compacted:
                 continue
             for index in range(max(after + 1, trailer.first_index), trailer.last_index + 1):
-                position = segment.position_of(index)
-                yield decode_entry(segment.read(segment.position_of(index + 1) - position, position), 0)
+                yield read_entry(segment, index)
+
+
+def read_entry(segment: SealedSegment, index: LogIndex) -> LogEntry:
+    """Return a verified entry of a segment that is not compacted. Raises ``CorruptLog`` or ``OSError``."""
+    position = segment.position_of(index)
+    return decode_entry(segment.read(segment.position_of(index + 1) - position, position), 0)
