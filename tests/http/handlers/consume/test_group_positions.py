@@ -80,6 +80,37 @@ async def test_a_next_offset_of_0_fixes_the_start_of_a_group(storage):
             assert await values(client, f"{TOPIC}&default_from=latest") == ["delivered"]
 
 
+@pytest.mark.parametrize(
+    ("path", "fields", "kept"),
+    [
+        ("/broker/groups/g/reset", {"topic": "t", "to": "latest"}, []),
+        ("/broker/groups/g/reset", {"topic": "t", "to": "tail:1"}, ["1"]),
+        ("/broker/groups/g/reset", {"topic": "t", "to": "time:2099-01-01T00:00:00Z"}, []),
+        ("/broker/queue/t/g/purge", {}, []),
+    ],
+)
+async def test_the_records_after_an_end_cursor_are_spared(path, fields, kept):
+    async with running() as client:
+        await client.produce("t", b"0", b"1")
+        await client.call("PUT", "/broker/queue/t/g", {}, ok=200)
+        cursor = (await client.get(TOPIC))["next_cursor"]
+        await client.produce("t", b"later")
+        assert (await client.post(path, {**fields, "end_cursor": "nonsense"}, ok=400))["parameter"] == "end_cursor"
+        await client.post(path, {**fields, "end_cursor": cursor})
+        assert await values(client, TOPIC) == [*kept, "later"]
+
+
+async def test_a_topic_id_keeps_a_deletion_from_a_later_topic():
+    async with running() as client:
+        await client.produce("t", b"old")
+        same_topic = "?topic_id=" + (await client.get("/broker/topics/t"))["topic_id"]
+        await client.call("DELETE", f"/broker/topics/t{same_topic}", ok=200)
+        await client.produce("t", b"later")
+        await client.call("DELETE", f"/broker/topics/t{same_topic}", ok=404)
+        await client.post(f"/broker/delete-before{same_topic}", {"topic": "t", "partition": 0, "before_offset": 1}, ok=404)
+        assert await values(client, TOPIC) == ["later"]
+
+
 async def lose_two_records(client, topic="t"):
     await client.produce(topic, b"lost", b"lost", partition=1)
     await client.post("/broker/delete-before", {"topic": topic, "partition": 1, "before_offset": 2})

@@ -1,0 +1,54 @@
+"""Renewals, acknowledgements and long polls of the async client do not wait behind a burst of other requests."""
+
+import uuid
+
+import anyio
+import pytest
+
+from ayder.client import AsyncClient
+from ayder.client.requests.plans import NoFreeConnection
+from ayder.client.requests.retry_policy import Call, json_of
+from ayder.client.transport import async_transport
+from ayder.client.transport.async_transport import AsyncTransport
+from tests.client.fake_cluster import FakeCluster, answer
+from tests.support.waiting import LONG_LEASE_S
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_worker_goes_on_while_a_burst_holds_every_ordinary_connection(ayder, ayder_node, monkeypatch, backend):
+    async def stall_the_burst(transport, request, loop):
+        if request.body == b"burst":
+            await anyio.sleep_forever()
+        return await send(transport, request, loop)
+
+    async def main():
+        async with AsyncClient(ayder_node.url) as client, anyio.create_task_group() as burst:
+            (record,) = [record async for record in client.group("g").read(name, limit=1)]
+            async with client.kv(name).lock("lock", ttl=LONG_LEASE_S):
+                for _ in range(2 * async_transport.MAX_ACTIVE_REQUESTS):
+                    burst.start_soon(client.topic(name).send, "burst")
+                await anyio.wait_all_tasks_blocked()
+
+            await record.commit()
+            async for job in client.queue(name, "workers").jobs(follow=False):
+                async with job:
+                    await client.backend.run(job.renew())
+                    if job.text == "in a transaction":
+                        async with client.transaction() as changes:
+                            changes.ack(job)
+            burst.cancel_scope.cancel()
+
+    name = uuid.uuid4().hex
+    ayder.topic(name).send_batch(["plain", "in a transaction"])
+    send = AsyncTransport._exchange
+    monkeypatch.setattr(AsyncTransport, "_exchange", stall_the_burst)
+    anyio.run(main, backend=backend)
+    assert ayder.group("workers").info()["lag"] == 0
+    assert ayder.kv(name).get("lock") is None
+
+
+def test_waiting_for_a_connection_does_not_count_against_the_node():
+    cluster = FakeCluster(a=[NoFreeConnection("in use"), answer(200)], b=answer(200))
+    cluster.run(cluster.policy().execute(Call("POST", "/", json_of)))
+    assert cluster.order == "a a"

@@ -1,0 +1,126 @@
+"""The rows of deletions, purges, seeks and settings, in Python and the CLI. None may harm what was written after it."""
+
+import pytest
+
+from ayder.client import OutcomeUnknown
+from tests.support.soak import in_soak
+from tests.system.lost_responses.table import Excepted, row
+
+BOTH = ("drop-response", "last")
+UNKNOWN = 3
+DELAYED = "A seek or a change of settings takes effect each time that it arrives"
+
+
+def write_when_lost(cell, write):
+    """Call ``write`` between a write whose response is lost and its retry. The result calls it if that has not happened."""
+    pending = [write]
+
+    def ensure_written():
+        if pending:
+            pending.pop()()
+
+    def on_lost(_body):
+        if not cell.proxy.victim.startswith("GET"):
+            ensure_written()
+
+    cell.proxy.on_lost = on_lost
+    return ensure_written
+
+
+def call(cell, caller, function, command):
+    """Call ``function(client, name)``, or run ``command`` with ``NAME`` filled in. Return whether the outcome is known."""
+    if caller == "cli":
+        cell.cli(*command.replace("NAME", cell.name).split(), statuses=(0, UNKNOWN))
+        return "may have happened" not in cell.messages
+    try:
+        if caller == "async":
+            cell.in_asyncio(lambda client: function(client, cell.name))
+        else:
+            function(cell.client, cell.name)
+    except OutcomeUnknown:
+        return False
+    return True
+
+
+RETRIED = {
+    "delete": (lambda client, name: client.topic(name).delete(), "topic rm NAME", []),
+    "latest": (lambda client, name: client.group(name).seek(name, "latest"), "group seek NAME NAME latest", []),
+    "tail": (lambda client, name: client.group(name).seek(name, -1), "group seek NAME NAME -1", ["1"]),
+    "rewind": (lambda client, name: client.group(name).seek(name, "earliest"), "group seek NAME NAME earliest", ["0", "1"]),
+    "offset": (lambda client, name: client.group(name).seek(name, 0, partition=0), "group seek NAME NAME 0 -p 0", ["0", "1"]),
+    "purge": (None, "queue purge NAME NAME", []),
+    "trim": (None, "topic trim NAME --before latest", []),
+}
+"""The function, the command, and the earlier records that the group still gets."""
+
+
+def cases(actions, commands_in_ci=()):
+    """Pair each action with its callers. A command costs a process for each cell, so most are left to the soak."""
+    for action, (function, *_) in actions.items():
+        if function is not None:
+            yield from [(action, "blocking"), (action, "async")]
+        yield (action, "cli") if action in commands_in_ci else in_soak(action, "cli")
+
+
+@pytest.mark.parametrize(("action", "caller"), list(cases(RETRIED, ["delete", "purge"])))
+@row(in_ci=BOTH)
+def test_a_retry_succeeds_and_spares_later_records(cell, action, caller):
+    function, command, kept = RETRIED[action]
+    cell.fill("none", ["0", "1"])
+    ensure_written = write_when_lost(cell, lambda: cell.topic.send("later"))
+    assert call(cell, caller, function, command)
+    ensure_written()
+    assert cell.unread() == [*kept, "later"]
+    if kept:
+        assert len(list(cell.direct.group(cell.name).read(cell.name, default_from="latest"))) == len(kept) + 1
+
+
+@row()
+def test_a_retried_purge_does_not_bring_back_a_later_job(cell):
+    def finish_a_job():
+        cell.topic.send("later")
+        cell.queue.run(lambda job: cell.started.append(job.text), follow=False)
+
+    cell.fill("none")
+    ensure_written = write_when_lost(cell, finish_a_job)
+    cell.cli("queue", "purge", cell.name, cell.name)
+    ensure_written()
+    assert cell.started == ["later"]
+    assert cell.unread() == []
+
+
+SENT_ONCE = {
+    "group": (lambda client, name: client.group(name).delete(), "group rm NAME"),
+    "queue": (lambda client, name: client.queue(name, name).delete(), "queue rm NAME NAME"),
+    "schedule": (lambda client, name: client.schedule(name).delete(), "schedule rm NAME"),
+    "erase": (lambda client, name: client.erase("k", name), "erase k -t NAME"),
+}
+
+
+@pytest.mark.parametrize(("action", "caller"), list(cases(SENT_ONCE, ["group"])))
+@row()
+def test_a_deletion_without_a_precondition_reports_an_unknown_outcome(cell, action, caller):
+    def create_everything():
+        cell.fill("key", ["kept"])
+        cell.direct.schedule(cell.name).put(cell.name + ".ticks", "tick", every=86_400)
+
+    create_everything()
+    ensure_written = write_when_lost(cell, create_everything)
+    assert call(cell, caller, *SENT_ONCE[action]) == (cell.proxy.victim is None)
+    ensure_written()
+    assert list(cell.topic.read())[-1].text == "kept"
+    assert cell.queue.info()["order"] == "key"
+    assert cell.direct.schedule(cell.name).delete()
+
+
+@row(Excepted(faults=("last",), request="/pause|/reset", failure="undone", sentence=DELAYED), in_ci=BOTH)
+def test_later_changes_stay(cell):
+    cell.fill("none")
+    queue = cell.client.queue(cell.name, cell.name)
+    group = cell.client.group(cell.name)
+    queue.pause()
+    group.seek(cell.name, "earliest")
+    queue.resume()
+    group.commit(*cell.topic.read())
+    assert cell.unread() == [], "undone"
+    assert not cell.queue.info()["paused"], "undone"
