@@ -107,7 +107,7 @@ def main() -> None:
         try:
             plan(ayder)
             collect(ayder, provider)
-            declined = list(ayder.topic(DECLINED).read())
+            declined = list(ayder.topic(DECLINED).read(skip_erased=True))
             print(f"{len(provider.paid)} paid, {len(declined)} dead letters")
             print_traces(exporter)
         finally:

@@ -127,7 +127,7 @@ COMMANDS = """
     consume NAME -g NAME
     group seek NAME NAME earliest
     group seek NAME NAME 0 -p 0
-    queue set NAME NAME --max-attempts 2 --dead-letter NAME.dead
+    queue set NAME NAME --attempts 2 --dead-letter NAME.dead
     queue pause NAME NAME
     queue resume NAME NAME
     queue dead-letter NAME NAME 0:0

@@ -269,7 +269,10 @@ class Records(Feature):
         assert {one["group"]["user"]: one["count"] for one in result["aggregates"]} == {one: users.count(one) for one in users}
 
     async def seek_group(self):
-        reset = await self.api("POST", "/broker/groups/auditor/reset", {"topic": TOPIC, "to": "tail:2"})
+        end = await self.api("GET", f"/broker/topics/{TOPIC}/records", **{"from": "latest"})
+        body = {"topic": TOPIC, "to": "tail:2", "end_cursor": end["next_cursor"]}
+        for _ in range(2):  # as after a lost response
+            reset = await self.api("POST", "/broker/groups/auditor/reset", body)
         positions = [max(partition.start, partition.end - 2) for partition in self.log.partitions]
         assert [one["next_offset"] for one in reset["partitions"]] == positions, reset
         lag = sum(min(2, len(partition.records)) for partition in self.log.partitions)
