@@ -127,10 +127,10 @@ COMMANDS = """
     consume NAME -g NAME
     group seek NAME NAME earliest
     group seek NAME NAME 0 -p 0
-    queue set NAME NAME --attempts 2 --dead-letter NAME.dead
+    queue set NAME NAME --attempts 1 --dead-letter NAME.dead
     queue pause NAME NAME
     queue resume NAME NAME
-    queue dead-letter NAME NAME 0:0
+    work NAME NAME --drain -- false
     queue redrive NAME NAME
     queue purge NAME NAME
     topic trim NAME --before latest
@@ -150,4 +150,4 @@ def test_commands(cli, name, tmp_path):
     schema.write_text('{"type":"record","name":"Row","fields":[]}')
     for command in COMMANDS.strip().splitlines():
         result = cli(*[word.replace("NAME", name).replace("SCHEMA", str(schema)) for word in command.split()])
-        assert result.code == 0, f"{command}: {result.err}"
+        assert result.code == 0 or "-- false" in command, f"{command}: {result.err}"

@@ -25,7 +25,9 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {}
+ADDED = {
+    "GET /broker/records": ["unmatched"],
+}
 """The same for fields that the newest release does not have."""
 NEW_REQUESTS = []
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
