@@ -44,6 +44,7 @@ def post_with_end_cursor(policy: RetryPolicy, topic: str, path: str, fields: Map
 def _read_field(policy: RetryPolicy, target: str, name: str) -> Plan[str | None]:
     """Return a field of a response, or ``None`` if it cannot be read. The write then reports any error in its own terms."""
     try:
-        return (yield from policy.execute(Call("GET", target, lambda reply: reply.json().get(name), changes=False)))
+        fields: dict[str, str] = yield from policy.execute(Call("GET", target, lambda reply: dict(reply.json()), changes=False))
     except (Forbidden, Invalid, NotFound):
         return None
+    return fields.get(name)

@@ -14,7 +14,7 @@ from tests.system.differential.runner import run_in
 pytestmark = pytest.mark.slow
 
 VARYING = {
-    "": "topic_id epoch next_cursor sealed_bytes sealed_bytes_after",
+    "": "topic_id topic_ids epoch next_cursor sealed_bytes sealed_bytes_after",
     "timing=1": "queue_us server_us produce_us sync_wait_us",
     "GET /streams/": "rules",
     "/tickets": "url ticket",
@@ -26,7 +26,7 @@ VARYING = {
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
 ADDED = {
-    "GET /broker/records": ["unmatched"],
+    "GET /broker/records": "unmatched",
 }
 """The same for fields that the newest release does not have."""
 NEW_REQUESTS = []
