@@ -133,6 +133,11 @@ def test_values_that_kept_their_line_feeds(lines: list[bytes]) -> None:
     assert_holds(Run(gapped(lines)), [Record(line) for line in lines])
 
 
+def test_long_values_that_kept_their_line_feeds() -> None:
+    lines = [b"a" * 1000, b"", b"b", b"c" * 2000]
+    assert_holds(Run(gapped(lines)), [Record(line) for line in lines])
+
+
 @pytest.mark.slow
 @drawn(40)
 @given(st.lists(st.tuples(lines_of_one_body, st.booleans(), st.integers(0, 2**42)), min_size=1, max_size=4))
