@@ -7,6 +7,15 @@ any() { curl -sS -H "Authorization: Bearer $TOKEN" "$@"; }
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 field() { printf '%s\n' "$2" | sed -n "s/.*\"$1\":\"\{0,1\}\([0-9a-z]*\).*/\1/p"; }
 
+# Repeat a request that fails, and print only a complete response.
+retry() {
+    for pause in 0.1 0.5 0; do
+        if response=$("$@" --max-time 10); then printf '%s' "$response"; return; fi
+        sleep $pause
+    done
+    return 1
+}
+
 payments=payments-$$ booked=booked-$$ balance=balance-$$
 
 echo "1. produce twenty payments of 1 to 20 EUR, and create an output topic and an empty account"
@@ -17,28 +26,33 @@ must '"ok":true' "$(call -X PUT -d 0 "$URL/kv/examples/$balance")"
 # Book the next payment atomically: append a record, update the balance and commit the offset.
 book() { # PAGE BALANCE VERSION
     offset=$(field offset "$1") amount=$(field value "$1") committed=$(field committed_offset "$1")
-    any -d "{\"operations\":[
+    retry any -d "{\"operations\":[
         {\"produce\":{\"topic\":\"$booked\",\"partition\":0,\"value\":\"$amount EUR\"}},
         {\"put\":{\"namespace\":\"examples\",\"key\":\"$balance\",\"value\":\"$(($2 + amount))\",\"cas\":$3}},
         {\"commit\":{\"topic\":\"$payments\",\"group\":\"$booked\",\"partition\":0,\"offset\":$offset,\"expected_offset\":$committed}}
     ]}" "$URL/broker/transaction"
 }
 
-next_payment() { call "$URL/broker/consume/$payments/$booked/0?limit=1"; }
-version() { field cas "$(call "$URL/kv/examples/$balance/meta")"; }
-euros() { call -H 'Accept: application/octet-stream' "$URL/kv/examples/$balance"; }
+next_payment() { retry call "$URL/broker/consume/$payments/$booked/0?limit=1"; }
+version() { meta=$(retry call "$URL/kv/examples/$balance/meta") && field cas "$meta"; }
+euros() { retry call -H 'Accept: application/octet-stream' "$URL/kv/examples/$balance"; }
 
 echo "2. book the first payment"
-page=$(next_payment) version=$(version)
+page=$(next_payment)
+version=$(version)
 must '"committed_offset":0' "$(book "$page" 0 "$version")"
 
 echo "3. retry it, as after a lost response: nothing changes"
 must '"error":"condition_failed"' "$(book "$page" 0 "$version")"
 
+# Each read is an assignment of its own, so that its failure stops the worker. As an argument, it would count as 0 EUR.
 work() {
-    while page=$(next_payment) && [ "$(field count "$page")" = 1 ]; do
+    while :; do
+        page=$(next_payment)
+        [ "$(field count "$page")" = 1 ] || return 0
         version=$(version)
-        book "$page" "$(euros)" "$version" > /dev/null
+        euros=$(euros)
+        book "$page" "$euros" "$version" > /dev/null
     done
 }
 

@@ -6,6 +6,15 @@ call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 field() { printf '%s\n' "$2" | sed "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/"; }
 
+# Repeat a request that fails, and print only a complete response.
+retry() {
+    for pause in 0.1 0.5 0; do
+        if response=$("$@" --max-time 10); then printf '%s' "$response"; return; fi
+        sleep $pause
+    done
+    return 1
+}
+
 topic=payments-$$ group=cashier-$$
 work=$(mktemp -d)
 service=
@@ -24,7 +33,7 @@ pay() {
 
 # Read the group's next page as NDJSON, with the cursor in a header. Base64 values need no escaping.
 pay_page() {
-    call -D "$work/headers" -o "$work/page" -H 'Accept: application/x-ndjson' \
+    retry call -D "$work/headers" -o "$work/page" -H 'Accept: application/x-ndjson' \
         "$URL/broker/topics/$topic/records?group=$group&limit=5&encoding=b64"
     while read -r record; do pay "$record"; done <"$work/page"
 }
@@ -32,7 +41,7 @@ pay_page() {
 # Commit only after delivering the page. If the worker dies first, the next one reads the page again.
 commit() {
     cursor=$(sed -n 's/^[Aa]yder-[Nn]ext-[Cc]ursor: *\([A-Za-z0-9_-]*\).*/\1/p' "$work/headers")
-    call -d "{\"topic\":\"$topic\",\"group\":\"$group\",\"cursor\":\"$cursor\"}" "$URL/broker/commit"
+    retry call -d "{\"topic\":\"$topic\",\"group\":\"$group\",\"cursor\":\"$cursor\"}" "$URL/broker/commit"
 }
 
 echo "1. start a service that rejects one request in four and loses the response to another"
@@ -56,7 +65,7 @@ echo "4. the next worker starts at the committed position, so it resends those f
 while :; do
     pay_page
     [ -s "$work/page" ] || break
-    must '"ignored":false' "$(commit)"
+    must '"ok":true' "$(commit)"
 done
 
 echo "5. each payment was made once"

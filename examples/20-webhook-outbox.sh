@@ -6,6 +6,15 @@ call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 field() { printf '%s\n' "$2" | sed "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/"; }
 
+# Repeat a request that fails, and print only a complete response.
+retry() {
+    for pause in 0.1 0.5 0; do
+        if response=$("$@" --max-time 10); then printf '%s' "$response"; return; fi
+        sleep $pause
+    done
+    return 1
+}
+
 outbox=outbox-$$
 queue="$URL/broker/queue/$outbox/webhooks"
 work=$(mktemp -d)
@@ -19,17 +28,23 @@ change() { # ORDER VERSION STATE
         {\"produce\":{\"topic\":\"$outbox\",\"key\":\"$1\",\"value\":\"$1 $3\"}}]}"
 }
 
-# Deliver events until none arrives for two seconds. The receiver deduplicates by position in the outbox.
+# The retry of a report that has arrived gets 409. If none arrives, the lease expires and the record is delivered again.
+report() { retry call "$queue/$1" -d "$2" >/dev/null || true; }
+
+# An empty receive is not enough: the records of a lost response stay leased for a while.
+is_drained() { retry call "$queue" | grep -q '"ready":0,"in_flight":0,"delayed":0,"dead"'; }
+
+# Deliver events until none is left. The receiver deduplicates by position in the outbox.
 worker() {
-    while :; do
-        event=$(call -X POST "$queue/receive?limit=1&wait_ms=2000&encoding=b64")
-        case $event in *'"count":0'*) return ;; esac
+    until is_drained; do
+        event=$(retry call -X POST "$queue/receive?limit=1&wait_ms=500&encoding=b64")
+        case $event in *'"count":0'*) continue ;; esac
         receipts="{\"receipts\":[\"$(field receipt "$event")\"]"
         if field value_b64 "$event" | base64 -d | curl -sf -o "$work/$1" --max-time 10 --data-binary @- \
             -H "Idempotency-Key: $outbox/$(field partition "$event")/$(field offset "$event")" "$receiver"; then
-            call "$queue/ack" -d "$receipts}" >"$work/$1"
+            report ack "$receipts}"
         else
-            call "$queue/nack" -d "$receipts,\"reason\":\"curl ended with $?\"}" >"$work/$1"
+            report nack "$receipts,\"reason\":\"curl ended with $?\"}"
         fi
     done
 }

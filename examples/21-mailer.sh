@@ -6,18 +6,33 @@ call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 field() { printf '%s\n' "$2" | sed "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/"; }
 
+# Repeat a request that fails, and print only a complete response.
+retry() {
+    for pause in 0.1 0.5 0; do
+        if response=$("$@" --max-time 10); then printf '%s' "$response"; return; fi
+        sleep $pause
+    done
+    return 1
+}
+
 topic=mails-$$ dead=mails-dead-$$
 queue="$URL/broker/queue/$topic/mailer"
 work=$(mktemp -d)
 server=
 trap '[ -z "$server" ] || kill "$server"; rm -rf "$work"' EXIT
 
-# Send mail until none arrives for two seconds. The record key is the recipient, and the value is the text. If a mailer dies
+# The retry of a report that has arrived gets 409. If none arrives, the lease expires and the record is delivered again.
+report() { retry call "$queue/$1" -d "$2" >/dev/null || true; }
+
+# An empty receive is not enough: the records of a lost response stay leased for a while.
+is_drained() { retry call "$queue" | grep -q '"ready":0,"in_flight":0,"delayed":0,"dead"'; }
+
+# Send mail until none is left. The record key is the recipient, and the value is the text. If a mailer dies
 # between sending and acknowledging, the next one resends with the same Message-ID, so the duplicate can be detected.
 mailer() {
-    while :; do
-        mail=$(call -X POST "$queue/receive?limit=1&wait_ms=2000&encoding=b64")
-        case $mail in *'"count":0'*) return ;; esac
+    until is_drained; do
+        mail=$(retry call -X POST "$queue/receive?limit=1&wait_ms=500&encoding=b64")
+        case $mail in *'"count":0'*) continue ;; esac
         receipts="{\"receipts\":[\"$(field receipt "$mail")\"]"
         to=$(field key_b64 "$mail" | base64 -d)@example.org
         {
@@ -25,10 +40,10 @@ mailer() {
             printf 'Subject: Your order\r\n\r\n%s\r\n' "$(field value_b64 "$mail" | base64 -d)"
         } >"$work/mail"
         if curl -sS --max-time 10 --mail-from shop@example.org --mail-rcpt "$to" -T "$work/mail" "$smtp" 2>"$work/reason"; then
-            call "$queue/ack" -d "$receipts}" >"$work/answer"
+            report ack "$receipts}"
         else
             echo "   attempt $(field attempt "$mail") for $to: $(cat "$work/reason")"
-            call "$queue/nack" -d "$receipts,\"reason\":\"$(tr -d '"\\\n' <"$work/reason")\"}" >"$work/answer"
+            report nack "$receipts,\"reason\":\"$(tr -d '"\\\n' <"$work/reason")\"}"
         fi
     done
 }

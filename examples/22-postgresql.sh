@@ -16,7 +16,7 @@ send() { seq "$1" "$2" | sed 's/.*/{"euro":&}/' | call --data-binary @- "$URL/br
 # Read the next page from the stored cursor. Store it only if no other worker has moved the cursor meanwhile.
 step() {
     cursor=$(sql -c "SELECT cursor FROM progress")
-    call "$URL/broker/topics/$topic/records?limit=40&wait_ms=$1&cursor=$cursor" >"$2"
+    call --max-time 10 --retry 2 --retry-all-errors -o "$2" "$URL/broker/topics/$topic/records?limit=40&wait_ms=$1&cursor=$cursor"
     sql --set=cursor="$cursor" --set=file="$2" <<'SQL'
 \set page `cat :file`
 WITH moved AS (
