@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import mmap
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,7 +30,7 @@ from tests.support.lives import (
     write_randomly,
 )
 
-PAGE = 4096
+PAGE = mmap.PAGESIZE
 VALUES = {b"%04d" % number: b"value %04d " % number * 30 for number in range(600)}
 
 
