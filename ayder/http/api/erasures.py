@@ -16,6 +16,6 @@ class Erasure(Ok):
     archive_hours: Annotated[float | None, "Maximum hours from `done` to `archive_done`"]
     archive_done: Annotated[bool | None, "Whether the data is gone from the archive"]
     archive_warning: NotRequired[Annotated[str, "Present if the bucket keeps old versions, which may hold the data"]]
-    waiting_for: NotRequired[Annotated[str, "The pinned snapshot that the leader must release before it can finish"]]
+    waiting_for: NotRequired[Annotated[str, "What keeps the leader from finishing: a pinned snapshot, or its log store"]]
     incomplete: NotRequired[Annotated[str, "Why the erasure will never be done, and what to do about it"]]
     warnings: NotRequired[Annotated[list[str], "Why a new erasure may turn out to be incomplete"]]
