@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -15,6 +16,10 @@ import pytest
 
 from tests.support.contained_failures import watch_log
 from tests.support.waiting import HANG_S
+from tests.system.chaos.seeded import run_seeded
+from tests.system.cluster.cells import CELLS
+from tests.system.cluster.chaos import run_cell
+from tests.system.cluster.local import Cluster
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 600
@@ -190,3 +195,37 @@ def test_the_installed_node_cli_client_and_manual_work(installed: Path, node: st
     assert "work-queues" in run(ayder, "docs", "--search", "visibility", "timeout", cwd=tmp_path)
     assert run(ayder, "docs", "changelog", cwd=tmp_path) == (ROOT / "CHANGELOG.md").read_text()
     assert f"ExecStart={ayder} serve" in run(ayder, "systemd-unit", cwd=tmp_path)
+
+
+# -- a storage plug-in ------------------------------------------------------------------------------------------------
+@pytest.fixture(scope="module")
+def sqlite_example(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the example that the wheel ships, which is then installed next to the wheel."""
+    (shipped,) = installed.parent.glob("lib/*/site-packages/ayder/manual/examples/sqlite")
+    folder = shutil.copytree(shipped, tmp_path_factory.mktemp("plug-in") / "sqlite")
+    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", cwd=folder)
+    pip = (sys.executable, "-m", "pip", "--python", installed / "python")
+    run(*pip, "install", "--quiet", *folder.glob("dist/*.whl"), cwd=folder)
+    return folder
+
+
+@pytest.mark.soak
+def test_the_wheel_checks_a_plug_in_outside_the_checkout(installed: Path, sqlite_example: Path, tmp_path: Path) -> None:
+    run(sys.executable, "-m", "pip", "install", "--quiet", "--target", "tools", f"pytest=={pytest.__version__}", cwd=tmp_path)
+    command = (installed / "python", "-m", "pytest", "-W", "error", "--basetemp", tmp_path / "tests")
+    output = run(*command, cwd=sqlite_example, PYTHONPATH=str(tmp_path / "tools"))
+    assert " passed, 2 skipped" in output
+
+
+@pytest.mark.soak
+@pytest.mark.chaos
+@pytest.mark.usefixtures("sqlite_example")
+def test_three_nodes_on_sqlite_pass_the_chaos_test(installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ayder = [str(installed / "python"), "-I", "-m", "ayder"]
+    flags = ["--set", "storage.log=sqlite", "--set", "kv.backend=sqlite"]
+    run_installed = f"import os, sys\nos.execv({ayder[0]!r}, {ayder} + sys.argv[1:] + {flags})\n"
+    monkeypatch.setattr(Cluster, "default_startup_code", run_installed)
+    cell = CELLS["mixed"]
+    run_seeded(tmp_path, lambda place, seed: run_cell(place, cell, seed=seed), lambda found: found.assert_enough_coverage(cell))
+    assert {path.name for path in tmp_path.rglob("*.sqlite")} == {"log.sqlite", "keys.sqlite"}
+    assert list(tmp_path.rglob("seg-*")) == []
