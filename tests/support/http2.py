@@ -76,6 +76,20 @@ class Session:
             self.upload(exchange, body, end=end)
         return exchange
 
+    def translate(self, raw):
+        """Start the same request as the bytes of an HTTP/1.1 request without chunks."""
+        head, _, body = raw.partition(b"\r\n\r\n")
+        request_line, *lines = head.split(b"\r\n")
+        method, _, target = request_line.removesuffix(b" HTTP/1.1").partition(b" ")
+        headers = [(name.lower(), value.strip(b" \t")) for name, _, value in (line.partition(b":") for line in lines)]
+        fields = [(b":method", method), (b":scheme", b"http"), (b":path", target)]
+        fields += [(b":authority", value) for name, value in headers if name == b"host"]
+        fields += [(name, value) for name, value in headers if name not in (b"host", b"connection")]
+        exchange = self.open(fields, end=not body)
+        if body:
+            self.upload(exchange, body, end=True)
+        return exchange
+
     def open(self, fields, *, end=True):
         """Start a stream with exactly these fields."""
         exchange = Exchange(2 * len(self.exchanges) + 1)

@@ -5,6 +5,9 @@ connections have allowances of their own (``fan_out/limiter.py``), so they count
 ``max_connections_loopback``. They do count towards the limit of a remote address. A connection stays waiting between two polls,
 because a record that answers thousands of them would otherwise lock out all other clients.
 
+An HTTP/2 connection counts as one connection, however many streams it has. For the allowances, each of its long polls and event
+streams counts as a client.
+
 The other cluster members forward the requests of all their clients. They therefore have a higher limit, and their connections do
 not count towards the total either.
 
@@ -25,6 +28,9 @@ from ayder.formats.hosts import is_loopback
 from ayder.http.connection.eviction import Evictor, source_of
 from ayder.runtime.process import is_reserved
 
+UNIX_PEER = ""
+"""The address of every client of a Unix socket. They are on this machine, so they have the limit of loopback clients."""
+
 
 @attrs.define(slots=True, eq=False)
 class ClientCounter:
@@ -36,9 +42,11 @@ class ClientCounter:
     total: int = 0
     by_address: dict[str, int] = attrs.field(factory=dict)
     waiting: int = 0
+    further_waiting_streams: int = 0
+    """The number of long polls and event streams on HTTP/2 connections, apart from the first of each connection."""
     _waiting_by_address: Counter[str] = attrs.field(factory=Counter)
     _waiting_requests: Counter[Hashable] = attrs.field(factory=Counter)
-    """The number of long polls and streams on each HTTP/2 connection."""
+    """The number of long polls and streams on each connection of a plain ASGI server."""
 
     def admit(self, address: str) -> bool:
         """Count a new client and return ``True``, or return ``False`` without counting it if a limit has been reached."""
@@ -76,7 +84,7 @@ class ClientCounter:
     def _is_below_own_limit(self, address: str, extra: int = 0) -> bool:
         source = source_of(address)
         count = self.by_address.get(source, 0)
-        if is_loopback(address):
+        if address == UNIX_PEER or is_loopback(address):
             return count - self._exempt(self._waiting_by_address[source]) < self.config.max_connections_loopback + extra
         return count < self.config.max_connections_per_address + extra
 
@@ -145,11 +153,14 @@ class ClientCounter:
 
     @property
     def exceeds_max_connections(self) -> bool:
-        """Whether clients other than members have more than ``max_connections`` open, including the waiting ones."""
-        limit = self.config.max_connections
+        """Whether clients other than members would have more than ``max_connections``, with one for each waiting client."""
+        return self._has_more_than(self.config.max_connections - self.further_waiting_streams)
+
+    def _has_more_than(self, limit: int) -> bool:
         return self.total > limit and self.total - sum(self.by_address.get(member, 0) for member in set(self._members())) > limit
 
     @property
     def lacks_files(self) -> bool:
-        """Whether the waiting connections leave too few file descriptors for ``max_connections`` others."""
-        return is_reserved(self.waiting + self.config.max_connections - 1)
+        """Whether there are more than ``max_connections``, and the waiting ones leave too few files for that many others."""
+        limit = self.config.max_connections
+        return self._has_more_than(limit) and is_reserved(self.waiting + limit - 1)

@@ -34,7 +34,7 @@ class Connections(Protocol):
 
     @property
     def exceeds_max_connections(self) -> bool:
-        """Whether there are more than ``http.max_connections``, including those of waiting clients."""
+        """Whether there are more than ``http.max_connections``, counting one for each waiting client."""
 
     @property
     def lacks_files(self) -> bool:

@@ -6,9 +6,11 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import pytest
 import trio
 
 from tests.http.frontends.nodes import request, running
+from tests.support.http2 import Session
 from tests.support.sqs import Sqs, signed_headers
 
 STREAM = "Accept: text/event-stream"
@@ -142,8 +144,42 @@ class Crowd:
         return found
 
 
+class Http2Crowd(Crowd):
+    """The same clients as the streams of one HTTP/2 connection. ``received`` writes each status as HTTP/1.1 does."""
+
+    def __init__(self, port):
+        super().__init__(port)
+        self.session = Session()
+
+    async def add(self, *requests):
+        if not self.sockets:
+            await super().add(self.session.take_output())
+            self.sockets[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for count, one in enumerate(requests, 1):
+            self.session.translate(one)
+            if count % 20 == 0 or count == len(requests):
+                self.sockets[0].sendall(self.session.take_output())
+                await trio.sleep(0.001)
+        await trio.sleep(0.05)
+
+    def received(self):
+        while data := super().received()[0]:
+            self.session.receive(data)
+        found = []
+        for exchange in self.session.exchanges.values():
+            head = b"HTTP/1.1 %d \r\n\r\n" % exchange.status if exchange.status else b""
+            found.append(head + exchange.body)
+            exchange.status = None
+            exchange.body = b""
+        return found
+
+
+CROWDS = {"http1": Crowd, "http2": Http2Crowd}
+over_both_protocols = pytest.mark.parametrize("protocol", CROWDS)
+
+
 @contextlib.asynccontextmanager
-async def node_with_crowd(frontends=0, toml="", **settings):
+async def node_with_crowd(frontends=0, toml="", protocol="http1", **settings):
     """Run a node with the topics and queues that ``KINDS`` use."""
     async with running(frontends, toml, http__max_long_poll_ms=600_000, **settings) as node:
         for topic in ("t", "own", "other"):
@@ -151,7 +187,7 @@ async def node_with_crowd(frontends=0, toml="", **settings):
         await node.client.call("PUT", "/broker/queue/t/shared", {}, ok=200)
         await node.client.call("PUT", "/broker/queue/t/ordered", {"order": "partition"}, ok=200)
         await Sqs(node.client).create("jobs")
-        with contextlib.closing(Crowd(node.port)) as crowd:
+        with contextlib.closing(CROWDS[protocol](node.port)) as crowd:
             yield node, crowd
 
 

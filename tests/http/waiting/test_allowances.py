@@ -1,14 +1,17 @@
 """Waiting clients have allowances of their own, so they cannot lock out working ones."""
 
 import json
+import re
+from itertools import product
 
 import pytest
 import trio
 
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.admission import ClientCounter
+from ayder.http.connection.http1 import LINGER_SECONDS
 from tests.http.frontends.nodes import request
-from tests.http.waiting.clients import KINDS, STREAM, WAIT, node_with_crowd, produce, write
+from tests.http.waiting.clients import CROWDS, KINDS, STREAM, WAIT, node_with_crowd, over_both_protocols, produce, write
 
 LIMITS = {"http__max_connections": 3, "http__max_connections_loopback": 3, "http__max_stream_subscribers": 6}
 NAMES = (
@@ -33,9 +36,12 @@ def statuses(crowd):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("name", "frontends"), [*((name, 0) for name in NAMES), ("topic stream by key", 1), ("receive", 1)])
-async def test_clients_beyond_the_allowance_are_rejected_and_others_still_work(name, frontends):
-    async with node_with_crowd(frontends, **LIMITS) as (node, crowd):
+@pytest.mark.parametrize(
+    ("name", "frontends", "protocol"),
+    [*product(NAMES, [0], CROWDS), ("topic stream by key", 1, "http1"), ("receive", 1, "http1")],
+)
+async def test_clients_beyond_the_allowance_are_rejected_and_others_still_work(name, frontends, protocol):
+    async with node_with_crowd(frontends, protocol=protocol, **LIMITS) as (node, crowd):
         await add_each(crowd, name, 8)
         waiting = 200 if KINDS[name].is_stream else None
         assert statuses(crowd) == [waiting] * 6 + [503] * 2
@@ -45,10 +51,12 @@ async def test_clients_beyond_the_allowance_are_rejected_and_others_still_work(n
         await trio.sleep(3)
         limiter, clients = node.served.context.stream_limiter, node.server.clients
         assert (limiter.active, limiter.long_polls, clients.waiting, clients.total) == (0, 0, 0, 0)
+        assert clients.further_waiting_streams == 0
 
 
-async def test_streams_and_long_polls_do_not_share_an_allowance():
-    async with node_with_crowd(**LIMITS) as (_, crowd):
+@over_both_protocols
+async def test_streams_and_long_polls_do_not_share_an_allowance(protocol):
+    async with node_with_crowd(protocol=protocol, **LIMITS) as (_, crowd):
         await add_each(crowd, "topic stream by key", 6)
         await add_each(crowd, "topic poll by key", 6)
         await crowd.add(READY)
@@ -56,8 +64,9 @@ async def test_streams_and_long_polls_do_not_share_an_allowance():
 
 
 @pytest.mark.slow
-async def test_a_long_poll_that_need_not_wait_is_served_beyond_the_allowance():
-    async with node_with_crowd(**LIMITS) as (node, crowd):
+@over_both_protocols
+async def test_a_long_poll_that_need_not_wait_is_served_beyond_the_allowance(protocol):
+    async with node_with_crowd(protocol=protocol, **LIMITS) as (node, crowd):
         await add_each(crowd, "KV poll by key", 6)
         await write(node.client, produce("t", "key=u0"))
         await crowd.add(request("GET", f"/broker/topics/t/records?key=u0&{WAIT}"), KINDS["receive"].request(0))
@@ -67,16 +76,18 @@ async def test_a_long_poll_that_need_not_wait_is_served_beyond_the_allowance():
         assert b'"acked":1' in crowd.received()[-1]
 
 
-async def test_the_first_receive_of_a_queue_returns_its_jobs_beyond_the_allowance():
-    async with node_with_crowd(**LIMITS) as (node, crowd):
+@over_both_protocols
+async def test_the_first_receive_of_a_queue_returns_its_jobs_beyond_the_allowance(protocol):
+    async with node_with_crowd(protocol=protocol, **LIMITS) as (node, crowd):
         await add_each(crowd, "KV poll by key", 6)
         await write(node.client, produce("t"))
         await crowd.add(request("POST", f"/broker/queue/t/new/receive?{WAIT}"))
         assert statuses(crowd)[-1] == 200
 
 
-async def test_long_polls_that_fit_under_max_connections_are_accepted():
-    async with node_with_crowd(http__max_connections=5, http__max_stream_subscribers=1) as (_, crowd):
+@over_both_protocols
+async def test_long_polls_that_fit_under_max_connections_are_accepted(protocol):
+    async with node_with_crowd(protocol=protocol, http__max_connections=5, http__max_stream_subscribers=1) as (_, crowd):
         await add_each(crowd, "topic poll", 6)
         assert statuses(crowd) == [None] * 5 + [503]
 
@@ -94,8 +105,9 @@ async def test_answered_long_polls_lock_nobody_out_until_they_make_other_request
         assert statuses(crowd)[-1] == 503
 
 
-async def test_only_a_route_that_can_wait_is_exempt_from_max_connections():
-    async with node_with_crowd(**LIMITS) as (node, crowd):
+@over_both_protocols
+async def test_only_a_route_that_can_wait_is_exempt_from_max_connections(protocol):
+    async with node_with_crowd(protocol=protocol, **LIMITS) as (node, crowd):
         await crowd.add(request("GET", f"/metrics?{WAIT}", b"", STREAM))
         assert node.server.clients.waiting == 0
 
@@ -110,14 +122,15 @@ async def test_waiting_clients_leave_file_descriptors_for_the_others(monkeypatch
 
 
 @pytest.mark.slow
-async def test_a_connection_gets_its_idle_timeout_after_a_long_wait():
-    async with node_with_crowd(http__idle_timeout_ms=2000) as (node, crowd):
+@over_both_protocols
+async def test_a_connection_gets_its_idle_timeout_after_a_long_wait(protocol):
+    async with node_with_crowd(protocol=protocol, http__idle_timeout_ms=2000) as (node, crowd):
         await crowd.add(KINDS["topic poll"].request(1), KINDS["topic stream"].request(1))
         await trio.sleep(21)
         await node.client.call("DELETE", "/broker/topics/t", ok=200)
         await trio.sleep(1.5)
-        assert len(node.server.state.connections) == 2
-        await trio.sleep(1.5)
+        assert len(node.server.state.connections) == len(crowd.sockets)
+        await trio.sleep(1.5 if protocol == "http1" else 1.5 + LINGER_SECONDS)
         assert not node.server.state.connections
 
 
@@ -151,7 +164,23 @@ def test_waiting_connections_count_towards_the_limit_of_a_remote_address():
     assert clients.admit("10.0.0.2")
 
 
-def test_an_http2_connection_with_many_streams_is_counted_once():
+@pytest.mark.slow
+async def test_a_browser_holds_200_event_streams_on_one_connection_and_still_makes_requests(monkeypatch):
+    monkeypatch.setattr("ayder.http.connection.admission.is_reserved", lambda _: True)  # streams need no file descriptors
+    async with node_with_crowd(protocol="http2", http__max_connections=3) as (node, crowd):
+        await crowd.add(*[KINDS["topic stream"].request(1)] * 200)
+        assert statuses(crowd) == [200] * 200
+        assert node.server.clients.by_address == {"127.0.0.1": 1}
+        assert len(node.server.state.http2_subscriber_groups) > 150
+        await crowd.add(request("POST", "/broker/topics/t/produce", b"payload"), request("GET", "/metrics"))
+        await trio.sleep(1)
+        *streams, receipt, metrics = crowd.received()
+        assert [data.count(b"payload") for data in streams] == [1] * 200
+        assert receipt.startswith(b"HTTP/1.1 200")
+        assert re.search(rb"^ayder_http_active_connections 1\b", metrics, re.MULTILINE)
+
+
+def test_a_plain_asgi_connection_with_many_streams_is_counted_once():
     clients = ClientCounter(HttpConfig())
     with clients.waiting_request("10.0.0.1", 1):
         with clients.waiting_request("10.0.0.1", 1):

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from ayder.http import routes
-from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, write
+from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, over_both_protocols, write
 from tests.support.soak import in_soak
 
 FEW, MANY = 20, 200
@@ -17,7 +17,7 @@ NOISE = (MANY - FEW) * 4 // 5
 """Tolerance for background work. Any work for each client exceeds it."""
 IDLE_CALLS_NOISE = 3 * (MANY - FEW)
 """The same for the many more calls of an idle minute. Checking each connection once in that time exceeds it."""
-CALLS_PER_HEARTBEAT = 32
+CALLS_PER_HEARTBEAT = {"http1": 32, "http2": 80}
 IN_SOAK = {
     "topic stream",
     "topic stream by prefix",
@@ -67,9 +67,9 @@ def counted():
     work.calls = sum(entry.callcount for entry in profile.getstats())
 
 
-async def measure(kind, count):
+async def measure(kind, count, protocol):
     """Return the work for an idle minute, for a write that nobody wants, and for one that one client wants."""
-    async with node_with_crowd() as (node, crowd):
+    async with node_with_crowd(protocol=protocol) as (node, crowd):
         await write(node.client, kind.for_nobody)  # fills the caches
         await crowd.add(*map(kind.request, range(count)))
         await trio.sleep_until(math.ceil(trio.current_time()) + 1.01)  # the same periodic tasks then run for any count
@@ -92,13 +92,14 @@ async def measure(kind, count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [in_soak(name) if name in IN_SOAK else name for name in KINDS])
-async def test_work_does_not_grow_with_the_number_of_waiting_clients(name):
-    few, many = await measure(KINDS[name], FEW), await measure(KINDS[name], MANY)
+@over_both_protocols
+async def test_work_does_not_grow_with_the_number_of_waiting_clients(name, protocol):
+    few, many = await measure(KINDS[name], FEW, protocol), await measure(KINDS[name], MANY, protocol)
     for situation, work in many.items():
         heartbeats = work.heartbeats - few[situation].heartbeats
         assert work.switches <= few[situation].switches + NOISE, situation
         noise = IDLE_CALLS_NOISE if situation == "idle" else NOISE
-        assert work.calls <= few[situation].calls + noise + heartbeats * CALLS_PER_HEARTBEAT, situation
+        assert work.calls <= few[situation].calls + noise + heartbeats * CALLS_PER_HEARTBEAT[protocol], situation
 
 
 def test_every_route_that_waits_has_a_row():

@@ -9,7 +9,7 @@ import trio
 from ayder.node.monitoring.object_estimate import expected_objects
 from ayder.runtime.gc_freeze import OBJECTS_PER_TASK
 from tests.http.frontends.nodes import request
-from tests.http.waiting.clients import KINDS, node_with_crowd
+from tests.http.waiting.clients import KINDS, node_with_crowd, over_both_protocols
 from tests.support.in_process import running
 
 pytestmark = pytest.mark.slow
@@ -34,20 +34,22 @@ def only_explicit_collections():
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-async def test_a_client_has_the_expected_objects_and_leaves_no_cycle(name, only_explicit_collections):
-    async with node_with_crowd() as (_, crowd):
+@over_both_protocols
+async def test_a_client_has_the_expected_objects_and_leaves_no_cycle(protocol, name, only_explicit_collections):
+    async with node_with_crowd(protocol=protocol) as (_, crowd):
         await crowd.add(REQUESTS[name](0))
         objects, tasks = live_objects(), trio.lowlevel.current_statistics().tasks_living
         await crowd.add(*map(REQUESTS[name], range(1, COUNT)))
         new_tasks = trio.lowlevel.current_statistics().tasks_living - tasks
-        assert live_objects() - objects < 2 * OBJECTS_PER_TASK * new_tasks
+        if new_tasks:  # an HTTP/2 request that has its response leaves no task
+            assert live_objects() - objects < 2 * OBJECTS_PER_TASK * new_tasks
 
         gc.set_debug(gc.DEBUG_SAVEALL)
         crowd.close()
         await trio.sleep(2)
         gc.collect()
         garbage = Counter(map(type, gc.garbage))
-        assert not {of.__name__: count for of, count in garbage.items() if of.__module__.startswith("ayder.http")}
+        assert not {of.__name__: count for of, count in garbage.items() if of.__module__.startswith(("ayder.http", "h2."))}
 
 
 @pytest.mark.parametrize("partitions", [1, 8])

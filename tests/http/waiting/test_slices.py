@@ -4,12 +4,13 @@ import pytest
 import trio
 import trio.testing
 
+from ayder.http.connection.http1 import LINGER_SECONDS
 from ayder.http.connection.transport import SocketTransport
 from ayder.http.fan_out.records import Hub
 from ayder.runtime import slices
 from tests.http.access.route_requests import grant
 from tests.http.frontends.nodes import request
-from tests.http.waiting.clients import KINDS, STREAM, node_with_crowd, produce, write
+from tests.http.waiting.clients import KINDS, STREAM, node_with_crowd, over_both_protocols, produce, write
 from tests.support.in_process import scoped_tokens
 from tests.support.waiting import until
 
@@ -96,8 +97,9 @@ CASES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("event", "name"), CASES)
-async def test_many_clients_are_served_in_slices(event, name, monkeypatch):
-    async with node_with_crowd(toml=scoped_tokens(user="*")) as (node, crowd):
+@over_both_protocols
+async def test_many_clients_are_served_in_slices(protocol, event, name, monkeypatch):
+    async with node_with_crowd(protocol=protocol, toml=scoped_tokens(user="*")) as (node, crowd):
         await crowd.add(*(KINDS[name].request(number).replace(b"Bearer dev", b"Bearer user") for number in range(1, CLIENTS + 1)))
         await trio.sleep(2)
         crowd.received()
@@ -105,6 +107,7 @@ async def test_many_clients_are_served_in_slices(event, name, monkeypatch):
         await event(node, crowd, monkeypatch)
         await trio.sleep(2)
         if event is close or name == "idle connection":
+            await trio.sleep(LINGER_SECONDS if protocol == "http2" else 0)
             assert not node.server.state.connections
         else:
             assert sum(map(bool, crowd.received())) == (1 if event is record_on_disk else CLIENTS)
@@ -112,8 +115,9 @@ async def test_many_clients_are_served_in_slices(event, name, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_streams_that_share_a_ticket_end_in_slices(monkeypatch):
-    async with node_with_crowd() as (node, crowd):
+@over_both_protocols
+async def test_streams_that_share_a_ticket_end_in_slices(protocol, monkeypatch):
+    async with node_with_crowd(protocol=protocol) as (node, crowd):
         ticket = await node.client.post("/tickets", {"url": "/broker/topics/t/records", "end_at_expiry": True})
         monkeypatch.setattr("ayder.runtime.clocks.wall_clock_ms", lambda: ticket["expires_at_ms"] - 3000)
         await crowd.add(*[f"GET {ticket['url']} HTTP/1.1\r\nHost: localhost\r\n{STREAM}\r\n\r\n".encode()] * CLIENTS)
@@ -138,9 +142,10 @@ async def test_streams_that_are_reset_end_later_instead_of_in_the_poll(name):
         assert not node.server.state.connections
 
 
-async def test_a_revoked_stream_gets_no_record_while_it_awaits_its_turn(monkeypatch):
+@over_both_protocols
+async def test_a_revoked_stream_gets_no_record_while_it_awaits_its_turn(protocol, monkeypatch):
     monkeypatch.setattr("ayder.http.middleware.revocation.call_in_turn", lambda _: None)  # that turn never comes
-    async with node_with_crowd(toml=scoped_tokens(user="*")) as (node, crowd):
+    async with node_with_crowd(protocol=protocol, toml=scoped_tokens(user="*")) as (node, crowd):
         await crowd.add(*[request("GET", "/broker/topics/t/records", b"", STREAM, token="user")] * 20)
         assert {data[:12] for data in crowd.received()} == {b"HTTP/1.1 200"}
         grant(node.client)
