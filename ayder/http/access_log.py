@@ -21,7 +21,14 @@ _WEBHOOK_HEADERS: Final = frozenset(
     b"content-length content-type forwarded host referer traceparent user-agent x-forwarded-for x-real-ip x-request-id".split()
 )
 _URL: Final = re.compile(rb"((?:https?://[^/?]*)?)([^?#]*)\??([^#]*)", re.IGNORECASE)
+_WEBHOOK_PATH: Final = re.compile(rb"(?:https?://[^/]*)?/*hooks/", re.IGNORECASE)
 _UNPRINTABLE: Final = re.compile(rb'[^ -~]|"')
+
+
+def remove_secrets(scope: dict[str, Any]) -> None:
+    """Change the scope of a plain ASGI server, which logs that same object after the response."""
+    path = scope.get("raw_path") or scope["path"].encode()
+    scope.update(request_scope(Request(scope["method"], path.partition(b"?")[0], scope["query_string"], dict(scope["headers"]))))
 
 
 def request_scope(request: Request | None) -> dict[str, Any]:
@@ -36,7 +43,6 @@ def request_scope(request: Request | None) -> dict[str, Any]:
         "method": request.method,
         "path": path.decode("ascii"),
         "raw_path": path,
-        "root_path": "",
         "query_string": query,
         "headers": _logged_headers(headers.items()),
     }
@@ -81,7 +87,7 @@ def _logged_parameter(parameter: bytes) -> bytes:
 
 
 def _is_webhook(path: bytes) -> bool:
-    return unquote_to_bytes(path).lstrip(b"/").startswith(b"hooks/")
+    return _WEBHOOK_PATH.match(unquote_to_bytes(path)) is not None
 
 
 def _printable(text: bytes) -> bytes:

@@ -105,7 +105,7 @@ class HypercornOptions:
         if self._pending_lines >= MAX_PENDING_LINES:
             self._dropped_lines += 1
             return
-        scope = {**connection_scope, **request_scope(request), "http_version": version}
+        scope = {**connection_scope, **request_scope(request), "http_version": version, "root_path": ""}
         summary = None if response is None else response_summary(response, self._server.writer.extra_fields())
         seconds = 0.0 if request is None else (monotonic_ns() - request.received_ns) / 1e9
         self._pending_lines += 1

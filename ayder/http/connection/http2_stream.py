@@ -45,6 +45,7 @@ class Owner(ManagedConnection, Protocol):
     responses: ResponseQueue
     blocked: dict[int, Stream]
     body_sent_at: float
+    streams_due_at: float
 
     @property
     def room(self) -> int: ...
@@ -211,6 +212,7 @@ class Stream(msgspec.Struct, eq=False):
         assert response.stream is not None
         if not self._send_head(response):
             return
+        self._connection.streams_due_at = 0
         try:
             await response.stream(StreamedBody(self._server, self, self._server.http2_subscriber_groups, is_chunked=False))
         except AyderError as error:
@@ -259,6 +261,7 @@ class Stream(msgspec.Struct, eq=False):
                 self._send_frame(piece)
                 return True
             self._sent_at = self._server.now
+            self._connection.streams_due_at = 0
         self._unsent.append(memoryview(piece))
         self._server.held_response_bytes += len(piece)
         self._connection.blocked[self.id] = self

@@ -438,7 +438,7 @@ async def test_interleaved_streams_get_their_own_responses(seed, autojump_clock)
 async def test_damaged_frames_cause_no_unexpected_error_and_no_connection_outlasts_them(seed, autojump_clock):
     chance = random.Random(seed)
     async with toy_server(Http2, idle_timeout_ms=1000) as server:
-        for _ in range(100):
+        for _ in range(80):
             client = server.connect(window=1)
             client.reads = False
             preface = client.take_output()

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from ayder.http import routes
-from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, over_both_protocols, write
+from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, write
 from tests.support.soak import in_soak
 
 FEW, MANY = 20, 200
@@ -91,8 +91,13 @@ async def measure(kind, count, protocol):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [in_soak(name) if name in IN_SOAK else name for name in KINDS])
-@over_both_protocols
+@pytest.mark.parametrize(
+    ("name", "protocol"),
+    [
+        *(in_soak(name, "http1") if name in IN_SOAK else (name, "http1") for name in KINDS),
+        *((name, "http2") if name in ("topic stream by key", "receive") else in_soak(name, "http2") for name in KINDS),
+    ],
+)
 async def test_work_does_not_grow_with_the_number_of_waiting_clients(name, protocol):
     few, many = await measure(KINDS[name], FEW, protocol), await measure(KINDS[name], MANY, protocol)
     for situation, work in many.items():

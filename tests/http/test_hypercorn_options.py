@@ -1,0 +1,202 @@
+"""Hypercorn's access log, ``--max-requests``, ``--server-name`` and Unix sockets, and the warnings about its other options."""
+
+import contextlib
+import logging
+import re
+import socket
+import tempfile
+
+import hypercorn.trio
+import pytest
+import trio
+from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.config import Config
+from hypercorn.logging import Logger
+
+from ayder.http import asgi, hypercorn_options
+from ayder.http.access_log import request_scope, response_summary
+from ayder.http.messages import Request, Response
+from tests.http.hypercorn_app import open_toy
+from tests.http.sockets import GET, read_some, request
+from tests.support.http2 import connected
+from tests.support.waiting import HANG_S, until
+
+ACCESS_LOGGER = logging.getLogger("tests.access")
+
+
+class Worker:
+    """Hypercorn's worker, in this process."""
+
+    def __init__(self):
+        self.stop = trio.Event()
+        self.launch = asgi.AsgiLaunch(open_toy)
+        self.url = None
+
+    async def connect(self):
+        return await trio.open_tcp_stream("127.0.0.1", int(self.url.rpartition(":")[2]))
+
+    async def ask(self, raw):
+        async with await self.connect() as stream:
+            await stream.send_all(raw)
+            return (await read_some(stream, 1))[0]
+
+
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch, caplog):
+    for name in ("HEAD_TIMEOUT", "IDLE_TIMEOUT", "BODY_GRACE", "DRAIN_TIMEOUT"):
+        monkeypatch.setenv(f"TOY_{name}_MS", str(HANG_S * 1000))
+    caplog.set_level(logging.INFO, ACCESS_LOGGER.name)
+
+
+@contextlib.asynccontextmanager
+async def running(middleware=lambda app: app, **options):
+    worker = Worker()
+    config = Config.from_mapping({"bind": "127.0.0.1:0", "errorlog": None} | options)
+
+    async def serve(task_status):
+        app = ASGIWrapper(middleware(worker.launch))
+        await hypercorn.trio.run.worker_serve(app, config, shutdown_trigger=worker.stop.wait, task_status=task_status)
+
+    async with trio.open_nursery() as nursery:
+        (worker.url,) = await nursery.start(serve)
+        yield worker
+        worker.stop.set()
+
+
+def messages(caplog, name):
+    return [record.getMessage() for record in caplog.records if record.name == name]
+
+
+async def test_the_access_log_covers_both_protocols(caplog):
+    async with running(accesslog=ACCESS_LOGGER, access_log_format="%(h)s %(S)s %(R)s %(s)s %(b)s %(a)s") as worker:
+        await worker.ask(request("/hooks/shop/SECRET", "POST", b"abc", "User-Agent: curl"))
+        await worker.ask(b"BAD\r\n\r\n")
+        async with connected(await worker.connect()) as client:
+            await client.call("GET", "/ticks?key=a&ticket=SECRET")
+    webhook, malformed, stream = [re.sub(r"^127.0.0.1:\d+ ", "", line) for line in messages(caplog, ACCESS_LOGGER.name)]
+    assert webhook == "http POST /hooks/shop/... 1.1 200 3 curl"
+    assert malformed.startswith("http - - 1.1 400 ")
+    assert stream == "http GET /ticks?key=a&ticket=... 2 200 - -"
+
+
+async def test_inside_middleware_the_log_has_no_secret_and_a_connection_no_limit_of_requests(caplog, monkeypatch):
+    options = {"accesslog": ACCESS_LOGGER, "access_log_format": "%(R)s", "keep_alive_max_requests": 2, "keep_alive_timeout": 600}
+    async with running(lambda app: app.__call__, **options) as worker:
+        monkeypatch.setattr(asgi, "app", worker.launch)
+        async with connected(await worker.connect()) as client:
+            for _ in range(4):
+                assert (await client.call("POST", "/hooks/shop/SECRET", b"x")).body == b"x"
+        assert worker.launch.server.application.seen[0].path == b"/hooks/shop/SECRET"
+    assert set(messages(caplog, ACCESS_LOGGER.name)) == {"POST /hooks/shop/... 2"}
+
+
+@pytest.mark.parametrize(
+    ("target", "headers"),
+    [
+        (b"/hooks/a/SECRET", {}),
+        (b"http://a//%68ooks/a/SECRET", {}),
+        (b"/hooks/a?code=SECRET", {b"x-shared": b"SECRET"}),
+        (b"http://a/hooks/a?code=SECRET", {b"x-shared": b"SECRET"}),
+        (b"/x?%74icket=SECRET&ticket=SECRET", {}),
+        (b"/x?a=b?ticket=SECRET", {}),
+        (b"/?X-Amz-Signature=SECRET", {}),
+        (b"/", {b"authorization": b"SECRET", b"cookie": b"SECRET", b"x-amz-security-token": b"SECRET"}),
+        (b"/", {b"referer": b"https://a/x?ticket=SECRET", b"x-original-uri": b"/hooks/a/SECRET"}),
+        (b"/hooks/%0a%1b/x\xff", {b"user-agent": b"\x9b"}),
+    ],
+)
+def test_no_part_of_a_log_line_has_a_secret_or_a_control_character(target, headers):
+    path, _, query = target.partition(b"?")
+    scope = request_scope(Request("GET", path, query, headers))
+    summary = response_summary(Response(307, headers=((b"location", target),)), [])
+    assert not re.search(r"SECRET|\\", repr((scope, summary)))
+
+
+async def test_a_logger_that_hangs_delays_no_request_and_its_gap_is_reported(caplog, monkeypatch):
+    monkeypatch.setattr(hypercorn_options, "MAX_PENDING_LINES", 2)
+    monkeypatch.setattr(hypercorn_options, "_LINE_TIMEOUT_S", HANG_S)
+    recovered = trio.Event()
+
+    class Hanging(Logger):
+        async def access(self, *_):
+            await recovered.wait()
+
+    async with running(logger_class=Hanging) as worker:
+        for _ in range(5):
+            assert (await worker.ask(GET)).status == 200
+        recovered.set()
+        await until(lambda: "lacks 3 requests" in caplog.text)
+
+
+async def test_server_names_apply_only_to_http2():
+    async with running(server_names=["right"]) as worker:
+        for authority, status in (("right", 200), ("wrong", 404)):
+            async with connected(await worker.connect(), authority=authority) as client:
+                assert (await client.call("POST", "/", b"x")).status == status
+        assert len(worker.launch.server.application.seen) == 1
+        assert (await worker.ask(GET)).status == 200
+
+
+async def test_max_requests_counts_only_http2_and_stops_gracefully():
+    async with running(max_requests=2) as worker:
+        async with connected(await worker.connect()) as client:
+            for _ in range(3):
+                assert (await worker.ask(GET)).status == 200
+                assert not worker.launch.server.draining
+                assert (await client.call("GET", "/")).status == 200
+            await client.until(lambda: client.goaways)
+        await until(lambda: worker.launch.server is None)
+
+
+async def test_each_ignored_option_gets_one_warning_at_start_up(caplog):
+    options = {"max_requests": 100, "server_names": ["a"], "keep_alive_timeout": 60, "root_path": "/api"}
+    async with running(backlog=10, **options) as worker:
+        warnings = messages(caplog, "ayder.http.asgi")
+        assert [warning.split()[2] for warning in warnings] == list(options)
+        await worker.ask(GET)
+    assert messages(caplog, "ayder.http.asgi") == warnings
+
+
+def test_every_option_either_applies_or_has_a_warning():
+    applied = """access_log_format accesslog alpn_protocols backlog bind ca_certs cert_reqs certfile ciphers daemon debug
+        dogstatsd_tags errorlog graceful_timeout group insecure_bind keyfile keyfile_password log logconfig logconfig_dict
+        loglevel max_requests_jitter pid_path quic_bind shutdown_timeout ssl_enabled ssl_handshake_timeout startup_timeout
+        statsd_host statsd_prefix umask use_reloader user verify_flags verify_mode worker_class workers"""
+    options = {name for name in dir(Config) if not name.startswith("_") and not callable(getattr(Config, name))}
+    assert options - set(applied.split()) == set(hypercorn_options.IGNORED_OPTIONS)
+
+
+@pytest.mark.slow
+async def test_a_longer_graceful_timeout_extends_the_drain(monkeypatch):
+    monkeypatch.setenv("TOY_DRAIN_TIMEOUT_MS", "0")
+    async with running(graceful_timeout=HANG_S) as worker, connected(await worker.connect()) as client:
+        upload = client.request("POST", "/", b"a", end=False)
+        await client.call("GET", "/")
+        worker.stop.set()
+        await client.until(lambda: client.goaways)
+        client.upload(upload, b"b", end=True)
+        assert (await client.response(upload)).body == b"ab"
+
+
+@pytest.mark.parametrize("body", [b"", b"abc"])
+async def test_a_request_that_offers_an_upgrade_gets_its_response(body):
+    offer = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABk")
+    async with running() as worker:
+        response = await worker.ask(request("/", "POST" if body else "GET", body, *offer))
+    assert (response.body, response.headers[b"server"]) == (body or b"ok", b"ayder")
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_clients_of_a_unix_socket_have_the_limit_of_this_machine(monkeypatch, is_named):
+    monkeypatch.setenv("TOY_MAX_CONNECTIONS_PER_ADDRESS", "1")
+    monkeypatch.setenv("TOY_MAX_CONNECTIONS_LOOPBACK", "3")
+    with tempfile.TemporaryDirectory() as folder:  # pytest's directories are too long for a socket's address
+        async with running(bind=f"unix:{folder}/s"), contextlib.AsyncExitStack() as stack:
+            for number, status in enumerate((200, 200, 200, 503)):
+                sock = stack.enter_context(trio.socket.socket(socket.AF_UNIX))
+                if is_named:
+                    await sock.bind(f"{folder}/{number}")
+                await sock.connect(f"{folder}/s")
+                if status == 200:
+                    await sock.send(GET + GET[:5])  # with a request in progress, the connection is not evicted
+                assert (await read_some(trio.SocketStream(sock), 1))[0].status == status
