@@ -15,7 +15,7 @@ class RemovedName:
         return f"<{self._name}, which was removed>"
 
     def __call__(self, *_arguments: object, **_keywords: object) -> NoReturn:
-        raise NotImplementedError(f"{self._name} was an internal of ayder, and was removed in release 0.4.0")
+        raise NotImplementedError(f"{self._name} was an internal of ayder, and was removed")
 
     def __getattr__(self, attribute: str) -> NoReturn:
         if attribute.startswith("_"):  # tools such as inspect and copy probe for these

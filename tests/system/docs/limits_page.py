@@ -23,6 +23,7 @@ from ayder.client.transport import async_transport
 from ayder.config import webhook_settings
 from ayder.config.settings import Config, settings
 from ayder.formats import csv_rows, json_depth
+from ayder.http.connection import http2_frames
 from ayder.http.fan_out.limiter import MAX_FILTERS_PER_TOPIC
 from ayder.http.handlers import erase, schema_values
 from ayder.http.handlers.consume import commit, several_topics
@@ -115,6 +116,8 @@ TABLES = {
         setting("Connections from one remote address", "http.max_connections_per_address"),
         setting("Connections from this machine", "http.max_connections_loopback"),
         setting("Pipelined requests on one connection", "http.max_pipelined_requests"),
+        count("Requests in progress on one [HTTP/2](http/README.md#http2) connection", http2_frames.MAX_STREAMS),
+        count("HTTP/2 frames without a request, per second and connection", http2_frames.OVERHEAD_FRAMES_PER_SECOND),
         setting("Memory for all request bodies", "http.max_bodies_in_flight_bytes"),
         setting("Memory for responses that wait for slow clients", "http.max_answers_in_flight_bytes"),
         count("Levels of nesting in a JSON body or payload", json_depth.MAX_JSON_DEPTH),
