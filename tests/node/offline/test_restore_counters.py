@@ -48,6 +48,14 @@ async def lease(client):
     return job["receipt"]
 
 
+async def new_ticket(client):
+    return (await client.post("/tickets", {"url": "/broker/topics/jobs/records"}))["url"]
+
+
+async def status_with_ticket(client, url):
+    return (await client.holding("").ask("GET", url, headers={b"accept": b"text/event-stream"})).status
+
+
 async def use(client):
     """Use both counters, also in commands that depend on their values."""
     await client.post(f"{QUEUE}/ack", {"receipts": [await lease(client)]})
@@ -93,6 +101,8 @@ async def test_what_was_given_out_after_the_restored_point_is_rejected(tmp_path,
         revision, last_lease = counters(client)
         lost_version = (await put(client, b"price", b"lost")).version
         lost_receipt = await lease(client)
+        lost_ticket = await new_ticket(client)
+        cursor = (await client.get("/broker/topics/jobs/records"))["next_cursor"]
 
     restore_into(tmp_path / "new", source)
     async with node_on_disk(tmp_path / "new") as client:
@@ -101,6 +111,9 @@ async def test_what_was_given_out_after_the_restored_point_is_rejected(tmp_path,
         await lease(client)
         await client.call("PUT", f"/kv/ns/price?cas={lost_version}", b"stale", ok=409)
         await client.call("POST", f"{QUEUE}/ack", {"receipts": [lost_receipt]}, ok=409)
+        await new_ticket(client)
+        assert await status_with_ticket(client, lost_ticket) == 401
+        assert "Read again" in (await client.get(f"/broker/topics/jobs/records?cursor={cursor}", ok=400))["message"]
         for since in (revision, lost_version):
             watch = await client.get(f"/kv/ns?watch=1&since={since}", ok=None)
             assert watch["error"] == "revision_compacted"
@@ -116,12 +129,14 @@ async def test_what_was_given_out_before_the_restored_point_means_the_same(tmp_p
         await write_randomly(client, seed=1)
         held["version"] = (await put(client, b"price", b"1", retry_key=b"once")).version
         held["receipt"] = await lease(client)
+        held["ticket"] = await new_ticket(client)
         held["keys"] = kv_contents(client).listed
 
     restore_into(tmp_path / "new", await saved(tmp_path, kind, fill))
     async with node_on_disk(tmp_path / "new") as client:
         assert (await put(client, b"price", b"1", retry_key=b"once")).first.version == held["version"]
         assert kv_contents(client).listed == held["keys"]
+        assert await status_with_ticket(client, held["ticket"]) == 200
         await client.call("PUT", f"/kv/ns/price?cas={held['version']}", b"2", ok=200)
         await client.call("POST", f"{QUEUE}/ack", {"receipts": [held["receipt"]]}, ok=200)
 
