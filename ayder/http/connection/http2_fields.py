@@ -8,6 +8,7 @@ See RFC 9113 sections 8.2 and 8.3.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from time import monotonic_ns
 from typing import Final
 
@@ -54,6 +55,7 @@ def request_head(fields: Fields) -> bytes | None:
     return head if has_expected_lines else None
 
 
+@lru_cache(maxsize=64)  # within a second, most responses to writes have the same head
 def response_fields(head: bytes) -> Fields:
     """Return the fields for a head that ``HeadWriter`` has encoded."""
     status_line, *lines = head.split(b"\r\n")[:-2]
@@ -63,7 +65,7 @@ def response_fields(head: bytes) -> Fields:
         name = name.lower()
         if name not in _CONNECTION_FIELDS:
             fields.append((name, value.strip()))
-    return fields
+    return tuple(fields)
 
 
 class RequestParser:
