@@ -112,7 +112,7 @@ def main() -> None:
     names = options.only.split(",") if options.only else list(SECTIONS)
     if unknown := set(names) - SECTIONS.keys():
         parser.error(f"unknown sections: {', '.join(unknown)}")
-    programs = ("cc", "wrk", "nginx", "node", "redis-server", "redis-benchmark", "nats-server", "strace")
+    programs = ("cc", "wrk", "h2load", "nginx", "node", "redis-server", "redis-benchmark", "nats-server", "strace")
     require(*programs, packages=("celery", "dramatiq", "duckdb", "hiredis", "redis"))
     deadline, root, output = time.monotonic() + 60 * options.minutes, options.data_root.resolve(), REPOSITORY
     if options.trial:

@@ -1,4 +1,4 @@
-"""Runs three nodes with default settings, and times their recovery from failures."""
+"""Runs a cluster with default settings, and times its recovery from failures."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import os
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -107,31 +107,34 @@ def ask(port: int, method: str, target: str, body: bytes = b"") -> tuple[int, by
         connection.close()
 
 
-def issue_certificates(directory: Path) -> Path:
-    """Write a certificate with its key to ``NAME.pem`` for each of ``NAMES``, and return the file of their authority."""
+def issue_certificates(directory: Path, names: Sequence[str] = NAMES) -> Path:
+    """Write a certificate with its key to ``NAME.pem`` for each of ``names``, and return the file of their authority."""
     authority = trustme.CA()
-    for name in NAMES:
+    for name in names:
         authority.issue_cert(name, "127.0.0.1").private_key_and_cert_chain_pem.write_to_path(directory / f"{name}.pem")
     authority.cert_pem.write_to_path(directory / "ca.pem")
     return directory / "ca.pem"
 
 
 @contextmanager
-def cluster(root: Path, *, tls: bool = False, peer_port: Callable[[int], int] = int, **options: Any) -> Iterator[Nodes]:
-    """Run three healthy nodes, with a single-partition topic. ``options`` are passed to each ``Node``.
+def cluster(
+    root: Path, *, size: int = 3, tls: bool = False, peer_port: Callable[[int], int] = int, **options: Any
+) -> Iterator[Nodes]:
+    """Run ``size`` healthy nodes, with a single-partition topic. ``options`` are passed to each ``Node``.
 
     With ``tls``, the connections of clients and those between the nodes are encrypted. ``peer_port`` maps the port on which
     a node listens for peers to the one that they connect to.
     """
+    names = [f"n{number}" for number in range(1, size + 1)]
     with fresh_directory(root) as directory:
         nodes = {}
-        members = [{"id": name, "host": "127.0.0.1", "raft_port": free_port()} for name in NAMES]
-        ports = {name: free_port() for name in NAMES}
+        members = [{"id": name, "host": "127.0.0.1", "raft_port": free_port()} for name in names]
+        ports = {name: free_port() for name in names}
         for member in members:
             member["http_url"] = f"{'https' if tls else 'http'}://127.0.0.1:{ports[str(member['id'])]}"
         if tls:
-            options["cluster__tls_ca"] = issue_certificates(directory)
-        for name in NAMES:
+            options["cluster__tls_ca"] = issue_certificates(directory, names)
+        for name in names:
             (directory / name).mkdir()
             if tls:
                 settings = ("http__tls_certificate", "http__tls_key", "cluster__tls_certificate", "cluster__tls_key")
@@ -144,7 +147,7 @@ def cluster(root: Path, *, tls: bool = False, peer_port: Callable[[int], int] = 
                 node.spawn()
             running = Nodes(nodes)
             leader = running.leader()
-            for name in NAMES:
+            for name in names:
                 running.wait_healthy(name)
             nodes[leader].create_topic("bench", 1)
             yield running

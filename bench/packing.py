@@ -78,11 +78,16 @@ def main():
     with fresh_directory(options.data_root.resolve()) as directory:
         payload_bytes = write_log(Node(directory), options.records, options.size)
         print(f"{options.records:,} records of {payload_bytes / options.records:.0f} bytes")
+        cpu_s = {}
         for label, packs in (("as written", "false"), ("packed", "true")):
             with Node(directory, storage__pack=packs) as node:
+                before_s = node.cpu_s()
                 settle(node)
+                cpu_s[label] = node.cpu_s() - before_s
             size = disk_bytes(node)
             print(f"{label}: {size / options.records:.0f} MB per million, {size / payload_bytes:.2f} times the payload")
+        packing_ms = 1000 * (cpu_s["packed"] - cpu_s["as written"])
+        print(f"packing: {packing_ms / (payload_bytes / 1e6):.0f} ms of CPU time for each MB of payload")
 
 
 if __name__ == "__main__":

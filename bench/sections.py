@@ -20,6 +20,7 @@ from bench import (
     chart,
     client,
     closed_loop,
+    cpu_ratios,
     delivery_latency,
     fair_queues,
     fixed_rate,
@@ -450,6 +451,18 @@ def produce_modes(scale: Scale) -> Section:
     return Section(table(("Request", "Requests/s", "÷ the default", "CPU time of all nodes", "÷ the default"), rows))
 
 
+def protocols(scale: Scale) -> Section:
+    return Section(cpu_ratios.protocols(scale.root, scale.rounds(cpu_ratios.ROUNDS)))
+
+
+def request_costs(scale: Scale) -> Section:
+    return Section(cpu_ratios.request_costs(scale.root, scale.rounds(cpu_ratios.ROUNDS)))
+
+
+def cluster_sizes(scale: Scale) -> Section:
+    return Section(cpu_ratios.cluster_sizes(scale.root, scale.rounds(cpu_ratios.ROUNDS)))
+
+
 def rocket(scale: Scale) -> Section:
     generator = saturation.Generator(scale.root)
     in_cluster = rocket_on_three_nodes(scale, generator)
@@ -701,6 +714,9 @@ def large_operations(scale: Scale) -> Section:
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        protocols,
+        request_costs,
+        cluster_sizes,
         zones,
         target_rate,
         produce_modes,

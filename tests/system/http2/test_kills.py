@@ -105,7 +105,7 @@ KILLS_WHILE_FORWARDING = [("follower", "follower"), ("follower", "leader")]
     [
         # Hypercorn's own HTTP/2 ends a connection after 1,000 requests.
         pytest.param("python", 1100, 150, KILLS, marks=pytest.mark.smoke, id="python"),
-        *(in_soak(client, 5500, 5500, KILLS + KILLS_WHILE_FORWARDING, id=client) for client in ("curl", "go", "node")),
+        *(in_soak(client, 5500, 3000, KILLS + KILLS_WHILE_FORWARDING, id=client) for client in ("curl", "go", "node")),
     ],
 )
 def test_no_write_is_lost_or_repeated(tmp_path, write, requests, requests_per_kill, kills):
