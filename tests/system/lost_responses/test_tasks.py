@@ -70,11 +70,12 @@ def test_a_failure_is_handled_once(cell):
         result.get()
 
 
-@row(in_ci=(), max_requests=48)
+@row(in_ci=(), max_requests=64)
 def test_each_step_of_a_workflow_runs_once(cell):
     application = Application(cell)
-    assert application.tasks.send_event("go", "b")
     result = application.flow.enqueue()
+    application.drain()
+    assert application.tasks.send_event("go", "b")
     application.drain()
     application.check(["a", "ab"])
     assert result.get() == "ab"
