@@ -299,7 +299,8 @@ OVERHEAD = {
 
 @pytest.mark.parametrize("name", OVERHEAD)
 async def test_frames_without_a_request_have_a_rate_limit(name, monkeypatch, autojump_clock):
-    monkeypatch.setattr(http2_frames, "OVERHEAD_FRAMES_PER_SECOND", 20)
+    monkeypatch.setattr(http2_frames, "MAX_OVERHEAD_FRAMES", 20)
+    monkeypatch.setattr(http2_frames, "OVERHEAD_PERIOD_SECONDS", 1)
     async with toy_server(Http2) as server:
         client = server.connect()
         await client.call("POST", "/", end=False)
@@ -312,11 +313,11 @@ async def test_frames_without_a_request_have_a_rate_limit(name, monkeypatch, aut
 
 
 async def test_ordinary_requests_and_downloads_do_not_reach_that_limit(monkeypatch, autojump_clock):
-    monkeypatch.setattr(http2_frames, "OVERHEAD_FRAMES_PER_SECOND", 5)
+    monkeypatch.setattr(http2_frames, "MAX_OVERHEAD_FRAMES", 5)
     async with toy_server(Http2) as server:
         client = server.connect(window=16384)
         for _ in range(10):
-            client.upload(client.request("POST", "/none", b"x", end=False), b"", end=True)
+            client.upload(client.request("POST", "/later", b"x", end=False), b"", end=True)
         download = await client.call("GET", "/large")
         for _ in range(10):
             client.widen(download, 16384)
@@ -361,6 +362,20 @@ async def test_a_burst_of_requests_takes_turns_with_other_clients(is_slice_over,
         await clients[0].settle()
         paths = [request.path for request in server.toy.seen]
         assert [len(set(paths[start : start + 12])) for start in range(0, 60, 12)] == [3] * 5
+
+
+async def test_other_tasks_run_between_a_few_resets(autojump_clock):
+    async with toy_server(Http2) as server:
+        poller = server.state.poller
+        poller.is_slice_over = lambda: not poller._slice_ends_ns  # only after ``end_slice``
+        client = server.connect()
+        await client.settle()
+        for _ in range(60):
+            OVERHEAD["resets"](client)
+        client.write()
+        while (before := len(server.toy.seen)) < 60:
+            await trio.lowlevel.checkpoint()
+            assert len(server.toy.seen) - before <= 20
 
 
 @pytest.mark.slow

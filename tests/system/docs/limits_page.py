@@ -117,7 +117,10 @@ TABLES = {
         setting("Connections from this machine", "http.max_connections_loopback"),
         setting("Pipelined requests on one connection", "http.max_pipelined_requests"),
         count("Requests in progress on one [HTTP/2](http/README.md#http2) connection", http2_frames.MAX_STREAMS),
-        count("HTTP/2 frames without a request, per second and connection", http2_frames.OVERHEAD_FRAMES_PER_SECOND),
+        count(
+            f"HTTP/2 frames without a request, on one connection in {http2_frames.OVERHEAD_PERIOD_SECONDS} s",
+            http2_frames.MAX_OVERHEAD_FRAMES,
+        ),
         setting("Memory for all request bodies", "http.max_bodies_in_flight_bytes"),
         setting("Memory for responses that wait for slow clients", "http.max_answers_in_flight_bytes"),
         count("Levels of nesting in a JSON body or payload", json_depth.MAX_JSON_DEPTH),
