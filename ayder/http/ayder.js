@@ -16,6 +16,7 @@ import { inspect } from "node:util";
 
 /** @import * as api from "./ayder.d.ts" */
 
+const DEFAULT_TIMEOUT_MS = 30_000;
 const CONNECT_MS = 3000;
 /** The time without data after which a request is retried. A healthy node sends a result or a 504 within five seconds. */
 const SILENCE_MS = 7000;
@@ -81,7 +82,7 @@ export class PermanentError extends Error {
 export function connect(options = {}) {
   const { urls = process.env.AYDER_URL || "http://127.0.0.1:1109", token = process.env.AYDER_TOKEN ?? "dev", ...rest } = options;
   const logWarning = (message) => console.warn(`ayder: ${message}`);
-  const { ca, timeoutMs = 30_000, maxInFlight = MAX_IN_FLIGHT, onWarning = logWarning, ...unknown } = rest;
+  const { ca, timeoutMs, maxInFlight = MAX_IN_FLIGHT, onWarning = logWarning, ...unknown } = rest;
   rejectUnknown(unknown);
   requireInteger("maxInFlight", maxInFlight, 1, Number.MAX_SAFE_INTEGER);
   const nodes = String(urls).split(",").map(addressOf);
@@ -591,7 +592,7 @@ class Semaphore {
     this.#free = size;
   }
 
-  /** Take a slot. Resolves to false if the time `timeoutAt` comes, or `signal` is aborted, before one is free. */
+  /** Take a slot. Resolves to false if the time `timeoutAt()`, which may move, comes first, or if `signal` is aborted. */
   async acquire(timeoutAt, signal) {
     if (signal?.aborted) return false;
     if (this.#free > 0) {
@@ -599,23 +600,29 @@ class Semaphore {
       return true;
     }
     return new Promise((resolve) => {
+      let timer;
       const end = (isAcquired) => {
         this.#waiting.delete(waiter);
         clearTimeout(timer);
         stopListening();
         resolve(isAcquired);
       };
+      const checkTime = () => {
+        const remainingMs = Math.ceil(timeoutAt() - performance.now());
+        if (remainingMs > 0) timer = setTimeout(checkTime, remainingMs);
+        else end(false);
+      };
       const waiter = { timeoutAt, end };
-      const timer = setTimeout(end, Math.max(1, Math.ceil(timeoutAt - performance.now())), false);
       const stopListening = onAbort(signal, () => end(false));
       this.#waiting.add(waiter);
+      checkTime();
     });
   }
 
   release() {
     while (this.#waiting.size > 0) {
       const { timeoutAt, end } = this.#oldest.next().value;
-      const isInTime = performance.now() < timeoutAt;
+      const isInTime = performance.now() < timeoutAt();
       end(isInTime);
       if (isInTime) return;
     }
@@ -644,6 +651,7 @@ class RetryPolicy {
   #agents;
   #slots;
   #urgentSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
+  #succeededAt = -Infinity;
   #lastWarning = "";
   #givenWarnings = new Set();
 
@@ -680,11 +688,18 @@ class RetryPolicy {
     }
   }
 
-  /** Like `sendNow`, but first wait for a slot. That counts towards the call's timeout. */
+  /**
+   * Like `sendNow`, but first wait for a slot.
+   *
+   * The wait counts towards a timeout that the program has set. The default one starts again whenever another call succeeds, so
+   * that a burst of any size finishes on a slow cluster, and still fails in time during an outage.
+   */
   async send(method, path, call) {
     const { signal, idempotencyKey } = call;
     const request = this.#encode(method, path, call); // now, because the caller may go on to change its values
-    const timeoutAt = this.#timeoutAt(call);
+    const firstTimeoutAt = this.#timeoutAt(call);
+    const isDefault = call.timeoutMs === undefined && this.#timeoutMs === undefined;
+    const timeoutAt = () => (isDefault ? Math.max(firstTimeoutAt, this.#succeededAt + DEFAULT_TIMEOUT_MS) : firstTimeoutAt);
     const slots = call.isUrgent ? this.#urgentSlots : this.#slots;
     if (!(await slots.acquire(timeoutAt, signal))) {
       const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
@@ -692,7 +707,9 @@ class RetryPolicy {
       throw Object.assign(error, { idempotencyKey });
     }
     try {
-      return await this.#retry(`${method} ${path}`, request, timeoutAt, call);
+      const result = await this.#retry(`${method} ${path}`, request, timeoutAt(), call);
+      this.#succeededAt = performance.now();
+      return result;
     } finally {
       slots.release();
     }
@@ -710,7 +727,7 @@ class RetryPolicy {
     return this.#retry(`${method} ${path}`, this.#encode(method, path, call), this.#timeoutAt(call), call);
   }
 
-  #timeoutAt({ timeoutMs = this.#timeoutMs }) {
+  #timeoutAt({ timeoutMs = this.#timeoutMs ?? DEFAULT_TIMEOUT_MS }) {
     requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
     return performance.now() + timeoutMs;
   }

@@ -280,6 +280,26 @@ export async function aCallThatWaitsInABurstCanTimeOutOrBeAborted() {
   assert.deepEqual((await stored()).map((record) => atob(record.value_b64)), ["first", '["last"]', "later"]);
 }
 
+export async function aBurstOutlastsTheDefaultTimeoutOnlyWhileItMakesProgress() {
+  let now = 0;
+  performance.now = () => now;
+  /** Return the number of calls that are sent, out of five, if each takes 20 seconds. */
+  async function countSent(status, options) {
+    const sent = new Set();
+    const respond = (url) => {
+      now += 20_000;
+      sent.add(url);
+      return { status, body: "{}" };
+    };
+    const slow = await throughProxy(respond, { maxInFlight: 1, ...options });
+    await Promise.allSettled(range(5).map((number) => slow.request("POST", `/${number}`)));
+    return sent.size;
+  }
+  assert.equal(await countSent(200), 5);
+  assert.equal(await countSent(504), 2);
+  assert.equal(await countSent(200, { timeoutMs: 30_000 }), 2);
+}
+
 export async function leasesAndLongPollsDoNotWaitBehindABurst() {
   await fill(["a", "b"]);
   const cas = await client.kv(topic).put("lock", "");

@@ -5,7 +5,6 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.soak import short_and_long
-from tests.support.waiting import HANG_S
 from tests.system.docs.pages import ROOT
 from tests.system.javascript.programs import installed, run
 from tests.system.shop.deployment import REMOTE_LIMIT, Cluster
@@ -25,7 +24,7 @@ PROGRAM = """
       return connectSocket(options).once("close", () => count(-1));
     };
 
-    const bus = connect({ timeoutMs: Number(process.env.TIMEOUT_MS) });
+    const bus = connect();
     const publish = (_, row) => bus.publish("rows", { row }, { partition: 0 });
     const receipts = await Promise.all(Array.from({ length: Number(process.env.COUNT) }, publish));
     const offsets = new Set(receipts.map(({ offset }) => Number(offset)));
@@ -44,7 +43,6 @@ def test_a_burst_is_stored_once_over_few_connections(tmp_path, count):
             "AYDER_TOKEN": cluster.tokens["producer"],
             "NODE_EXTRA_CA_CERTS": str(cluster.ca_file),
             "COUNT": str(count),
-            "TIMEOUT_MS": str(1000 * HANG_S),
         }
         output = run("node", "--input-type=module", "--eval", PROGRAM, cwd=ROOT, **variables)
     stored, last_offset, connections = map(int, output.split())
