@@ -46,7 +46,7 @@ const MAX_URL_KEY_LENGTH = 256;
 /** A write may have taken effect after these. A proxy sends 502 if it loses its connection to the node. */
 const UNKNOWN_OUTCOME_STATUSES = [500, 502, 504];
 /** These can change between attempts, so they do not prove that an earlier attempt failed. */
-const TIME_DEPENDENT_STATUSES = [401, 403, 404];
+const TIME_DEPENDENT_STATUSES = [401, 403, 404, 408];
 /** For each outcome of a job, the refusals that a retry can get because its first attempt succeeded. */
 const REFUSALS_OF_A_RETRY = {
   ack: ["finished"],
