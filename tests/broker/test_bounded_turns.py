@@ -146,7 +146,7 @@ async def test_a_new_topic_does_not_visit_the_partitions_of_other_rocket_topics(
         assert calls.total() == 5
         for ttl_ms, scope in enumerate([{"topic": "*"}, {"topic": "a"}, *[{"topic": "a", "partition": 0}] * 2], 10**6):
             await client.post("/broker/retention", {**scope, "ttl_ms": ttl_ms})
-            assert client.node.rocket.partition(client.node.broker.topic("a"), 0).ttl_ms == ttl_ms
+            assert client.node.rocket.partition(client.node.broker.topic("a"), 0).records.ttl_ms == ttl_ms
 
 
 async def test_the_end_of_a_term_does_not_search_the_offsets_for_each_rocket_topic(calls_of):
