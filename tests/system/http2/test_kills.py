@@ -70,7 +70,10 @@ def stored_values(client):
     return stored
 
 
-def roles(cluster):
+def start_missing_nodes(cluster):
+    """Wait until all nodes are running and agree, and return the names of the leader and of one follower."""
+    if missing := set(cluster.names) - set(cluster.running):
+        cluster.start(*missing)
     cluster.wait_founded()
     leader = cluster.wait_agreed().leader
     return {"leader": leader, "follower": next(name for name in cluster.names if name != leader)}
@@ -110,14 +113,14 @@ KILLS_WHILE_FORWARDING = [("follower", "follower"), ("follower", "leader")]
 )
 def test_no_write_is_lost_or_repeated(tmp_path, write, requests, requests_per_kill, kills):
     with HypercornCluster(tmp_path) as cluster:
-        cluster.start()
-        nodes = roles(cluster)
+        nodes = start_missing_nodes(cluster)
         assert cluster.client(nodes["leader"]).request("POST", "/broker/topics", b'{"name":"t","partitions":1}').status == 200
         ledger = Ledger(cluster, write)
         assert_all_acknowledged_on_one_connection(ledger.send(nodes["leader"], ledger.new_values(requests)))
         assert_all_acknowledged_on_one_connection(ledger.send(nodes["follower"], ledger.new_values(requests_per_kill)))
 
         for target, victim in kills:
+            nodes = start_missing_nodes(cluster)
             results = ledger.send(nodes[target], ledger.new_values(requests_per_kill), kill=nodes[victim])
             if target == victim:
                 assert ledger.repeatable(results), "the kill did not interrupt the client"
@@ -126,7 +129,5 @@ def test_no_write_is_lost_or_repeated(tmp_path, write, requests, requests_per_ki
 
             if values := ledger.repeatable(results):
                 assert_all_acknowledged_on_one_connection(ledger.send(cluster.wait_leader(), values))
-            cluster.start(nodes[victim])
-            nodes = roles(cluster)
 
-        ledger.check(stored_values(cluster.client(nodes["leader"])))
+        ledger.check(stored_values(cluster.client(cluster.wait_agreed().leader)))
