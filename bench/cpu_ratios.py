@@ -34,7 +34,6 @@ QUERIED_RECORDS = 20_000
 
 HTTP1 = ("--h1", f"--clients={IN_FLIGHT}")
 HTTP2 = ("--clients=1", f"--max-concurrent-streams={IN_FLIGHT}")
-NEW_CONNECTIONS = (*HTTP1, "--header=Connection: close")
 
 Cost = Callable[[], Sequence[float]]
 """Runs one turn, and returns a CPU time in microseconds for each column of its table."""
@@ -85,6 +84,12 @@ def h2load_cost(node: Node, flags: Sequence[str], requests: int) -> list[float]:
     return [1e6 * (long_s - short_s) / requests]
 
 
+def connection_cost(node: Node, runs: int = 4) -> list[float]:
+    """Send one request on each connection. Separate runs cannot resume each other's TLS sessions."""
+    cpu_s = sum(h2load_cpu_s(node, HTTP1, IN_FLIGHT) for _ in range(runs))
+    return [1e6 * cpu_s / (runs * IN_FLIGHT)]
+
+
 class SingleNode(Node):
     """A standalone node in one process. It has a new certificate with a key of ``key_type``, or no TLS if that is ``None``."""
 
@@ -116,16 +121,16 @@ def protocols(root: Path, rounds: int) -> str:
             return node
 
         hypercorn = start(hypercorn=True)
-        loads = {
-            "Hypercorn, HTTP/1.1 without coalescing": (start(hypercorn=True, http__coalesce_produces="false"), HTTP1, 5000),
-            "Hypercorn, HTTP/2": (hypercorn, HTTP2, 2000),
-            "Hypercorn, HTTP/1.1": (hypercorn, HTTP1, 5000),
-            "`ayder serve`, HTTP/1.1": (start(), HTTP1, 5000),
-            "Hypercorn, a new connection for each request": (hypercorn, NEW_CONNECTIONS, 320),
-            "The same with an RSA certificate": (start(trustme.KeyType.RSA, hypercorn=True), NEW_CONNECTIONS, 320),
-            "The same without TLS": (start(None, hypercorn=True), NEW_CONNECTIONS, 640),
+        uncoalesced = start(hypercorn=True, http__coalesce_produces="false")
+        costs = {
+            "Hypercorn, HTTP/1.1 without coalescing": partial(h2load_cost, uncoalesced, HTTP1, 8000),
+            "Hypercorn, HTTP/2": partial(h2load_cost, hypercorn, HTTP2, 3000),
+            "Hypercorn, HTTP/1.1": partial(h2load_cost, hypercorn, HTTP1, 8000),
+            "`ayder serve`, HTTP/1.1": partial(h2load_cost, start(), HTTP1, 8000),
+            "Hypercorn, a new connection for each request": partial(connection_cost, hypercorn),
+            "The same with an RSA certificate": partial(connection_cost, start(trustme.KeyType.RSA, hypercorn=True)),
+            "The same without TLS": partial(connection_cost, start(None, hypercorn=True)),
         }
-        costs = {label: partial(h2load_cost, *load) for label, load in loads.items()}
         return ratio_table(("Server and protocol", "CPU time ÷ the first row"), costs, rounds)
 
 
