@@ -20,7 +20,6 @@ from statistics import median
 
 import trustme
 
-from ayder import __version__
 from bench import modes, packing, page
 from bench.cluster import Nodes, cluster
 from bench.node import AUTH, REPOSITORY, Node, fresh_directory
@@ -59,7 +58,7 @@ def ratio_table(head: Sequence[str], costs: Mapping[str, Cost], rounds: int) -> 
             print(f"{label}: {page.us(cpu_us)}, with ratios from {min(ratios):.2f} to {max(ratios):.2f}")
         rows.append(row)
     load = f"a load average of {os.getloadavg()[0]:.1f} on {os.cpu_count()} CPUs"
-    return f"{page.table(head, rows)}\n\nRelease {__version__}, in {rounds} rounds, at {load}."
+    return f"{page.table(head, rows)}\n\nMeasured in {rounds} rounds, at {load}."
 
 
 def h2load_cpu_s(node: Node, flags: Sequence[str], requests: int) -> float:
