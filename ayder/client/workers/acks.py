@@ -150,6 +150,8 @@ class AckBuffer:
 
     def _report_rejections(self, jobs: Sequence[FinishedJob], rejections: Messages) -> None:
         """Report the jobs whose receipts the node rejected, except those that an earlier attempt had already acknowledged."""
+        if not rejections:
+            return
         expected = {(job.receipt, reason) for job in jobs for reason in job.expected_rejections}
         lost = {entry["receipt"]: entry for entry in rejections if (entry["receipt"], entry["reason"]) not in expected}
         if lost:
