@@ -1,7 +1,7 @@
 """Run the README's commands as a new user does: ``python -m tests.system.plain_user archive|sdist``. ``make soak`` calls this.
 
-The user is not root, has no git, compiler or Node.js, and may open 256 files, as on a Mac. The source has no ``.git``, and its path
-contains a space. An archive has only the committed changes.
+The user is not root, has no git, compiler or Node.js, and may open 256 files, as on a Mac. The source has no ``.git``, and its
+path contains a space. An archive has only the committed changes.
 """
 
 import argparse
