@@ -3,12 +3,14 @@
 It lists unmarked tests that used more than a second of CPU time, and tests that took more than a third of their timeout. Neither
 fails the run, because both depend on the machine.
 
-``--cpu-times FILE`` records the CPU time of every test, with its fixtures and processes, and lists the costliest. A process
-counts for the test during which it is waited for, so the nodes of a module's fixture count for the module's last test.
+``--cpu-times FILE`` records the CPU time of every test, with its fixtures and processes, and lists the costliest tests
+and directories. A process counts for the test during which it is waited for, so the nodes of a module's fixture count for the
+module's last test.
 """
 
 import os
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -75,6 +77,20 @@ def _record_cpu_times(terminalreporter, path):
     path.write_text("".join(lines))
     terminalreporter.section(f"{sum(report.total_cpu_s for report in reports):.0f} s of CPU time, by test in {path}")
     terminalreporter.write("".join(lines[:_LISTED]))
+
+    totals = Counter()
+    for report in reports:
+        totals[_directory(report)] += report.total_cpu_s
+    terminalreporter.section("CPU time by directory")
+    for directory, seconds in totals.most_common():
+        terminalreporter.write_line(f"{seconds:7.0f}\t{directory}")
+
+
+def _directory(report):
+    """Return the package of a test, or its suite if it is a system test."""
+    parts = Path(report.nodeid.partition("::")[0]).parent.parts
+    depth = 3 if "system" in parts else 2
+    return "/".join(parts[:depth])
 
 
 def pytest_terminal_summary(terminalreporter, config):

@@ -1,8 +1,11 @@
-"""A pytest plug-in that divides the cases of a parametrized test between the two tiers.
+"""A pytest plug-in that divides the cases of parametrized tests among the tiers.
 
-Of a test marked ``sampled``, ``make test`` runs a tenth of the cases, rounded up. The others get the mark ``slow``, so
-``make test-slow`` runs them. The sample depends only on the names of the cases. It is drawn at random, because every tenth row
-of a table could have the same value in one column.
+* Of a test marked ``sampled``, ``make test`` runs a tenth of the cases. The others get the mark ``slow``.
+* Of a test marked ``slow`` or ``chaos``, ``make test-slow`` runs a third. The others get the mark ``extra``, and ``make soak``
+  runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file.
+
+Both shares are rounded up. A sample depends only on the names of the cases. It is drawn at random, because every tenth row of a
+table could have the same value in one column, but the cases for the newest release come first.
 """
 
 import math
@@ -10,23 +13,36 @@ import random
 
 import pytest
 
-_ONE_IN = 10
+from tests.support.releases import NEWEST
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "sampled: make test runs a tenth of its cases, and make test-slow runs the others")
+    config.addinivalue_line("markers", "extra: a slow test that CI leaves to make soak")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests by their marks
 def pytest_collection_modifyitems(items):
+    in_ci = [item for item in items if not _has_any(item, "soak", "extra")]
+    slow = [item for item in in_ci if _has_any(item, "slow", "chaos") and not _has_any(item, "smoke")]
+    sampled = [item for item in in_ci if _has_any(item, "sampled") and not _has_any(item, "slow")]
+    for case in _outside_the_sample(slow, one_in=3):
+        case.add_marker(pytest.mark.extra)
+    for case in _outside_the_sample(sampled, one_in=10):
+        case.add_marker(pytest.mark.slow)
+
+
+def _has_any(item, *marks):
+    return any(map(item.get_closest_marker, marks))
+
+
+def _outside_the_sample(items, *, one_in):
     tables = {}
     for item in items:
-        if item.get_closest_marker("sampled") and not any(map(item.get_closest_marker, ("slow", "soak"))):
-            tables.setdefault((item.parent, item.originalname), []).append(item)
+        tables.setdefault((item.parent, item.originalname), []).append(item)
 
     for (_, name), cases in tables.items():
         cases.sort(key=lambda case: case.name)
         random.Random(name).shuffle(cases)
-        sample_size = math.ceil(len(cases) / _ONE_IN)
-        for case in cases[sample_size:]:
-            case.add_marker(pytest.mark.slow)
+        cases.sort(key=lambda case: NEWEST not in case.name)
+        yield from cases[math.ceil(len(cases) / one_in) :]

@@ -1,8 +1,9 @@
-"""The division of a ``sampled`` test's cases between the tiers."""
+"""The division of a test's cases among the tiers."""
 
 import pytest
 
 from tests.support import sampling
+from tests.support.releases import NEWEST
 
 
 class Case:
@@ -40,3 +41,26 @@ def test_the_sample_does_not_depend_on_the_order_of_the_cases():
 
 def test_an_unmarked_table_stays_whole():
     assert len(fast_cases([Case(number) for number in range(50)])) == 50
+
+
+def cases_in_ci(cases):
+    sampling.pytest_collection_modifyitems(cases)
+    return {case.name for case in cases if not case.marks & {"extra", "soak"}}
+
+
+@pytest.mark.parametrize("mark", ["slow", "chaos"])
+@pytest.mark.parametrize(("size", "expected"), [(1, 1), (3, 1), (4, 2), (30, 10)])
+def test_ci_runs_a_third_of_the_slow_cases_but_at_least_one(mark, size, expected):
+    long_cases = [Case(f"long {number}", mark, "soak") for number in range(20)]
+    assert len(cases_in_ci([Case(number, mark) for number in range(size)] + long_cases)) == expected
+
+
+@pytest.mark.parametrize("marks", [["sampled"], ["slow", "smoke"]])
+def test_ci_runs_every_case_of_a_test_that_make_test_has(marks):
+    assert len(cases_in_ci([Case(number, *marks) for number in range(50)])) == 50
+
+
+def test_ci_prefers_the_newest_release():
+    newest = [Case(f"{NEWEST}-{number}", "slow") for number in range(5)]
+    older = [Case(f"0.4.0-{number}", "slow") for number in range(10)]
+    assert cases_in_ci(older + newest) == {case.name for case in newest}

@@ -63,6 +63,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", [in_soak(name) if "catches up" in name else name for name in MUTANTS])
+@pytest.mark.extra
 def test_every_mutant_is_detected(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, mistake = MUTANTS[mutant]
     monkeypatch.setattr(owner, name, mistake)

@@ -23,6 +23,7 @@ from ayder.config.settings import LoggingConfig
 from ayder.node.monitoring.logs import set_up_logging
 from tests.support import contained_failures
 from tests.support.clocks import Clocks
+from tests.support.forked import Forked
 from tests.support.in_process_cluster import node_names, peer_ports
 from tests.support.node_time import NodeTime
 from tests.system.damage.contents import age
@@ -81,7 +82,10 @@ class Runner:
         with sender:
             child.start()
         try:
-            result = receiver.recv() if receiver.poll(TIMEOUT_S) else Failed("the nodes' process hangs")
+            if not receiver.poll(TIMEOUT_S):
+                raise Failed("the nodes' process hangs")
+            result, cpu_s = receiver.recv()
+            Forked.ended_cpu_s += cpu_s  # the system charges it to the fork server, and not to this process
         except EOFError:
             child.join()
             result = Crashed(f"the nodes' process was killed by signal {-child.exitcode}")
@@ -122,4 +126,4 @@ def _child_main(sender, shows_logs, function, *args):
         cause = _causes_in(error)[0]
         result = Failed(str(cause) if isinstance(cause, AssertionError) else repr(cause))
         result.add_note("".join(traceback.format_exception(cause)))
-    sender.send(result)
+    sender.send((result, sum(os.times()[:4])))
