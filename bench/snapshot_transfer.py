@@ -38,7 +38,7 @@ def main() -> None:
     options = parser.parse_args()
     with (
         fresh_directory(options.data_root.resolve()) as directory,
-        DistantCluster(directory, stable_leader=True, **default_settings()) as cluster,
+        DistantCluster(directory, **default_settings()) as cluster,
     ):
         cluster.start()
         cluster.wait_founded()

@@ -106,7 +106,7 @@ def burn(directory: Path, seed: int, seconds: float, interval_ms: int) -> Burnt:
     archive.mkdir(parents=True)
     url = f"file://{archive}"
     settings = {"archive__url": url, "archive__interval_ms": interval_ms, "archive__copy_bytes": 1 << 20}
-    with Cluster(directory, **settings) as cluster:
+    with Cluster(directory, stable_leader=False, **settings) as cluster:
         cluster.start()
         cluster.call("POST", "/broker/topics", b'{"name":"t","partitions":1}')
         first = cluster.wait_leader()

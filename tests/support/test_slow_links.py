@@ -41,7 +41,7 @@ def test_full_buffer_makes_the_sender_wait():
 
 @pytest.mark.parametrize(("rtt_ms", "sync_ms"), [(200, 0), (0, 200)])
 def test_write_waits_for_a_round_trip_and_a_sync(tmp_path, rtt_ms, sync_ms):
-    with DistantCluster(tmp_path, stable_leader=True, **default_settings()) as cluster:
+    with DistantCluster(tmp_path, **default_settings()) as cluster:
         cluster.start()
         cluster.call_until_done("PUT", "/kv/slow/warm-up", b"1")
         cluster.shape(Shape(rtt_ms=rtt_ms))

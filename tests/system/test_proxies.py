@@ -282,7 +282,7 @@ def test_requests_follow_the_leader_and_none_fails_while_it_is_replaced(tmp_path
     make_certificate(tmp_path)
     (tmp_path / "both.pem").write_text((tmp_path / f"{NAME}.pem").read_text() + (tmp_path / f"{NAME}.key").read_text())
     tokens = f'[{{name = "operator", sha256 = "{token_hash(TOKEN)}"}}, {{name = "test", sha256 = "{token_hash("dev")}"}}]'
-    with Cluster(tmp_path, auth__tokens=tokens, http__default_produce_timeout_ms=30_000) as cluster:
+    with Cluster(tmp_path, stable_leader=False, auth__tokens=tokens, http__default_produce_timeout_ms=30_000) as cluster:
         cluster.forwards = True
         cluster.start()
         cluster.wait_founded()

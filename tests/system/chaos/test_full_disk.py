@@ -237,7 +237,7 @@ def disks_of_three(tmp_path: Path) -> Iterator[dict[str, Path]]:
 
 def test_deleting_records_is_enough_to_recover_a_cluster_of_full_disks(disks_of_three: dict[str, Path], tmp_path: Path) -> None:
     """A record that fitted on no disk cannot be withdrawn, so the deletion has to be committed after it."""
-    with Cluster(tmp_path / "cluster", **DEFAULTS) as cluster:
+    with Cluster(tmp_path / "cluster", stable_leader=False, **DEFAULTS) as cluster:
         for name, disk in disks_of_three.items():
             cluster.nodes[name].data = disk / "data"
         cluster.start()

@@ -74,7 +74,7 @@ def test_a_standalone_node_rebuilds_its_kv_store_from_the_log(tmp_path: Path, pa
 
 def test_a_cluster_keeps_serving_keys_after_kv_store_corruption(tmp_path: Path) -> None:
     """The leader and a follower are damaged together. A node with intact data responds, and no node restarts."""
-    with Cluster(tmp_path, stable_leader=True, **SETTINGS) as cluster:
+    with Cluster(tmp_path, **SETTINGS) as cluster:
         cluster.start()
         keys = Keys(cluster)
         keys.write(200)

@@ -82,7 +82,7 @@ def run_cell(directory: Path, cell: Cell, *, seed: int, seconds: float | None = 
     ``Cluster.mix_releases``.
     """
     settings = {"http__default_produce_timeout_ms": PRODUCE_TIMEOUT_MS, "logging__level": "info"}
-    with Cluster(directory, cell.size, volatile=cell.volatile, tls=cell.tls, **settings) as cluster:
+    with Cluster(directory, cell.size, stable_leader=False, volatile=cell.volatile, tls=cell.tls, **settings) as cluster:
         if old_code:
             cluster.mix_releases(old_code)
         with _surroundings(cluster, cell, directory) as addresses:

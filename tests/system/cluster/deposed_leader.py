@@ -75,7 +75,7 @@ def ask(cluster: Cluster, deposed: str) -> tuple[Counter[int], list[str]]:
 
 
 async def a_deposed_leader_serves_no_stale_reads(directory: Path) -> None:
-    with Cluster(directory, stable_leader=True, http__default_produce_timeout_ms=200) as cluster:
+    with Cluster(directory, http__default_produce_timeout_ms=200) as cluster:
         async with open_network(cluster.addresses, seed=1) as network:
             cluster.proxied = {names: link.port for names, link in network.links.items()}
             await trio.to_thread.run_sync(cluster.start)

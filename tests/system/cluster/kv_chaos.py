@@ -84,7 +84,9 @@ def run_kv_chaos(
     With ``old_code`` (see ``Cluster.mix_releases``), only watchers connect to the old node, because release 0.2.0 mixes up the
     conditions of puts on a connection that a client reuses.
     """
-    with Cluster(directory, size, http__default_produce_timeout_ms=PRODUCE_TIMEOUT_MS, logging__level="info") as cluster:
+    with Cluster(
+        directory, size, stable_leader=False, http__default_produce_timeout_ms=PRODUCE_TIMEOUT_MS, logging__level="info"
+    ) as cluster:
         if old_code:
             cluster.mix_releases(old_code)
         return trio.run(_Run(cluster, seed, faults, seconds, directory).run)

@@ -34,7 +34,7 @@ async def run_transfers(
     directory: Path, *, transfers: int, restarts: int, kills: int = 0, each: int = 1, seed: int = 0, pause_s: float = 0.02
 ) -> PlainClients:
     """Perform the given numbers of transfers, restarts and kills, and return the clients with their results."""
-    with Cluster(directory, stable_leader=True, http__default_produce_timeout_ms=PATIENCE_MS) as cluster:
+    with Cluster(directory, http__default_produce_timeout_ms=PATIENCE_MS) as cluster:
 
         async def do(call: Callable[..., object], *arguments: object) -> object:
             return await trio.to_thread.run_sync(call, *arguments)

@@ -66,8 +66,10 @@ class Cluster:
     """``size`` nodes named n1, n2, … under one directory. As a context manager, it stops them all on exit.
 
     ``settings`` are ``section__key=value`` pairs for all nodes. With ``volatile``, each node gets a disk that loses unsynced
-    data in a power cut (``disks.missing()`` must be empty). With ``tls``, peers authenticate each other. Pass ``stable_leader``
-    if an unplanned election would fail the test. The planned ones then take longer.
+    data in a power cut (``disks.missing()`` must be empty). With ``tls``, peers authenticate each other.
+
+    The election timeout is long, so that a busy machine causes no election. Pass ``stable_leader=False`` for the product's own
+    timeout if the test needs many elections, times its faults by them, or waits a few seconds to show that nobody is elected.
     """
 
     default_startup_code: ClassVar[str] = ""
@@ -80,7 +82,7 @@ class Cluster:
         *,
         volatile: bool = False,
         tls: bool = False,
-        stable_leader: bool = False,
+        stable_leader: bool = True,
         **settings: object,
     ) -> None:
         self.names = tuple(f"n{i}" for i in range(1, size + 1))

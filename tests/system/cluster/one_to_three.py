@@ -71,7 +71,7 @@ class Findings:
 def grow_and_shrink(directory: Path, seed: int) -> Findings:
     """Perform one run. The seed determines when the first node is killed within each step."""
     settings = {"http__default_produce_timeout_ms": _PRODUCE_TIMEOUT_MS, "logging__level": "info"}
-    with OneToThree(directory, 3, **settings) as cluster:
+    with OneToThree(directory, 3, stable_leader=False, **settings) as cluster:
         return trio.run(_Run(cluster, seed).run, directory)
 
 

@@ -102,7 +102,7 @@ def run_queue_chaos(directory: Path, *, seed: int, rounds: int = 2, records: int
     """Produce records and inject every fault ``rounds`` times, then drain the queues and check the outcome."""
     chance, faults, sent = random.Random(seed), Counter[str](), list[dict[str, Any]]()
     log = directory / "workers.ndjson"
-    with Cluster(directory) as cluster:
+    with Cluster(directory, stable_leader=False) as cluster:
         cluster.start()
         cluster.wait_founded()
         _set_up(cluster)

@@ -33,7 +33,7 @@ Consensus.campaign = campaign
 
 def a_stale_node_does_not_win(directory: Path) -> None:
     """A node that missed writes campaigns first, but the up-to-date follower wins the election."""
-    with Cluster(directory) as cluster:
+    with Cluster(directory, stable_leader=False) as cluster:
         cluster.start()
         create(cluster)
         before = [f"before-{n}" for n in range(5)]
@@ -71,7 +71,7 @@ def a_stale_node_does_not_win(directory: Path) -> None:
 
 def a_leader_without_followers_claims_nothing(directory: Path, how: str) -> None:
     """With its followers killed or paused, a leader returns 503 (not appended) or 504 (outcome unknown), never 200."""
-    with Cluster(directory, stable_leader=True) as cluster:  # leave time for requests before the leader steps down
+    with Cluster(directory) as cluster:  # its long election timeout leaves time for requests before the leader steps down
         cluster.start()
         create(cluster)
         produce(cluster, ["kept"])

@@ -96,7 +96,7 @@ class Copies(Cluster):
 
 def a_stale_directory_does_not_vote(directory: Path) -> None:
     """Nothing is lost if a stale directory returns while the only node with all records is down."""
-    with Copies(directory) as cluster:
+    with Copies(directory, stable_leader=False) as cluster:
         cluster.begin()
         kept = cluster.copy(cold=True)
         values = cluster.write()

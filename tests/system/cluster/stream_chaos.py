@@ -96,7 +96,7 @@ def run_cluster(directory: Path, events: Iterable[Event], *, seed: int, until: f
     ``AssertionError`` if a query fails or a node exits unexpectedly, or ``TimeoutError`` if the cluster makes no progress.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    with Cluster(directory, kv__flush_interval_ms=200, logging__level="info") as cluster:
+    with Cluster(directory, stable_leader=False, kv__flush_interval_ms=200, logging__level="info") as cluster:
         return _Run(cluster, directory, seed, mutation).run(events, until or float("inf"))
 
 

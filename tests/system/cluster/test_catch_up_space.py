@@ -59,7 +59,7 @@ def assert_all_have_the_values(cluster):
 
 
 def test_it_deletes_its_log_for_a_snapshot_once_the_others_are_a_majority(tmp_path, small_disk):
-    with Cluster(tmp_path, stable_leader=True, **SETTINGS, storage__follower_lag_bytes=1) as cluster:
+    with Cluster(tmp_path, **SETTINGS, storage__follower_lag_bytes=1) as cluster:
         discard_entries_until(cluster, start_and_stop_n3(cluster, small_disk))
         cluster.stop("n2")
         cluster.start("n3")

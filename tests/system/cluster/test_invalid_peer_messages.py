@@ -18,7 +18,7 @@ from ayder.model.entries import EntryKind, LogEntry
 from ayder.raft.messages import AppendEntries, HeartbeatReply, Message, RequestVote, VoteReply
 from ayder.raft.peers.network import PeerLimits, PeerNetwork
 from tests.system.cluster.calls import create, linearizable, local, produce
-from tests.system.cluster.local import LONG_ELECTION_TIMEOUT_MS, Cluster
+from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -127,7 +127,6 @@ async def test_entries_of_an_old_term_change_nothing(tmp_path: Path) -> None:
         cluster.kill()
         old_messages = {name: continuation(cluster, name, sender="n3") for name in names}
 
-        cluster.election_timeouts_ms = dict.fromkeys(names, LONG_ELECTION_TIMEOUT_MS)  # the next term must last
         await trio.to_thread.run_sync(cluster.start, *names)
         before = await trio.to_thread.run_sync(cluster.wait_agreed)
         async with speaking_as(cluster, "n3") as impostor:

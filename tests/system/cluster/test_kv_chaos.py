@@ -27,7 +27,7 @@ def test_contended_keys_stay_linearizable_while_leaders_die(tmp_path: Path) -> N
 
 def test_a_key_expires_once_and_not_early_across_leader_changes(tmp_path: Path) -> None:
     """TTL-1 … TTL-4: the leader dies before the key expires. The key then stays absent on all nodes and after restarts."""
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=False) as cluster:
         cluster.start()
         first = cluster.wait_leader()
         put = cluster.call("PUT", "/kv/app/lease?ttl_ms=4000", b"mine").json
@@ -104,7 +104,7 @@ def test_a_mutation_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 
 
 def test_a_watch_resumes_on_another_node_when_its_own_is_killed(tmp_path: Path) -> None:
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         seen, since, node = [], 0, leader

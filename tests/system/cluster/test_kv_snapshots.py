@@ -20,7 +20,7 @@ def exports(cluster: Cluster, name: str) -> list[str]:
 
 
 def test_a_follower_gets_its_keys_with_the_snapshot_and_keeps_them(tmp_path: Path) -> None:
-    with Cluster(tmp_path, stable_leader=True, **SETTINGS) as cluster:
+    with Cluster(tmp_path, **SETTINGS) as cluster:
         cluster.start()
         create(cluster)
         writer, keys = Writer(cluster, 32_000), Keys(cluster)

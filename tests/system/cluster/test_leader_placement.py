@@ -38,7 +38,7 @@ def write_until(cluster, condition):
 def test_a_slow_leader_hands_over_and_status_shows_why(tmp_path):
     """``n3`` runs 0.9.0, which would close its connection if it got a probe."""
     (tmp_path / "released").mkdir()
-    with DistantCluster(tmp_path, stable_leader=True) as cluster:
+    with DistantCluster(tmp_path) as cluster:
         cluster.startup_code["n3"] = old_code(released_source("0.9.0", tmp_path / "released"))
         cluster.shape(REGIONS, "n3")
         cluster.start()
@@ -64,7 +64,7 @@ def test_a_slow_leader_hands_over_and_status_shows_why(tmp_path):
 @pytest.mark.soak
 def test_a_preferred_leader_may_run_the_previous_release(tmp_path):
     (tmp_path / "released").mkdir()
-    with DistantCluster(tmp_path, shape=REGIONS, stable_leader=True) as cluster:
+    with DistantCluster(tmp_path, shape=REGIONS) as cluster:
         for name in ("n1", "n2"):
             cluster.startup_code[name] += "import sys\nsys.argv += ['--set', 'cluster.preferred_leaders=n3']\n"
         cluster.startup_code["n3"] = old_code(released_source("0.9.0", tmp_path / "released"))
@@ -76,7 +76,7 @@ def test_a_preferred_leader_may_run_the_previous_release(tmp_path):
 
 def test_a_member_of_0_10_counts_as_reaching_all_voters_and_is_sent_no_count(tmp_path):
     (tmp_path / "released").mkdir()
-    with DistantCluster(tmp_path, stable_leader=True) as cluster:
+    with DistantCluster(tmp_path) as cluster:
         cluster.startup_code["n1"] += "import sys\nsys.argv += ['--set', 'cluster.preferred_leaders=n3']\n"
         cluster.startup_code["n3"] = old_code(released_source("0.10.0", tmp_path / "released"))
         cluster.start()

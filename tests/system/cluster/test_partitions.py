@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 async def test_an_uncommitted_write_is_never_visible_and_is_rolled_back(tmp_path: Path) -> None:
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         async with open_network(cluster.addresses, seed=3) as network:
             cluster.proxied = {names: link.port for names, link in network.links.items()}
             await trio.to_thread.run_sync(cluster.start)
@@ -51,7 +51,7 @@ def wait_leaderless(cluster: Cluster, name: str) -> NodeStatus:
 
 async def test_a_node_that_was_cut_off_does_not_depose_the_leader(tmp_path: Path) -> None:
     """Without pre-vote, the node would return with a higher term and force an election."""
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         leader, cut_off = "n1", "n3"
         cluster.election_timeouts_ms[cut_off] = ELECTION_TIMEOUT_MS
         async with open_network(cluster.addresses, seed=12) as network:

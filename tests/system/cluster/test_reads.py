@@ -21,7 +21,7 @@ from tests.system.cluster.local import NO_IDLE_ENTRIES, Cluster
 @pytest.mark.slow
 def test_a_read_writes_nothing(tmp_path: Path) -> None:
     """A read appends no log entry and changes no node's segments."""
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.startup_code = dict.fromkeys(cluster.names, NO_IDLE_ENTRIES)
         cluster.start()
         create(cluster)
@@ -45,7 +45,7 @@ def digests(cluster: Cluster) -> dict[str, str]:
 @pytest.mark.slow
 def test_nothing_is_applied_before_it_is_committed_nor_twice(tmp_path: Path) -> None:
     """As a committed offset is reset back and forth, the leader shows the values in log order, each at most once."""
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.start()
         create(cluster)
         produce(cluster, [f"{n}" for n in range(10)])
@@ -106,7 +106,7 @@ def committed(cluster: Cluster, name: str) -> int:
 @pytest.mark.chaos
 @pytest.mark.slow
 def test_kv_reads_show_only_committed_values_and_are_monotonic(tmp_path: Path) -> None:
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.start()
         leader = str(cluster.wait_agreed().leader)
         client = cluster.client(leader)

@@ -20,7 +20,7 @@ from tests.system.cluster.local import Cluster
 @pytest.mark.skipif(bool(missing()), reason=missing())
 def test_acknowledged_writes_survive_a_power_cut_of_all_nodes(tmp_path: Path) -> None:
     """The power is cut right after the response, so anything that was only in a page cache is lost."""
-    with Cluster(tmp_path, volatile=True) as cluster:
+    with Cluster(tmp_path, stable_leader=False, volatile=True) as cluster:
         marks = [f"acknowledged-in-turn-{turn}" for turn in range(3)]
         for turn, mark in enumerate(marks):
             cluster.start()

@@ -78,7 +78,7 @@ class Client:
 
 
 async def test_a_rolling_restart_fails_no_request(tmp_path: Path) -> None:
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         await trio.to_thread.run_sync(cluster.start)
         await trio.to_thread.run_sync(create, cluster)
         clients = [Client(n, list(cluster.client_ports.values()), random.Random(n)) for n in range(CLIENTS)]

@@ -23,7 +23,7 @@ def wait_for_occurrences(cluster, more):
 
 
 def test_the_leader_is_killed_twice(tmp_path):
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=False) as cluster:
         cluster.start()
         create(cluster)
         first_ms = cluster.call_until_done("PUT", "/schedules/tick", DEFINITION).json["next_at_ms"]

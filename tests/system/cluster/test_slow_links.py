@@ -31,7 +31,7 @@ def create_topic(cluster, name, **options):
 
 @pytest.mark.timeout(3600)
 def test_an_emptied_member_becomes_ready_after_one_snapshot(tmp_path):
-    with DistantCluster(tmp_path, stable_leader=True, **default_settings()) as cluster:
+    with DistantCluster(tmp_path, **default_settings()) as cluster:
         cluster.start()
         cluster.wait_founded()
         create_topic(cluster, "t", retention={"max_bytes": 2000 * MB})
@@ -64,7 +64,7 @@ def test_eight_producers_load_400_mb_while_a_small_clients_writes_succeed(tmp_pa
                 producer.send(os.urandom(2000).hex())
 
     records = 50 * MB // 4000
-    with DistantCluster(tmp_path, stable_leader=True, **default_settings()) as cluster:
+    with DistantCluster(tmp_path, **default_settings()) as cluster:
         cluster.start()
         cluster.wait_founded()
         create_topic(cluster, "bulk")

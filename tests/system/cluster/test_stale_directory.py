@@ -66,7 +66,7 @@ def wait_written_down(cluster: Cluster, name: str) -> None:
 )
 def test_a_node_with_entries_the_cluster_lost_stays_out_and_keeps_them(tmp_path: Path, size: int, stands_still: bool) -> None:
     """No node that could have detected the stale directory was available when it voted."""
-    with Copies(tmp_path) as cluster:
+    with Copies(tmp_path, stable_leader=False) as cluster:
         cluster.begin()
         kept = cluster.copy(cold=False)
         values = cluster.write(size)
@@ -99,7 +99,7 @@ def test_a_node_with_entries_the_cluster_lost_stays_out_and_keeps_them(tmp_path:
 
 
 def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
-    with Copies(tmp_path) as cluster, Copies(tmp_path / "clone") as elsewhere:
+    with Copies(tmp_path, stable_leader=False) as cluster, Copies(tmp_path / "clone", stable_leader=False) as elsewhere:
         cluster.begin()
         kept = cluster.copy(cold=True)
         name = cluster.back
@@ -122,7 +122,7 @@ def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
 
 
 def test_a_cluster_recovers_from_disk_snapshots_taken_at_different_times(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=False) as cluster:
         cluster.start()
         cluster.wait_founded()
         create(cluster)

@@ -31,7 +31,7 @@ def transfer(cluster: Cluster, mark: str) -> None:
 
 
 def test_a_killed_leader_leaves_all_of_a_transaction_or_nothing(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, stable_leader=False) as cluster:
         cluster.start()
         for topic in (*TOPICS, "t"):
             create(cluster, topic)

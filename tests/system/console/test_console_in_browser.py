@@ -205,7 +205,7 @@ def test_the_curl_command_repeats_the_request(browser: Browser, node: Node) -> N
 
 
 def test_a_followers_console_can_write_and_transfer_leadership(browser: Browser, tmp_path: Path) -> None:
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         cluster.wait_founded()

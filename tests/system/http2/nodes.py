@@ -18,7 +18,7 @@ class HypercornCluster(Cluster):
     """Each node advertises its port in ``tls_ports``. The methods of ``Cluster`` use a second port, without TLS."""
 
     def __init__(self, directory, size=3):
-        super().__init__(directory, size, tls=True, stable_leader=True)
+        super().__init__(directory, size, tls=True)
         self.forwards = True
         self.tls_ports = dict(zip(self.names, free_ports(size), strict=True))
         self.authority = directory / "https-ca.pem"

@@ -28,9 +28,7 @@ EXAMPLES = ROOT / "examples"
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
-    with Cluster(
-        tmp_path_factory.mktemp("cluster"), stable_leader=True, topics__default_partitions=1, http__workers=0
-    ) as cluster:
+    with Cluster(tmp_path_factory.mktemp("cluster"), topics__default_partitions=1, http__workers=0) as cluster:
         cluster.start()
         yield cluster
 

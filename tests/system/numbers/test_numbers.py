@@ -306,7 +306,7 @@ def test_every_number_matches_the_workload(tmp_path):
     with workload.webhook_receiver() as receiver:
         settings["webhooks__in"] = inline(name="shop", topic="events", scheme="standard", secret_files=files)
         settings["webhooks__out"] = inline(topic="events", group="crm", url=receiver, secret_files=files)
-        with Cluster(tmp_path, stable_leader=True, **settings) as cluster, scraping(tmp_path, cluster.client_ports) as prometheus:
+        with Cluster(tmp_path, **settings) as cluster, scraping(tmp_path, cluster.client_ports) as prometheus:
             cluster.forwards = True
             cluster.start()
             cluster.wait_founded()

@@ -205,7 +205,7 @@ def _peak_memory_mib(pid):
 @pytest.mark.timeout(3600)
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is read from /proc")
 def test_three_large_nodes_get_through_routine_operations(tmp_path):
-    with Cluster(tmp_path, **DEFAULTS) as cluster:
+    with Cluster(tmp_path, stable_leader=False, **DEFAULTS) as cluster:
         cluster.default_startup_code = LIMIT_MEMORY + full_windows.STARTUP_CODE
         cluster.start()
         cluster.wait_founded()

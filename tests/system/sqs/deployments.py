@@ -88,7 +88,7 @@ def kill(process: subprocess.Popen) -> None:
 
 
 @contextlib.contextmanager
-def deployed(folder: Path, kind: str, *, stable_leader: bool = False) -> Iterator[Deployment]:
+def deployed(folder: Path, kind: str, *, stable_leader: bool = True) -> Iterator[Deployment]:
     """Start ``serve``, ``hypercorn``, ``serve-nginx`` or ``hypercorn-nginx``. Behind nginx, clients use a configured key."""
     is_hypercorn = kind.startswith("hypercorn")
     if not kind.endswith("nginx"):

@@ -34,7 +34,7 @@ def kinds(*quick):
 @kinds("serve", "hypercorn", "serve-nginx")
 def test_boto3(tmp_path, kind, capsys):
     # An election could lose the response to a receive, whose message would then stay invisible.
-    with deployed(tmp_path, kind, stable_leader=True) as deployment, deployment.client() as sqs:
+    with deployed(tmp_path, kind) as deployment, deployment.client() as sqs:
         example = {}
         exec(deployment.adapt(BOTO3_EXAMPLE.code), example)
         example["sqs"].close()

@@ -30,7 +30,7 @@ def stored_tasks(cluster, topic):
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("kind", ["serve-nginx", "hypercorn-nginx"])
 def test_every_accepted_task_is_stored_once_and_runs_in_its_groups_order(tmp_path, kind):
-    with deployed(tmp_path, kind) as deployment, contextlib.ExitStack() as programs:
+    with deployed(tmp_path, kind, stable_leader=False) as deployment, contextlib.ExitStack() as programs:
         cluster = deployment.cluster
 
         def lines(name):

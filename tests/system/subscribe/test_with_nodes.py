@@ -216,7 +216,7 @@ def test_the_script_in_the_guide(page, node):
 @pytest.mark.parametrize(("storage", "between"), [("sealed", []), ("rocket", ["reset: epoch_changed"])])
 def test_a_page_moves_to_another_node_when_the_leader_dies(page, tmp_path, storage, between):
     # An unplanned election would empty the rocket topic before the page has read it.
-    with Cluster(tmp_path, stable_leader=True, http__cors_origins="*") as cluster:
+    with Cluster(tmp_path, http__cors_origins="*") as cluster:
         cluster.forwards = True
         cluster.start()
         cluster.wait_founded()

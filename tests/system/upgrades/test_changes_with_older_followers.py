@@ -23,7 +23,7 @@ def test_a_follower_of_0_7_counts_unless_its_disk_is_full(small_disk, tmp_path):
 
     (tmp_path / "old").mkdir()
     resize(small_disk, "8m")
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.startup_code = dict.fromkeys(("n2", "n3"), old_code(released_source("0.7.0", tmp_path / "old")))
         cluster.nodes["n3"].data = small_disk / "data"
         cluster.start()

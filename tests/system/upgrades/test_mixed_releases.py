@@ -43,7 +43,7 @@ def test_new_commands_wait_for_the_last_old_node(tmp_path: Path, released: Path)
     shift = tmp_path / "shift"
     shift.write_text("0")
     new, old = _SHIFTED.format(path=str(shift)), old_code(released)
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.startup_code = {"n1": old, "n2": old, "n3": new}
         cluster.start()
         cluster.wait_founded()

@@ -30,7 +30,7 @@ def test_a_restored_cluster_with_an_older_member_refills_a_wiped_one(tmp_path, o
         client.topic("jobs").send("a job")
 
     (tmp_path / "old").mkdir()
-    with Cluster(tmp_path, stable_leader=True) as cluster:
+    with Cluster(tmp_path) as cluster:
         toml = members_toml({name: port for name, (_, port) in cluster.addresses.items()})
         for name, node in cluster.nodes.items():
             restored(source.data, node.data, toml, new_cluster=True, **{"raft.node_id": name})

@@ -17,7 +17,7 @@ MEGABYTES = 16
 @pytest.mark.parametrize("older", ["n1", in_soak("n3")], ids=["leader", "follower"])
 def test_a_snapshot_crosses_a_long_link_once(tmp_path, older):
     (tmp_path / "old").mkdir()
-    with DistantCluster(tmp_path, stable_leader=True, **default_settings()) as cluster:
+    with DistantCluster(tmp_path, **default_settings()) as cluster:
         cluster.startup_code[older] = old_code(released_source("0.9.0", tmp_path / "old"))
         cluster.start()
         cluster.wait_founded()

@@ -138,7 +138,7 @@ def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
 def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_then_refused(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.3.0", tmp_path / "old"))
-    with Cluster(tmp_path, stable_leader=True) as cluster, client_of(cluster) as client:
+    with Cluster(tmp_path) as cluster, client_of(cluster) as client:
         cluster.startup_code = {"n3": old}
         cluster.start()
         cluster.wait_founded()

@@ -70,7 +70,7 @@ def has_the_values(cluster, name):
 @pytest.mark.soak
 def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_7(tmp_path, source):
     old = old_code(source)
-    with Cluster(tmp_path, stable_leader=True, storage__tail_cache_bytes=0) as cluster:
+    with Cluster(tmp_path, storage__tail_cache_bytes=0) as cluster:
         start_with_packed_values(cluster, old)
         with Load(cluster) as load:
             # No peer can send single records, so the upgraded member exits, and then copies a snapshot from release 0.4.0.
