@@ -9,10 +9,12 @@ from tests.support.releases import ROOT
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
 from tests.system import soak
-from tests.system.soak import Search, Soak
+from tests.system.soak import Soak, Source
+from tests.system.soak_jobs import PYTEST, SEARCHES, Search
 
 pytestmark = pytest.mark.slow
 
+FIRST = Source("first", {"raft": "1", "http": "1", "tests": "1"})
 NUMBERS = """
 import time, pytest
 from pathlib import Path
@@ -54,12 +56,12 @@ def programs(tmp_path, monkeypatch):
 
 
 def numbers(workers=0):
-    return Search("numbers", f"{soak.PYTEST} -p tests.support.resuming -p xdist.plugin --numprocesses {workers}", 0)
+    return Search("numbers", f"{PYTEST} -p tests.support.resuming -p xdist.plugin --numprocesses {workers}", 0)
 
 
-def new_run(directory, seconds=3600):
+def new_run(directory, seconds=3600, source=FIRST):
     (directory / "ran").write_text("")
-    return Soak(directory, time.time() + soak.LAST_TESTS_S + seconds)
+    return Soak(directory, time.time() + soak.LAST_TESTS_S + seconds, source)
 
 
 def ran(directory):
@@ -158,3 +160,46 @@ def test_progress_belongs_to_the_source_and_not_to_its_bytecode(tmp_path):
     assert soak.source_digest(tmp_path) == before
     (tmp_path / "recorder.py").write_text("")
     assert soak.source_digest(tmp_path) != before
+
+
+def run_after_a_change(directory, jobs, changed):
+    run = new_run(directory, source=Source("second", FIRST.digests | dict.fromkeys(changed, "2")))
+    for job in jobs:
+        run.repeat_if_outdated(job)
+    run.run_lane(jobs)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("changed", "repeated"),
+    [([], []), (["tests"], ["fail"]), (["raft"], ["raft", "fail"]), (["http", "new"], ["http", "fail"])],
+)
+def test_a_change_repeats_the_failed_jobs_and_those_that_cover_it(changed, repeated, tmp_path):
+    jobs = [Search(name, f"recorder {name}", 1, covers=(name,)) for name in ("raft", "http")]
+    jobs += [Search(name, f"recorder {name}", 0) for name in ("fixed", "fail")]
+    first = new_run(tmp_path)
+    first.run_lane(jobs)
+    failed_seed = first.status(jobs[-1]).seed
+    assert first.older_verdicts(jobs) == []
+
+    second = run_after_a_change(tmp_path, jobs, changed)
+    assert ran(tmp_path).split() == repeated
+    assert second.status(jobs[-1]).seed == failed_seed
+    older = second.older_verdicts(jobs)
+    assert [line.split()[0] for line in older] == [job.name for job in jobs if job.name not in repeated]
+    assert all(" at first;" in line for line in older)
+
+
+def test_a_verdict_names_each_commit_on_which_its_tests_passed(tmp_path):
+    (tmp_path / "2 fails").touch()
+    new_run(tmp_path).run(numbers())
+    (tmp_path / "2 fails").unlink()
+    (line,) = run_after_a_change(tmp_path, [numbers()], ["raft"]).older_verdicts([numbers()])
+    assert ran(tmp_path) == "2"
+    assert "clean at first, second;" in line
+
+
+def test_every_search_covers_packages_and_every_package_of_a_node_is_covered():
+    assert all(job.covers for job in SEARCHES if job.share)
+    outside_a_node = {"__init__", "__main__", "cli", "deprecated_imports", "py", "spark", "tests"}
+    assert {name for job in SEARCHES for name in job.covers} == Source.read(ROOT).digests.keys() - outside_a_node

@@ -1,0 +1,117 @@
+"""The jobs of ``make soak``, in its two lanes. ``soak.py`` runs them."""
+
+from typing import NamedTuple
+
+RESUMING_PROGRAMS = ("pytest", "tests.system.damage", "tests.system.newest_python", "tests.system.previous_release")
+"""The programs that use ``tests/support/resuming.py``."""
+
+
+class Search(NamedTuple):
+    """A job. ``{minutes}`` and ``{seed}`` in its arguments are substituted."""
+
+    name: str
+    words: str
+    """The arguments after ``python -m``."""
+    share: int
+    """Its time in units of ``soak.SHARE_S``; 0 means that it runs once, to completion."""
+    again: bool = False
+    """Whether it does a fixed amount of work and is rerun with new seeds until its time is up."""
+    frontends: bool = False
+    """Whether every node gets two frontends (``tests/support/frontends.py``)."""
+    more_examples: bool = True
+    """Whether property tests try more examples than usual. With frontends they never do."""
+    covers: tuple[str, ...] = ()
+    """The packages of ``ayder`` after whose change it runs again, even if it was clean."""
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether it can stop between two tests."""
+        return self.words.split()[0] in RESUMING_PROGRAMS
+
+
+PYTEST = "pytest -q --no-header -p no:cacheprovider"
+IMAGE = "tests/system/test_image.py"
+EXECUTABLE = "tests/system/test_executable.py"
+AGING = "tests/system/aging"
+SIZE = "tests/system/size/test_size.py"
+IGNORE_OWN_SEARCHES = " ".join(f"--ignore={path}" for path in (IMAGE, EXECUTABLE, AGING, SIZE))
+# The jobs divide the two tiers among them, so that the slow tier runs only once. `TEST_SEED` shuffles each part.
+HTTP_TESTS = ("tests/http", AGING)
+PROCESS_TESTS = ("tests/system/limits", "tests/system/chaos")
+REST_OF_SLOW_TIER = "-m '(slow or chaos) and not (soak or extra or smoke or hypothesis)' " + " ".join(
+    f"--ignore={path}" for path in (*HTTP_TESTS, *PROCESS_TESTS)
+)
+EXTRA_CASES = "-m 'extra and not (soak or hypothesis)'"
+
+LOG = ("model", "storage")
+CONSENSUS = (*LOG, "raft")
+REPLICATED_STATE = (*CONSENSUS, "broker", "kv", "node")
+SERVER = (*REPLICATED_STATE, "config", "http", "runtime", "supervision")
+REQUESTS = ("formats", "http", "schedules", "schemas", "streams")
+QUERIES = ("broker", "schemas", "streams")
+
+IN_ONE_THREAD = (
+    Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 4, covers=REPLICATED_STATE),
+    Search("simulated clusters whose disks decay", "tests.system.sim --decay --minutes {minutes}", 3, covers=REPLICATED_STATE),
+    Search("simulated clusters on slow links", "tests.system.sim --links --minutes {minutes}", 1, covers=REPLICATED_STATE),
+    Search(
+        "simulated clusters on stale directories", "tests.system.sim --restore --minutes {minutes}", 1, covers=REPLICATED_STATE
+    ),
+    Search("every branch of the Raft rules", "tests.system.sim.branches", 0, covers=("raft",)),
+    Search("other soak tests", f"{PYTEST} -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0),
+    Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0),
+    Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0),
+    Search("every cell of the damage table", "tests.system.damage", 0),
+    Search("every cell of the value table", "tests.system.values", 0, covers=("schemas",)),
+    Search("HTTP and aging tests with frontends", f"{PYTEST} {' '.join(HTTP_TESTS)}", 0, frontends=True),
+    Search("make test on the newest Python, shuffled", "tests.system.newest_python", 0),
+    Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0, covers=("raft",)),
+    Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0, covers=("raft",)),
+    Search("disks after power cuts", "tests.storage --minutes {minutes}", 5, covers=LOG),
+    Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True, covers=REQUESTS),
+    Search("malformed requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True, covers=REQUESTS),
+)
+WHOLE_NODES = (
+    Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 0),
+    Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("the rest of the slow tier, shuffled", f"{PYTEST} --numprocesses 4 {REST_OF_SLOW_TIER}", 0, more_examples=False),
+    Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False),
+    Search("a plain user with an archive", "tests.system.plain_user archive", 0),
+    Search("a plain user with the sdist", "tests.system.plain_user sdist", 0),
+    Search("the previous release's own tests", "tests.system.previous_release", 0),
+    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
+    Search("the single executable", f"{PYTEST} -m soak {EXECUTABLE}", 0),
+    Search("limits and chaos tests with frontends", f"{PYTEST} --numprocesses 2 {' '.join(PROCESS_TESTS)}", 0, frontends=True),
+    Search(
+        "clusters with frontends under faults",
+        "tests.system.cluster --minutes {minutes}",
+        2,
+        frontends=True,
+        covers=("http", "runtime"),
+    ),
+    Search(
+        "workers that crash while leaders die",
+        f"{PYTEST} tests/system/cluster/test_queue_chaos.py",
+        1,
+        True,
+        covers=("broker", "client"),
+    ),
+    Search("requests at each documented limit", "tests.system.limits --minutes 0 --seed {seed}", 0),
+    Search(
+        "requests that combine limits", "tests.system.limits --skip-edges --minutes {minutes} --seed {seed}", 1, covers=REQUESTS
+    ),
+    Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2, covers=SERVER),
+    Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5, covers=SERVER),
+    Search(
+        "clusters whose threads switch anywhere", "tests.system.cluster --switch-threads --minutes {minutes}", 2, covers=SERVER
+    ),
+    Search(
+        "leadership transfers", "tests.system.cluster.leadership_transfer --kills --minutes {minutes}", 1, covers=("node", "raft")
+    ),
+    Search("lost clusters and their archives", "tests.archive --minutes {minutes}", 1, covers=(*LOG, "archive", "node")),
+    Search("KV clients under faults", "tests.system.cluster.kv_chaos --minutes {minutes}", 2, covers=(*CONSENSUS, "kv")),
+    Search("queries on a node that dies", "tests.system.chaos.stream_chaos --minutes {minutes}", 1, covers=QUERIES),
+    Search("queries on a node without power", "tests.system.chaos.stream_chaos --power --minutes {minutes}", 1, covers=QUERIES),
+    Search("queries while leaders die", "tests.system.cluster.stream_chaos --minutes {minutes}", 2, covers=QUERIES),
+)
+SEARCHES = (*IN_ONE_THREAD, *WHOLE_NODES)
