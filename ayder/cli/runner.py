@@ -177,6 +177,14 @@ def _examples(document: str) -> str | None:
     return f"examples:\n{examples.rstrip()}" if heading else None
 
 
+class _StoreTimeout(argparse.Action):
+    """Stores ``--timeout``, and records that the user gave it."""
+
+    def __call__(self, _parser: argparse.ArgumentParser, options: Options, value: object, _flag: str | None = None) -> None:
+        options.timeout = value
+        options.has_explicit_timeout = True
+
+
 def _add_common_flags(parser: argparse.ArgumentParser) -> None:
     common = parser.add_argument_group("common options")
     common.add_argument(
@@ -191,8 +199,13 @@ def _add_common_flags(parser: argparse.ArgumentParser) -> None:
     formats = parser.get_default("output_formats") or ("text", "json")
     common.add_argument("-o", "--output", choices=formats, default="text", help="json prints one object per line (default: text)")
     common.add_argument(
-        "--timeout", metavar="TIME", default="30s", help="how long to keep retrying a request, such as 5m (default: %(default)s)"
+        "--timeout",
+        metavar="TIME",
+        default="30s",
+        action=_StoreTimeout,
+        help="how long to keep retrying a request, such as 5m (default: %(default)s)",
     )
+    parser.set_defaults(has_explicit_timeout=False)
     common.add_argument("-q", "--quiet", action="store_true", help="do not print progress or a summary")
     common.add_argument("--curl", action="store_true", help="print the request as a curl command instead of sending it")
 

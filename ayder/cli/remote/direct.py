@@ -9,7 +9,7 @@ from __future__ import annotations
 import http.client
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -45,10 +45,10 @@ def _request(url: str, target: str, token: str, timeout_s: float) -> Iterator[ht
     kind = http.client.HTTPConnection if parts.scheme == "http" else http.client.HTTPSConnection
     authorization = {"Authorization": f"Bearer {token}"} if token else {}
     try:
-        connection = kind(parts.hostname or "", parts.port, timeout=timeout_s)
-        connection.request("GET", target, headers={**authorization, "Connection": "close"})
-        with connection.getresponse() as response:
-            yield response
+        with closing(kind(parts.hostname or "", parts.port, timeout=timeout_s)) as connection:
+            connection.request("GET", target, headers={**authorization, "Connection": "close"})
+            with connection.getresponse() as response:
+                yield response
     except (OSError, http.client.HTTPException) as error:
         raise NoResponse(f"{url}: {getattr(error, 'strerror', None) or str(error) or type(error).__name__}") from None
 

@@ -15,16 +15,13 @@ pytestmark = pytest.mark.slow
 
 
 def status(cluster, *options):
-    """Return the lines of ``ayder status``, once every node has answered it in time."""
+    """Return the lines of ``ayder status``."""
     url = f"http://127.0.0.1:{cluster.client_ports['n2']}"
     environment = os.environ | {"AYDER_URL": url, "AYDER_TOKEN": "dev"}
-    command = [sys.executable, "-m", "ayder", "status", *options]
-
-    def complete_output():
-        output = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S, check=False).stdout
-        return "no answer" not in output and output.splitlines()
-
-    return wait_for(complete_output)
+    command = [sys.executable, "-m", "ayder", "status", "--timeout", f"{HANG_S}s", *options]
+    return subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=HANG_S, check=False
+    ).stdout.splitlines()
 
 
 def write_until(cluster, condition):

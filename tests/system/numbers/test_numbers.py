@@ -248,7 +248,7 @@ def check_commands(cluster):
     assert not any(row.get("in") or row.get("out") or row.get("change") for row in rows)
     assert {f"{row['group']} on {row['topic']}": row["lag"] for row in rows if row.get("lag")} == LAG
     settles(  # a follower lags for a moment after each tick
-        lambda: {"nodes": [line.split()[2:5] for line in ayder("status", "--ready")[1:4]]},
+        lambda: {"nodes": [line.split()[2:5] for line in ayder("status", "--ready", "--timeout", f"{HANG_S}s")[1:4]]},
         lambda: {"nodes": [[role, "ready", "0"] for role in ("leader", "follower", "follower")]},
     )
 
