@@ -2,8 +2,8 @@
 # Back up a running node, verify the backup, restore it into a new directory and read from it.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
-installed=$(dirname "$0")/../.venv/bin/ayder  # by make serve
-if [ -x "$installed" ]; then AYDER=${AYDER:-$installed}; else AYDER=${AYDER:-ayder}; fi
+installed=$(dirname "$0")/../.venv/bin  # by make serve
+if [ -z "${AYDER:-}" ]; then AYDER=ayder PATH="$installed:$PATH"; fi
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
 there() { curl -sS --fail-with-body -H "Authorization: Bearer dev" "$@"; }  # the restored node is local, so it accepts dev
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }

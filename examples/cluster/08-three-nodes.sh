@@ -2,10 +2,7 @@
 # Failover on three local nodes: write, kill the leader with SIGKILL, keep writing, restart it and compare all nodes.
 set -eu
 here=$(cd "$(dirname "$0")/../.." && pwd)
-if [ -z "${AYDER:-}" ]; then
-    AYDER=ayder
-    if [ -x "$here/.venv/bin/ayder" ]; then AYDER=$here/.venv/bin/ayder; fi
-fi
+if [ -z "${AYDER:-}" ]; then AYDER=ayder PATH="$here/.venv/bin:$PATH"; fi
 BASE_PORT=${BASE_PORT:-11190} TOKEN=dev
 PATIENCE_S=${PATIENCE_S:-20}
 topic=orders

@@ -1,8 +1,8 @@
 #!/bin/sh
 # Receive a GitHub webhook, then deliver it onwards with a new signature. Starts its own node, and needs curl and openssl.
 set -eu
-installed=$(dirname "$0")/../../.venv/bin/ayder  # by make serve
-if [ -x "$installed" ]; then AYDER=${AYDER:-$installed}; else AYDER=${AYDER:-ayder}; fi
+installed=$(dirname "$0")/../../.venv/bin  # by make serve
+if [ -z "${AYDER:-}" ]; then AYDER=ayder PATH="$installed:$PATH"; fi
 call() { curl -sS --fail-with-body -H "Authorization: Bearer dev" "$@"; }
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 

@@ -92,7 +92,7 @@ class JournalLogStore:
             record = pickle.dumps(change)
             try:
                 os.pwrite(self._file, _HEAD.pack(len(record), crc32c(record)) + record, os.fstat(self._file).st_size)
-                os.fdatasync(self._file)
+                os.fsync(self._file)
             except OSError as error:
                 self._memory.close()
                 raise StoragePoisoned(f"{self._path}: {error}") from error

@@ -28,6 +28,12 @@ curl() {{ command curl --dump-header "$(mktemp "$RESPONSES/XXXXXX")" "$@"; }}
 """Shell functions that run this checkout's programs, and save the status of every response that curl gets."""
 
 
+def script_variables() -> dict[str, str]:
+    """Return the variables that make a script in ``examples/`` use this interpreter, even if its path has a space."""
+    directory, name = os.path.split(sys.executable)
+    return {"AYDER": f"{name} -m ayder", "PATH": f"{directory}:{os.environ['PATH']}"}
+
+
 def run(example: Example, url: str, directory: pathlib.Path) -> str:
     """Run a block, and return what a reader would see: its standard output and standard error.
 

@@ -2,7 +2,7 @@
 
 The ports are outside the kernel's ephemeral range, so no outgoing connection can take one before it is bound or while a
 killed node is down. No port is handed out twice, by this process or by another test process on the machine. Each process
-claims blocks of ports by binding abstract Unix sockets, which the kernel releases when the process exits for any reason.
+claims a block of ports by binding its first port for UDP, which the kernel releases when the process exits for any reason.
 """
 
 from __future__ import annotations
@@ -21,6 +21,14 @@ _LEAST, _MOST = 12_000, 65_536
 _EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
+def _ephemeral_ports() -> tuple[int, int]:
+    """Return the first and the last port of outgoing connections."""
+    if not _EPHEMERAL.exists():
+        return 49_152, 65_535  # the default of macOS
+    first, last = _EPHEMERAL.read_text().split()
+    return int(first), int(last)
+
+
 def _usable(first: int, last: int) -> range:
     """Return the larger of the port ranges below and above the ephemeral range."""
     below, above = range(_LEAST, max(_LEAST, first)), range(last + 1, _MOST)
@@ -31,7 +39,7 @@ class _Ports:
     """The unused ports of the blocks that this process has claimed."""
 
     def __init__(self) -> None:
-        first, last = map(int, _EPHEMERAL.read_text().split())
+        first, last = _ephemeral_ports()
         usable = _usable(first, last)
         assert len(usable) >= _BLOCK, f"no port is outside the range {first} … {last} of outgoing connections"
         self._blocks = [range(at, at + _BLOCK) for at in range(usable.start, usable.stop - _BLOCK + 1, _BLOCK)]
@@ -39,7 +47,7 @@ class _Ports:
         self._left: list[int] = []
 
     def take(self, count: int) -> list[int]:
-        assert count <= _BLOCK
+        assert count < _BLOCK
         while True:
             while len(self._left) < count:
                 self._left = self._claim()
@@ -49,14 +57,14 @@ class _Ports:
 
     def _claim(self) -> list[int]:
         while self._blocks:
-            block, claim = self._blocks.pop(), socket.socket(socket.AF_UNIX)
+            block, claim = self._blocks.pop(), socket.socket(type=socket.SOCK_DGRAM)
             try:
-                claim.bind(f"\0ports of a test of ayder from {block.start}")
+                claim.bind(("127.0.0.1", block.start))
             except OSError:  # claimed by another process
                 claim.close()
                 continue
             atexit.register(claim.close)  # the block is claimed for as long as the socket is open
-            return list(block)
+            return list(block[1:])
         raise RuntimeError("all ports for tests are given out")
 
 

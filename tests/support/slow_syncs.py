@@ -10,6 +10,8 @@ import struct
 import sys
 import time
 
+from ayder.runtime import platform
+
 _SHARED = struct.Struct("dd")
 """The least duration of a sync in seconds, and the monotonic time until which all syncs stall."""
 _POLL_S = 0.05
@@ -55,11 +57,11 @@ def install(path):
 
         return slow_sync
 
-    # A forked node has already imported ayder, whose modules and classes hold the original functions.
+    # The modules and classes of ayder that are already imported hold the original functions.
     modules = [module for name, module in sys.modules.items() if name.startswith("ayder.")]
     classes = {value for module in modules for value in vars(module).values() if isinstance(value, type)}
     for name in ("fsync", "fdatasync"):
-        original = getattr(os, name)
+        original = getattr(platform, name)
         replacement = slowed(original)
         for module in (os, *modules):
             if vars(module).get(name) is original:

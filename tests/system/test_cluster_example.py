@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.examples import script_variables
 from tests.support.ports import free_ports
 
 FOLDER = Path(__file__).parents[2] / "examples" / "cluster"
@@ -26,7 +27,7 @@ def run(temporary: Path, **environment: str) -> subprocess.CompletedProcess[str]
     temporary.mkdir()
     base = free_ports(PORTS)[0]
     settings = {
-        "AYDER": f"{sys.executable} -m ayder",
+        **script_variables(),
         "BASE_PORT": str(base),
         "TMPDIR": str(temporary),
         "PATIENCE_S": str(PATIENCE_S),

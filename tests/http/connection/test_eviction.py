@@ -12,6 +12,7 @@ from ayder.http.connection.eviction import RecentTicks
 from ayder.http.connection.transport import SocketTransport
 from tests.http.frontends.nodes import exchange, produce, request, running, warm_up
 from tests.http.sockets import read_some
+from tests.support.machine import needs_loopback_range
 
 HEALTH = request("GET", "/health")
 LONG_POLL = request("GET", "/broker/topics/t/0/records?offset=4&wait_ms=3000")
@@ -119,6 +120,7 @@ async def test_a_long_poll_is_not_evicted_at_the_limit_of_its_address(virtual_ti
 @pytest.mark.sampled
 @with_any_frontends
 @pytest.mark.parametrize(("others", "own", "is_replaced"), [(2, 0, True), (2, 1, False), (3, 1, True)])
+@needs_loopback_range
 async def test_a_client_replaces_a_connection_of_an_address_that_holds_two_more(
     virtual_time, frontends, others, own, is_replaced
 ):
@@ -131,6 +133,7 @@ async def test_a_client_replaces_a_connection_of_an_address_that_holds_two_more(
         assert [await is_served(stream) for stream in idle].count(False) == is_replaced
 
 
+@needs_loopback_range
 async def test_a_client_at_the_limit_of_its_own_address_replaces_no_other(virtual_time):
     async with limited(0, 1, http__max_connections=4) as connect:
         with pytest.MonkeyPatch.context() as patch:
@@ -156,6 +159,7 @@ async def test_only_the_evicted_connection_is_checked_for_unread_input(virtual_t
 
 @pytest.mark.sampled
 @with_any_frontends
+@needs_loopback_range
 async def test_a_client_cannot_evict_the_only_connection_of_another_address(virtual_time, frontends):
     async with limited(frontends, 1, "max_connections") as connect:
         stream = await connect("127.0.0.2")

@@ -277,6 +277,9 @@ async def test_a_stopping_server_does_not_wait_long_for_a_silent_client(files, m
 @pytest.mark.usefixtures("with_and_without_a_frontend")
 async def test_requests_are_served_across_key_updates(files):
     """Python's ``ssl`` module cannot send a TLS 1.3 KeyUpdate; ``s_client`` does when it reads a line with ``K``."""
+    version = await trio.run_process(["openssl", "version"], capture_stdout=True)
+    if version.stdout.startswith(b"LibreSSL"):
+        pytest.skip("needs the s_client of OpenSSL, and this one is LibreSSL's")
 
     async def expect(stream, text):
         seen = b""

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ayder.raft.peers.handshake import NEWEST_VERSION
+from ayder.runtime.platform import boot_clock_ns
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
 
@@ -21,7 +22,7 @@ async def test_a_member_knows_the_versions_and_the_clocks_of_its_peers(tmp_path:
             assert len(facts) == 2
             for peer in facts.values():
                 assert peer.newest_version == NEWEST_VERSION and peer.clocks is not None
-                age_ms = (time.clock_gettime_ns(time.CLOCK_BOOTTIME) - peer.clocks.at_ns) / 1e6
+                age_ms = (boot_clock_ns() - peer.clocks.at_ns) / 1e6
                 assert abs(time.time() * 1000 - age_ms - peer.clocks.wall_ms) < 60_000
                 assert abs(time.time() * 1000 - age_ms - peer.clocks.log_time_ms) < 60_000
 

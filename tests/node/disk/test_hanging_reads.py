@@ -10,6 +10,7 @@ import trio
 from ayder.storage.filesystem import hanging_reads
 from ayder.storage.filesystem.files import RealFiles
 from tests.support.in_process import running
+from tests.support.machine import needs_proc
 from tests.support.waiting import wait_for
 
 SEGMENTS = 7
@@ -88,6 +89,7 @@ async def test_metrics_respond_if_their_own_read_is_the_first_to_hang(tmp_path, 
             assert len(blocked) == hanging_reads.MAX_HANGING_FILES
 
 
+@needs_proc
 async def test_a_checkpoint_whose_sync_hangs_is_reported(tmp_path, monkeypatch):
     real_fsync = RealFiles.fsync
     warnings = []

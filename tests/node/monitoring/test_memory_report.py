@@ -75,6 +75,7 @@ async def test_a_changed_limit_takes_effect_without_a_restart(monkeypatch):
     monkeypatch.setattr(memory_report, "LIMIT_INTERVAL_S", 0.05)
     async with running() as client:
         meter = client.node.memory.meter
+        meter.own_bytes = lambda: USED
         for limit, is_too_low in ((1 << 20, True), (None, False)):
             previous = meter.limit_bytes
             monkeypatch.setattr(cgroups, "memory_limit", lambda limit=limit: limit)

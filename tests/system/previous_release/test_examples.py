@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.support.examples import script_variables
 from tests.support.postgresql import postgresql, programs
 from tests.support.releases import NEWEST, ROOT, released_source
 from tests.support.server import Server
@@ -27,7 +28,7 @@ def url(tmp_path_factory):
 
 
 def check(source, command, **variables):
-    environment = os.environ | {"PYTHONPATH": str(source), "AYDER": f"{sys.executable} -m ayder", **variables}
+    environment = os.environ | {"PYTHONPATH": str(source), **script_variables(), **variables}
     done = subprocess.run(
         command, cwd=source, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=300
     )
