@@ -13,6 +13,8 @@ ALLOWED = {
     "tofu is not installed": "OpenTofu's AWS provider has to be downloaded by hand. Other clients test the same operations.",
     "kubernetes-validate is not installed": "It is not a pinned development tool. Other tests check the same manifests.",
     "the Kubernetes control plane is not installed": "Its programs are large. A faster test checks the same rules in the files.",
+    "no ARM64 Python": "It comes from Debian's packages. `make constraints` checks the ARM64 wheels on any machine.",
+    "qemu-aarch64 is not installed": "Only the ARM64 node needs it. Golden files fix the formats for every machine.",
     "LogStore, because it lacks": "The conformance tests of an optional protocol apply only to the stores that have it.",
     "the store does not survive a restart": "A member's log in memory has nothing to reopen.",
     "the page cache is the disk": "The test does not apply if the temporary directory is in memory.",
