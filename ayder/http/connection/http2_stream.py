@@ -26,7 +26,7 @@ from ayder.http.connection.head_reader import RequestError, body_too_large, over
 from ayder.http.connection.http1 import MAX_LINGER_BYTES
 from ayder.http.connection.http2_fields import response_fields
 from ayder.http.connection.http2_frames import MAX_FRAME_BYTES, ErrorCodes, Frames
-from ayder.http.connection.response_queue import ResponseQueue
+from ayder.http.connection.response_queue import MAX_UNFLUSHED_BYTES, ResponseQueue
 from ayder.http.connection.server_state import TICK_SECONDS, ManagedConnection, ServerState
 from ayder.http.connection.streamed_body import StreamedBody
 from ayder.http.fan_out.pacing import HEARTBEAT_S
@@ -35,6 +35,8 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime.slices import call_in_turn
 
 _CONTINUE: Final = ((b":status", b"100"),)
+_TASK_COST: Final = 16
+"""A task runs after its connection's turn, where no time slice limits it, so a turn may start only a few."""
 logger = logging.getLogger("ayder.http.answers")
 
 
@@ -52,6 +54,9 @@ class Owner(ManagedConnection, Protocol):
 
     @property
     def holds_too_much(self) -> bool: ...
+
+    @property
+    def must_drop_responses(self) -> bool: ...
 
     def count_waiting(self, stream: Stream) -> None: ...
 
@@ -161,6 +166,10 @@ class Stream(msgspec.Struct, eq=False):
 
     # --- the response
 
+    @property
+    def unsent_bytes(self) -> int:
+        return sum(map(len, self._unsent))
+
     def _handle(self, result: HandlerResult) -> None:
         if isinstance(result, Deferred):
             if result.response is None:
@@ -173,6 +182,7 @@ class Stream(msgspec.Struct, eq=False):
             return
         if isinstance(result, Work) and result.may_wait:
             self._connection.count_waiting(self)
+        self._connection.frames.cost += _TASK_COST
         self._scope = trio.CancelScope()
         self._server.spawn(self._connection, self._work, self._scope, result)
 
@@ -260,6 +270,9 @@ class Stream(msgspec.Struct, eq=False):
             if len(piece) <= self._room():  # the usual case, which needs no accounting
                 self._send_frame(piece)
                 return True
+            if len(piece) > MAX_UNFLUSHED_BYTES and self._connection.must_drop_responses:
+                self.reset(ErrorCodes.ENHANCE_YOUR_CALM)  # a 503 would claim that the request had no effect
+                return False
             self._sent_at = self._server.now
             self._connection.streams_due_at = 0
         self._unsent.append(memoryview(piece))
@@ -382,7 +395,7 @@ class Stream(msgspec.Struct, eq=False):
         self._connection.remove(self)
         self._release_body()
         if self._unsent:
-            self._server.held_response_bytes -= sum(map(len, self._unsent))
+            self._server.held_response_bytes -= self.unsent_bytes
             self._unsent.clear()
             del self._connection.blocked[self.id]
         if self._deferred is not None:

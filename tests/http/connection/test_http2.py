@@ -276,6 +276,34 @@ async def test_a_client_that_never_reads_leaves_memory_for_the_others(path, auto
         assert (await server.connect().call("GET", "/large")).status == 200
 
 
+@pytest.mark.parametrize("piece_bytes", [None, 300_000, 1_000_000], ids=["whole", "streamed", "streamed in parts"])
+async def test_responses_that_no_503_can_replace_are_reset_beyond_half_of_the_memory(piece_bytes, autojump_clock):
+    async def work():
+        if piece_bytes is None:
+            return Response(200, bytes(1_000_000))
+        return Response(200, stream=lambda send: send(bytes(piece_bytes)))
+
+    async with toy_server(Http2, max_answers_in_flight_bytes=4 * MIB, max_pipelined_requests=2) as server:
+        server.toy.work = work
+        client, other = server.connect(window=0), server.connect(window=0)
+        write = await client.call("POST", "/later")
+        exchanges = [client.request("POST", "/work") for _ in range(20)]
+        others = [await other.call("POST", "/later") for _ in range(5)]
+        await client.settle()
+        assert 2 * MIB < server.state.held_response_bytes < 3 * MIB
+
+        # Neither a small response nor a client within its share is affected.
+        server.toy.deferred.pop(0).succeed(b"{}")
+        for deferred in server.toy.deferred:
+            deferred.resolve(Response(200, bytes(100_000)))
+        for reader in (client, other):
+            reader.send(frames.SettingsFrame(settings={WINDOW_SETTING: MIB}))
+            await reader.settle()
+        assert all(exchange.is_complete for exchange in (write, *others))
+        outcomes = {(len(exchange.body), exchange.reset_code) for exchange in exchanges}
+        assert outcomes == {(piece_bytes or 1_000_000, None), (0, ErrorCodes.ENHANCE_YOUR_CALM)}
+
+
 async def test_an_unread_response_does_not_keep_the_body_of_its_request(autojump_clock):
     async with toy_server(Http2) as server:
         await server.connect(window=0).call("POST", "/resolved", b"a body")
@@ -346,7 +374,7 @@ async def test_oversized_input_ends_the_connection(name, autojump_clock):
 
 @pytest.mark.parametrize("is_slice_over", [False, True])
 async def test_a_burst_of_requests_takes_turns_with_other_clients(is_slice_over, monkeypatch, autojump_clock):
-    monkeypatch.setattr(http2, "MAX_FRAMES_PER_TURN", 1000 if is_slice_over else 4)
+    monkeypatch.setattr(http2, "MAX_COST_PER_TURN", 1000 if is_slice_over else 4)
     async with toy_server(Http2) as server:
         clients = [server.connect() for _ in range(3)]
         for client in clients:
@@ -364,18 +392,31 @@ async def test_a_burst_of_requests_takes_turns_with_other_clients(is_slice_over,
         assert [len(set(paths[start : start + 12])) for start in range(0, 60, 12)] == [3] * 5
 
 
-async def test_other_tasks_run_between_a_few_resets(autojump_clock):
+COSTLY = OVERHEAD | {
+    "resets after the response": lambda client: client.cancel(client.request("GET", "/")),
+    "tasks": lambda client: client.request("GET", "/work"),
+    "malformed requests": lambda client: client.open(MALFORMED["capitals"]),
+    "large headers": lambda client: client.request("GET", "/", headers={"x": "y" * 600 + str(len(client.exchanges))}),
+}
+
+
+@pytest.mark.parametrize("name", COSTLY)
+async def test_other_tasks_run_after_a_few_costly_frames(name, monkeypatch, autojump_clock):
+    parsed = []
+    receive = http2_frames.Frames._receive
     async with toy_server(Http2) as server:
         poller = server.state.poller
         poller.is_slice_over = lambda: not poller._slice_ends_ns  # only after ``end_slice``
+        server.toy.work = trio.sleep_forever
         client = server.connect()
-        await client.settle()
-        for _ in range(60):
-            OVERHEAD["resets"](client)
+        await client.call("POST", "/", end=False)
+        monkeypatch.setattr(http2_frames.Frames, "_receive", lambda self, frame: parsed.append(frame) or receive(self, frame))
+        for _ in range(80):
+            COSTLY[name](client)
         client.write()
-        while (before := len(server.toy.seen)) < 60:
+        while (before := len(parsed)) < 80:
             await trio.lowlevel.checkpoint()
-            assert len(server.toy.seen) - before <= 20
+            assert len(parsed) - before <= 60  # each of the poller's two tasks may have run twice
 
 
 @pytest.mark.slow
