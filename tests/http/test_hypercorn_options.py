@@ -1,4 +1,4 @@
-"""Hypercorn's access log, ``--max-requests``, ``--server-name`` and Unix sockets, and the warnings about its other options."""
+"""Hypercorn's options, the warnings about those that are ignored, and the node inside other ASGI middleware."""
 
 import contextlib
 import logging
@@ -9,6 +9,8 @@ import tempfile
 import hypercorn.trio
 import pytest
 import trio
+import trio.testing
+from h2.errors import ErrorCodes
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.logging import Logger
@@ -200,3 +202,77 @@ async def test_clients_of_a_unix_socket_have_the_limit_of_this_machine(monkeypat
                 if status == 200:
                     await sock.send(GET + GET[:5])  # with a request in progress, the connection is not evicted
                 assert (await read_some(trio.SocketStream(sock), 1))[0].status == status
+
+
+# --- inside other ASGI middleware, where hypercorn serves HTTP/2 itself
+
+
+def with_login(app):
+    async def middleware(scope, receive, send):
+        if scope.get("path") == "/private":
+            await send({"type": "http.response.start", "status": 401})
+            await send({"type": "http.response.body"})
+        else:
+            await app(scope, receive, send)
+
+    return middleware
+
+
+@contextlib.asynccontextmanager
+async def shared_connection(**options):
+    """Yield the toy application and a client. Afterwards, check that an earlier request still gets its response."""
+    async with running(with_login, keep_alive_timeout=600) as worker, connected(await worker.connect(), **options) as client:
+        toy = worker.launch.server.application
+        pending = client.request("POST", "/later")
+        await until(lambda: toy.deferred)
+        yield toy, client
+        toy.deferred[0].resolve(Response(200, b"done"))
+        assert (await client.response(pending)).body == b"done"
+
+
+@pytest.mark.parametrize(("path", "status"), [("/private", 401), ("/forbidden", 403), ("/", 413)])
+async def test_inside_middleware_the_rest_of_a_rejected_upload_is_dropped(path, status):
+    async with shared_connection() as (_, client):
+        upload = await client.response(client.request("POST", path, bytes(1001), end=False))
+        assert (await client.call("GET", "/")).status == 200
+        client.upload(upload, bytes(100_000), end=True)  # more than the connection's window
+        assert (await client.call("POST", "/", b"next")).body == b"next"
+        assert (upload.status, upload.reset_code) == (status, None)
+
+
+async def test_inside_middleware_an_endless_rejected_upload_is_reset(monkeypatch):
+    monkeypatch.setattr("ayder.http.connection.answered_streams.MAX_LINGER_BYTES", 50_000)
+    async with shared_connection() as (_, client):
+        upload = await client.response(client.request("POST", "/forbidden", end=False))
+        client.upload(upload, bytes(300_000))
+        await client.until(lambda: upload.reset_code is not None)
+        assert upload.reset_code == ErrorCodes.NO_ERROR
+
+
+async def test_inside_middleware_a_response_that_is_cut_short_is_reset():
+    async def fail(send):
+        await send(b"the start")
+        raise OSError("cannot read the rest")
+
+    async with shared_connection() as (toy, client):
+        toy.stream = fail
+        download = await client.call("GET", "/stream")
+        assert (download.is_complete, download.reset_code) == (False, ErrorCodes.INTERNAL_ERROR)
+
+
+async def test_inside_middleware_a_streamed_response_waits_while_its_window_is_closed():
+    sent = []
+
+    async def stream(send):
+        for number in range(20):
+            await send(bytes(40_000))
+            sent.append(number)
+
+    async with shared_connection(window=100) as (toy, client):
+        toy.stream = stream
+        download = client.request("GET", "/stream")
+        await client.until(lambda: download.body)
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(sent) <= 2
+        client.widen(download, 800_000)
+        assert len((await client.response(download)).body) == 800_000
