@@ -100,6 +100,39 @@ async def test_the_records_after_an_end_cursor_are_spared(path, fields, kept):
         assert await values(client, TOPIC) == [*kept, "later"]
 
 
+@pytest.mark.parametrize("order", ["none", "key", "partition"])
+async def test_a_purge_leaves_later_jobs_finished_or_leased(order):
+    queue = "/broker/queue/t/g"
+    receive = f"{queue}/receive?limit=9&worker=w&lease_ms=3600000"
+    async with running() as client:
+        await client.produce("t", b"leased", b"delayed")
+        await client.call("PUT", queue, {"order": order}, ok=200)
+        cursor = (await client.get(TOPIC))["next_cursor"]
+        await client.produce("t", b"running", b"finished")
+        _, delayed, leased, finished = [job["receipt"] for job in (await client.post(receive, {}))["messages"]]
+        if order != "partition":
+            await client.post(f"{queue}/nack", {"receipts": [delayed], "delay_ms": 3_600_000})
+            await client.post(f"{queue}/ack", {"receipts": [finished]})
+
+        purged = await client.post(f"{queue}/purge", {"end_cursor": cursor})
+        assert (await client.post(receive, {}))["messages"] == []
+        assert purged["purged"] == 2
+        await client.post(f"{queue}/ack", {"receipts": [leased, finished]})
+        assert await values(client, TOPIC) == []
+
+
+async def test_a_purge_covers_every_row_group(monkeypatch):
+    monkeypatch.setattr("ayder.broker.state.in_flight.ROW_GROUP_RECORDS", 2)
+    async with running() as client:
+        await client.produce("t", *[b"old"] * 5)
+        cursor = (await client.get(TOPIC))["next_cursor"]
+        await client.produce("t", b"later")
+        for _ in range(6):
+            await client.post("/broker/queue/t/g/receive?limit=1&lease_ms=3600000", {})
+        assert (await client.post("/broker/queue/t/g/purge", {"end_cursor": cursor}))["purged"] == 5
+        assert await values(client, TOPIC) == ["later"]
+
+
 async def test_a_topic_id_keeps_a_deletion_from_a_later_topic():
     async with running() as client:
         await client.produce("t", b"old")
