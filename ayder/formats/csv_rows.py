@@ -69,11 +69,13 @@ def csv_objects(
     *,
     drops_markers: bool = False,
     kinds: Mapping[str, FieldKind] | None = None,
+    on_row: Callable[[int], object] | None = None,
 ) -> Iterator[bytes]:
     """Return up to ``max_rows`` data rows as JSON objects.
 
     ``decimals`` selects the number format, and ``drops_markers`` turns markers of missing values, such as ``NA``, into ``null``.
-    ``kinds`` describes the fields of the schema that the rows will be encoded with.
+    ``kinds`` describes the fields of the schema that the rows will be encoded with. ``on_row`` is called with the number of a
+    row's last line, just before the row is yielded.
 
     The rows are validated before the iterator is returned: an invalid one raises ``ValueError`` with its line number, and
     ``warn`` is called for each column that may get an unexpected type. ``meter`` receives estimates of the CPU time and memory
@@ -109,7 +111,15 @@ def csv_objects(
     if len(warnings) > _MAX_WARNINGS:
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
     _, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    if on_row is not None:
+        rows = _reported(rows, on_row)
     return (_encode({name: read(cell) for (name, read), cell in zip(readers, row, strict=False)}) for _, row in rows)
+
+
+def _reported(rows: Iterator[tuple[int, list[str]]], on_row: Callable[[int], object]) -> Iterator[tuple[int, list[str]]]:
+    for line, row in rows:
+        on_row(line)
+        yield line, row
 
 
 def _delimiter(text: str) -> str:

@@ -30,6 +30,13 @@ class LineNumbers:
                 self._starts.pop()
             self._starts.append((self._records + 1, self._lines + 1))
 
+    def add_row(self, line: int) -> None:
+        """Count the next record of a CSV file, whose parser has already found its line."""
+        self._records += 1
+        if line != self._lines + 1:
+            self._starts.append((self._records, line))
+        self._lines = line
+
     def forget_before(self, record: int) -> None:
         """Free the memory for earlier records, because a pipe may never end."""
         while len(self._starts) > 1 and self._starts[1][0] <= record:
