@@ -26,6 +26,7 @@ from ayder.cli.remote.listing import paginate, print_json
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, argument, value_of
+from ayder.client import OutcomeUnknown
 
 _BINARY = "application/octet-stream"
 _FILL_BATCH = 1000
@@ -83,7 +84,7 @@ def _queue(options: Options) -> int:
         job = QueueJob(topic, topic, _ends(node, topic), options.batch, options.together)
         load = _run(node, job, options)
         queue = node.get("broker", "queue", topic, topic, limit=0)
-        node.delete("broker", "groups", topic)
+        _clean_up(node, "broker", "groups", topic)
     # Every record must be either acknowledged or still in the queue. A negative `missing` means that some are both.
     # Acknowledgements with an unknown outcome may have succeeded, so that many missing records do not count as lost.
     left = queue["ready"] + queue["in_flight"] + queue["delayed"]
@@ -111,7 +112,7 @@ def _keys(options: Options) -> int:
         }
     finally:
         for item in list(paginate(node, path_of("kv", namespace), "items")):
-            node.delete("kv", namespace, item["key"])
+            _clean_up(node, "kv", namespace, item["key"])
     wrong = sum(1 for key, value in job.values.items() if value is not None and stored.get(key) != value)
     checked = {"keys": len(stored), "with another value than acknowledged": wrong, "wrong reads": job.wrong}
     if job.unknown:
@@ -143,7 +144,16 @@ def _topic(options: Options) -> Iterator[tuple[Node, str]]:
     try:
         yield node, topic
     finally:
-        node.delete("broker", "topics", topic)
+        _clean_up(node, "broker", "topics", topic)
+
+
+def _clean_up(node: Node, *segments: str) -> None:
+    """Unlike ``Node.delete``, retry after a lost response, because nobody else uses a run's random name."""
+    try:
+        node.json(Call("DELETE", path_of(*segments)))
+    except OutcomeUnknown as error:
+        if error.status != 404:  # otherwise the first attempt has succeeded
+            raise
 
 
 def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) -> tuple[RecordTally, int]:

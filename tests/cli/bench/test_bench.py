@@ -21,7 +21,9 @@ from ayder.cli.bench.latencies import Latencies
 from ayder.cli.bench.load import Load
 from ayder.cli.bench.numbered_records import NumberedRecords, RecordTally
 from ayder.cli.bench.queue_job import QueueJob
+from ayder.client.transport.blocking_transport import BlockingTransport
 from tests.cli.conftest import Cli
+from tests.client.fake_cluster import LOST
 
 
 @pytest.mark.slow
@@ -194,3 +196,21 @@ def test_a_lost_record_fails_the_run(cli: Cli, node: str, monkeypatch: pytest.Mo
     monkeypatch.setattr(ProduceJob, "request", lambda self, slot: (self.acknowledged.add(10**9), request(self, slot))[1])
     result = cli("bench", "produce", "-d", "100ms", "-c", "1")
     assert result.code == 1 and "1 LOST" in result.lines[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["kv --keys 2", "queue --records 100"])
+def test_a_lost_response_during_the_clean_up_does_not_cost_the_result(cli, node, monkeypatch, command):
+    def lose_each_first_deletion(transport, request):
+        reply = send(transport, request)
+        if request.method == "DELETE" and request.url not in lost:
+            lost.add(request.url)
+            raise LOST
+        return reply
+
+    lost = set()
+    send = BlockingTransport.exchange
+    monkeypatch.setattr(BlockingTransport, "exchange", lose_each_first_deletion)
+    result = cli("bench", *command.split(), "-s", node, "-d", "100ms", "-c", "1")
+    assert result.code == 0, result.err
+    assert lost
