@@ -3,11 +3,14 @@
 These endpoints take no idempotency key. So the client first reads what the request is meant for, which is the topic's ID or
 its current end, and sends that with every attempt. If it cannot, it sends the request once, and a lost response raises
 ``OutcomeUnknown``.
+
+A leader before 0.11.0 would ignore the ID, and the end of a purge. The client therefore checks with the leader before a retry.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from ayder.client.errors import Forbidden, Invalid, NotFound, OutcomeUnknown
@@ -21,24 +24,48 @@ def delete_topic(policy: RetryPolicy, topic: str) -> Plan[None]:
     """Delete the topic that has this name now, and never a later one."""
     path = f"/broker/topics/{path_segment(topic)}"
     topic_id = yield from _read_field(policy, path, "topic_id")
+    request = Call("DELETE", path, lambda _reply: None, {"topic_id": topic_id}, repeatable=bool(topic_id))
+    request.before_repeating = partial(_require_same_topic, policy, path, topic_id)
     try:
-        yield from policy.execute(Call("DELETE", path, lambda _reply: None, {"topic_id": topic_id}, repeatable=bool(topic_id)))
+        yield from policy.execute(request)
     except OutcomeUnknown as error:
         if error.code != "topic_not_found":  # otherwise the retry has found that the topic is gone
             raise
 
 
-def post_with_end_cursor(policy: RetryPolicy, topic: str, path: str, fields: Mapping[str, object]) -> Plan[Any]:
+def post_with_end_cursor(policy: RetryPolicy, topic: str, group: str, path: str, fields: Mapping[str, object]) -> Plan[Any]:
     """Send a reset or a purge that ignores the records that ``topic`` gets from now on. Return the response's fields."""
     cursor = yield from _read_field(policy, f"/broker/topics/{path_segment(topic)}/records?from=latest&limit=1", "next_cursor")
     if cursor:
+        request = Call("POST", path, Reply.json, body=as_bytes({**fields, "end_cursor": cursor}))
+        request.before_repeating = partial(_require_end_cursor_support, policy, topic, group)
         try:
-            return (yield from policy.execute(Call("POST", path, Reply.json, body=as_bytes({**fields, "end_cursor": cursor}))))
+            return (yield from policy.execute(request))
         except Invalid as error:
-            is_older_node = "unknown field" in error.message
-            if not is_older_node:
+            if not _is_from_older_node(error):
                 raise
     return (yield from policy.execute(Call("POST", path, Reply.json, body=as_bytes(fields), repeatable=False)))
+
+
+def _require_same_topic(policy: RetryPolicy, path: str, topic_id: str | None, timeout: float) -> Plan[None]:
+    fields = yield from policy.execute(Call("GET", path, lambda reply: dict(reply.json()), changes=False, timeout=timeout))
+    if fields.get("topic_id") != topic_id:
+        raise NotFound("the topic was deleted and recreated", code="topic_not_found")
+
+
+def _require_end_cursor_support(policy: RetryPolicy, topic: str, group: str, timeout: float) -> Plan[None]:
+    """Send a reset without a target. Every leader rejects it, but an older one does so because of ``end_cursor``."""
+    path = f"/broker/groups/{path_segment(group)}/reset"
+    body = as_bytes({"topic": topic, "end_cursor": ""})
+    try:
+        yield from policy.execute(Call("POST", path, Reply.json, body=body, changes=False, timeout=timeout))
+    except Invalid as error:
+        if _is_from_older_node(error):
+            raise Invalid("its result was lost, and a safe retry needs release 0.11.0 or later", code="not_supported") from None
+
+
+def _is_from_older_node(error: Invalid) -> bool:
+    return "unknown field" in error.message
 
 
 def _read_field(policy: RetryPolicy, target: str, name: str) -> Plan[str | None]:

@@ -65,9 +65,9 @@ def put_call(
     ``request_key`` is the idempotency key, and ``cas`` is the version that the key must have, if any.
     """
     parameters = {"cas": cas, "ttl_ms": milliseconds_of("ttl", ttl)}
-    return Call(
-        "PUT", key_path(path, key), _version, parameters, as_bytes(value), {"idempotency-key": request_key}, timeout=timeout
-    )
+    headers = {"idempotency-key": request_key}
+    is_urgent = bool(cas and ttl)  # a program may be renewing a lock of its own making
+    return Call("PUT", key_path(path, key), _version, parameters, as_bytes(value), headers, timeout=timeout, is_urgent=is_urgent)
 
 
 def delete_call(path: str, key: str, request_key: str, cas: int | None, timeout: float | None) -> Call[bool]:

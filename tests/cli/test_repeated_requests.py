@@ -1,11 +1,16 @@
 """Each write that the Python client or the CLI would retry leaves, when it is sent twice, the state of one."""
 
+import ast
+import sys
 import uuid
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
+import ayder.client
 from ayder.client import Client, NotFound
+from ayder.client.requests.retry_policy import Call
 from ayder.client.transport.blocking_transport import BlockingTransport
 from tests.support.waiting import LONG_LEASE_S
 
@@ -68,7 +73,7 @@ def name(client, monkeypatch):
         assert after_two == after_one, request
 
 
-def test_topics_and_groups(client, name):
+def use_topics_and_groups(client, name):
     topic = client.topic(name)
     group = client.group(name)
     topic.create(2)
@@ -83,15 +88,16 @@ def test_topics_and_groups(client, name):
         group.seek(name, position)
     group.seek(name, 0, partition=0)
     topic.set_retention(max_bytes=1 << 30)
-    topic.delete()
 
 
-def test_keys_transactions_and_schedules(client, name):
+def use_keys_transactions_and_schedules(client, name):
     keys = client.kv(name)
     keys.put("k", "a")
     keys.delete("k")
     with keys.lock("k", ttl=LONG_LEASE_S):
         client.topic(name).create(1)
+    client.topic(name + ".empty").create(1)
+    client.kv(name + ".table").keep_latest(name + ".empty", name=name)
     with client.transaction() as changes:
         changes.send(name, "a")
         changes.put(name, "k", "b")
@@ -102,7 +108,7 @@ def test_keys_transactions_and_schedules(client, name):
     schedule.run()
 
 
-def test_queues(client, name):
+def use_queues(client, name):
     client.topic(name).send_batch(["ack", "retry", "release"], partition=0)
     queue = client.queue(name, name)
     queue.configure(backoff=[LONG_LEASE_S])
@@ -115,8 +121,62 @@ def test_queues(client, name):
                 getattr(job, job.text)()
         if job.text == "release":
             break
+    with queue.worker() as worker:
+        for job in worker.jobs(lease=LONG_LEASE_S):
+            with job:
+                break
     queue.filter(key_prefix="k")
     queue.hold(600)
+
+
+CLIENT = Path(ayder.client.__file__).parent
+NOT_SENT_TWICE = {
+    "receiver._ack_and_receive": "a repeated receive leases further records, as Q-2 says",
+    "queue_admin.change_jobs": "it is repeatable only to wake a workflow",
+    "result_acks._send": "tasks have their rows in tests/system/lost_responses",
+    "sending.produce": "a transaction with an idempotency key",
+    "deployment._delete_schedule": "a deployment wants the schedule gone, whenever it was created",
+    "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
+    "pipeline._create": "the same request as Topic.create",
+    "pipeline._send": "a transaction whose condition fails the second time",
+}
+"""The functions whose writes this file leaves out, with the reasons."""
+
+
+def is_repeatable_write(node):
+    if not isinstance(node, ast.Call) or ast.unparse(node.func) != "Call":
+        return False
+    arguments = {ast.unparse(argument) for argument in (node.args[0], *node.keywords)}
+    return arguments.isdisjoint({"'GET'", "repeatable=False", "changes=False"})
+
+
+def functions_with_repeatable_writes():
+    for path in CLIENT.rglob("*.py"):
+        source = path.read_text()
+        if "Call(" in source:
+            yield from (f"{path.stem}.{function}" for function in enclosing_functions(ast.parse(source)))
+
+
+def enclosing_functions(node, function=None):
+    if is_repeatable_write(node):
+        yield function
+    for child in ast.iter_child_nodes(node):
+        yield from enclosing_functions(child, node.name if isinstance(node, ast.FunctionDef) else function)
+
+
+def test_every_repeatable_write_of_the_client(client, name, monkeypatch):
+    def note_caller(*args, **kwargs):
+        code = sys._getframe(1).f_code
+        used.add(f"{Path(code.co_filename).stem}.{code.co_name}")
+        initialise(*args, **kwargs)
+
+    used = set()
+    initialise = Call.__init__
+    monkeypatch.setattr(Call, "__init__", note_caller)
+    for use in (use_topics_and_groups, use_keys_transactions_and_schedules, use_queues):
+        use(client, name)
+        client.topic(name).delete()
+    assert set(functions_with_repeatable_writes()) - used == set(NOT_SENT_TWICE)
 
 
 COMMANDS = """

@@ -1,15 +1,18 @@
 """Renewals, acknowledgements and long polls of the async client do not wait behind a burst of other requests."""
 
+import math
 import uuid
 
 import anyio
 import pytest
 
 from ayder.client import AsyncClient
+from ayder.client.locks import _Hold
 from ayder.client.requests.plans import NoFreeConnection
 from ayder.client.requests.retry_policy import Call, json_of
 from ayder.client.transport import async_transport
 from ayder.client.transport.async_transport import AsyncTransport
+from ayder.client.workers.lease_requests import send_receipts
 from tests.client.fake_cluster import FakeCluster, answer
 from tests.support.waiting import LONG_LEASE_S
 
@@ -46,6 +49,48 @@ def test_a_worker_goes_on_while_a_burst_holds_every_ordinary_connection(ayder, a
     anyio.run(main, backend=backend)
     assert ayder.group("workers").info()["lag"] == 0
     assert ayder.kv(name).get("lock") is None
+
+
+def renew_a_lock(client):
+    hold = _Hold(client._session, "/kv/n", "lock", LONG_LEASE_S, None)
+    hold._version = 1
+    return client.backend.run(hold._put(None, math.inf))
+
+
+def extend_a_lease(client):
+    return client.backend.run(send_receipts(client._session.policy, "/q", None, "extend", ["r"], {"lease_ms": 30_000}, 20))
+
+
+@pytest.mark.parametrize(
+    ("burst_path", "call"),
+    [
+        ("/broker/topics/t/produce", lambda client: client.api("POST", "/broker/queue/t/g/ack")),
+        ("/broker/topics/t/produce", lambda client: client.api("POST", "/broker/transaction", {"operations": [{"ack": {}}]})),
+        ("/broker/topics/t/produce", lambda client: client.kv("n").put("k", "", cas=1, ttl=5)),
+        ("/broker/commit", lambda client: client.api("POST", "/broker/queue/t/g/extend")),
+        ("/broker/commit", renew_a_lock),
+        ("/broker/commit", extend_a_lease),
+    ],
+    ids=["raw ack", "raw transaction", "key", "raw extension", "lock", "lease"],
+)
+async def test_a_request_is_sent_at_once_during_a_burst(monkeypatch, burst_path, call):
+    async def stall(_transport, request, _loop):
+        sent.append(request)
+        await anyio.sleep_forever()
+
+    sent = []
+    monkeypatch.setattr(AsyncTransport, "_exchange", stall)
+    async with AsyncClient("http://a") as client, anyio.create_task_group() as tasks:
+        burst = Call("POST", burst_path, json_of, is_urgent=burst_path == "/broker/commit")
+        for _ in range(100):
+            tasks.start_soon(client.backend.run, client._session.policy.execute(burst))
+        await anyio.wait_all_tasks_blocked()
+        sent.clear()
+        tasks.start_soon(call, client)
+        await anyio.wait_all_tasks_blocked()
+        count = len(sent)
+        tasks.cancel_scope.cancel()
+    assert count == 1
 
 
 def test_waiting_for_a_connection_does_not_count_against_the_node():

@@ -1,33 +1,124 @@
 """A deletion, purge or seek is retried on another node only with what it read before its first attempt."""
 
 import json
+import sys
+from contextlib import nullcontext
 
 import pytest
 
-from ayder.client import OutcomeUnknown
+from ayder.client import Client, OutcomeUnknown
 from ayder.client.destructive import delete_topic, post_with_end_cursor
-from tests.client.fake_cluster import DOWN, LOST, FakeCluster, answer, parameters
+from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, parameters
+from tests.support.releases import old_code, released_source
+from tests.support.server import Server
 
 END = answer(200, {"next_cursor": "end"})
+FIRST = answer(200, {"topic_id": "first"})
+GONE = answer(404, {"error": "topic_not_found"})
+KNOWS_END_CURSOR = answer(400, {"error": "missing_fields"})
+OLDER_NODE = answer(400, {"message": "end_cursor: unknown field"})
 
 
-@pytest.mark.parametrize("retry", [answer(200), answer(404, {"error": "topic_not_found"})], ids=["not applied", "applied"])
+def purge(cluster):
+    return cluster.run(post_with_end_cursor(cluster.policy(), "t", "g", "/purge", {}))
+
+
+@pytest.mark.parametrize("retry", [answer(200), GONE], ids=["not applied", "applied late"])
 def test_a_deletion_survives_a_failover(retry):
-    cluster = FakeCluster(a=[answer(200, {"topic_id": "first"}), LOST, DOWN], b=retry)
+    cluster = FakeCluster(a=[FIRST, LOST, DOWN], b=[FIRST, retry])
     cluster.run(delete_topic(cluster.policy(), "t"))
     assert parameters(cluster.asked[-1]) == {"topic_id": "first"}
 
 
-def test_a_seek_survives_a_failover():
-    cluster = FakeCluster(a=[END, LOST, DOWN], b=answer(200))
-    cluster.run(post_with_end_cursor(cluster.policy(), "t", "/reset", {"to": "latest"}))
-    assert json.loads(cluster.asked[-1].body) == {"to": "latest", "end_cursor": "end"}
+@pytest.mark.parametrize("topic", [GONE, answer(200, {"topic_id": "second"})], ids=["gone", "recreated"])
+def test_a_deletion_does_not_rely_on_the_leader_to_check_the_id(topic):
+    cluster = FakeCluster(a=[FIRST, LOST, DOWN], b=topic)
+    cluster.run(delete_topic(cluster.policy(), "t"))
+    assert [request.method for request in cluster.asked].count("DELETE") == 1
 
 
-@pytest.mark.parametrize(
-    "responses", [[answer(403)], [END, answer(400, {"message": "end_cursor: unknown field"})]], ids=["no scope", "older node"]
-)
+def test_a_purge_survives_a_failover():
+    cluster = FakeCluster(a=[END, LOST, DOWN], b=[KNOWS_END_CURSOR, answer(200)])
+    purge(cluster)
+    assert json.loads(cluster.asked[-1].body) == {"end_cursor": "end"}
+
+
+def test_an_older_leader_gets_no_retry():
+    cluster = FakeCluster(a=[END, LOST, DOWN], b=lambda request: answer(200) if "/purge" in request.url else OLDER_NODE)
+    with pytest.raises(OutcomeUnknown) as raised:
+        purge(cluster)
+    with pytest.raises(OutcomeUnknown):
+        raised.value.repeat()
+    assert sum("/purge" in request.url for request in cluster.asked) == 1
+
+
+@pytest.mark.parametrize("rejection", [OLDER_NODE, answer(400)], ids=["another failover", "recreated topic"])
+def test_a_rejected_retry_leaves_the_outcome_unknown(rejection):
+    cluster = FakeCluster(a=[END, LOST, DOWN], b=[KNOWS_END_CURSOR, rejection, answer(200)])
+    with pytest.raises(OutcomeUnknown):
+        purge(cluster)
+
+
+def test_the_check_before_a_retry_counts_towards_the_timeout():
+    cluster = FakeCluster(a=[END, *[BUSY] * 20, LOST, DOWN])
+    began = cluster.now
+    with pytest.raises(OutcomeUnknown):
+        purge(cluster)
+    assert cluster.now - began < 31
+
+
+@pytest.mark.parametrize("responses", [[answer(403)], [END, OLDER_NODE]], ids=["no scope", "older node"])
 def test_a_seek_without_an_end_is_sent_once(responses):
     cluster = FakeCluster(a=[*responses, LOST, answer(200)])
     with pytest.raises(OutcomeUnknown):
-        cluster.run(post_with_end_cursor(cluster.policy(), "t", "/reset", {"to": "latest"}))
+        cluster.run(post_with_end_cursor(cluster.policy(), "t", "g", "/reset", {"to": "latest"}))
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "is_repeated"),
+    [
+        ("delete", "/broker/topics/t", b"", False),
+        ("POST", "/broker/queue/t/g/purge?forward=1", b"", False),
+        ("POST", "/broker/groups/g/reset", {}, False),
+        ("POST", "/broker/erase", {}, False),
+        ("POST", "/broker/commit", [{"offset": -1, "reset": True}], False),
+        ("POST", "/broker/commit", {"offset": 1}, True),
+        ("POST", "/broker/commit", b"not JSON", True),
+        ("DELETE", "/kv/n/k", b"", True),
+    ],
+)
+def test_an_idempotency_key_does_not_make_a_destructive_request_repeatable(monkeypatch, method, path, body, is_repeated):
+    cluster = FakeCluster(a=[DOWN, BUSY, LOST, answer(200)])
+    with Client("http://a") as client:
+        monkeypatch.setattr(client._session.policy, "execute", cluster.policy().execute)
+        monkeypatch.setattr(client.backend, "run", cluster.run)
+        with nullcontext() if is_repeated else pytest.raises(OutcomeUnknown):
+            client.api(method, path, body, idempotency_key="k")
+    assert len(cluster.asked) == (4 if is_repeated else 3)
+
+
+@pytest.mark.slow
+def test_later_records_are_spared_on_a_node_of_0_10(tmp_path_factory, monkeypatch):
+    def write_and_lose_the_response(request):
+        reply = exchange(request)
+        if request.method == "DELETE" or "/purge" in request.url:
+            topic.send("later")
+            raise LOST
+        return reply
+
+    source = released_source("0.10.0", tmp_path_factory.mktemp("release"))
+    with Server(tmp_path_factory.mktemp("node")) as server:
+        url = server.start(command=[sys.executable, "-c", old_code(source)])
+        with Client(url, token="dev") as client:
+            exchange = client.backend.http.exchange
+            monkeypatch.setattr(client.backend.http, "exchange", write_and_lose_the_response)
+            topic = client.topic("t")
+            topic.send("old")
+            topic.delete()
+            assert [record.text for record in topic.read()] == ["later"]
+
+            client.queue("t", "g").configure()
+            with pytest.raises(OutcomeUnknown, match="a safe retry needs"):
+                client.backend.run(post_with_end_cursor(client._session.policy, "t", "g", "/broker/queue/t/g/purge", {}))
+            assert len(list(topic.read())) == 2
+            assert len(list(client.group("g").read("t"))) == 1

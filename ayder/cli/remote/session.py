@@ -75,12 +75,12 @@ class Node:
         """Send a deletion once. A retry could delete something that was created since with the same name."""
         return self.json(Call("DELETE", path_of(*segments), is_repeatable=False))
 
-    def post_with_end_cursor(self, topic: str, path: str, fields: dict[str, Any]) -> Any:
+    def post_with_end_cursor(self, topic: str, group: str, path: str, fields: dict[str, Any]) -> Any:
         """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""
         if self._is_printing:
             return self.json(json_call("POST", path, fields))
         policy = self.client._session.policy  # noqa: SLF001 - not for users of the client
-        return self.client.backend.run(post_with_end_cursor(policy, topic, path, fields))
+        return self.client.backend.run(post_with_end_cursor(policy, topic, group, path, fields))
 
     def print_call(self, call: Call) -> None:
         print(as_curl(call, self.target.urls[0], may_use_dev=self.target.token == DEV_TOKEN))

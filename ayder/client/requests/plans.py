@@ -85,6 +85,8 @@ class Exchange:
     """
     is_urgent: bool = False
     """Whether the request may use the connections that are reserved for renewals and acknowledgements."""
+    is_renewal: bool = False
+    """Whether an urgent request may also use those that are reserved for renewals alone."""
 
 
 @dataclass(frozen=True, slots=True)

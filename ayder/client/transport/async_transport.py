@@ -43,7 +43,9 @@ MAX_ACTIVE_REQUESTS = 64
 By default a node accepts 100 connections from a remote address. A burst must leave some for urgent requests and long polls.
 """
 MAX_URGENT_REQUESTS = 16
-"""Maximum number of renewals, acknowledgements and commits at a time, beside those. Long polls have no limit."""
+"""Maximum number of acknowledgements and commits at a time, beside those. Long polls have no limit."""
+MAX_RENEWALS = 8
+"""Renewals have further connections, because acknowledgements and commits can come in bursts too."""
 NEXT_ADDRESS_DELAY_S = 0.25
 """Time after which the next address of a host is tried while the previous attempt continues (RFC 8305)."""
 
@@ -54,12 +56,15 @@ class _Slots:
     def __init__(self) -> None:
         self.ordinary = anyio.Semaphore(MAX_ACTIVE_REQUESTS)
         self.reserved = anyio.Semaphore(MAX_URGENT_REQUESTS)
+        self.for_renewals = anyio.Semaphore(MAX_RENEWALS)
 
     def choose(self, exchange: Exchange) -> anyio.Semaphore:
         """Return the semaphore to acquire. An urgent request takes an ordinary slot only if it need not wait for one."""
-        if exchange.is_urgent and not self.ordinary.value:
+        if self.ordinary.value or not exchange.is_urgent:
+            return self.ordinary
+        if self.reserved.value or not exchange.is_renewal:
             return self.reserved
-        return self.ordinary
+        return self.for_renewals
 
 
 class AsyncTransport:

@@ -303,6 +303,7 @@ TABLES = {
         Row("Size of those records", size(producer.WAITING_BYTES)),
         count("Concurrent requests of an `AsyncClient` per event loop, except long polls", async_transport.MAX_ACTIVE_REQUESTS),
         count("Further ones that are reserved for renewals, acknowledgements and commits", async_transport.MAX_URGENT_REQUESTS),
+        count("Further ones that are reserved for renewals alone", async_transport.MAX_RENEWALS),
         count("Different top-level fields of a topic in SQL", value_types.MAX_COLUMNS),
     ],
 }

@@ -62,7 +62,8 @@ def _seek(options: Options) -> None:
     place = options.place
     if place.kind != "offset":
         body = without_none({"topic": options.topic, "to": place.word, "partition": options.partition})
-        response = node.post_with_end_cursor(options.topic, path_of("broker", "groups", options.group, "reset"), body)
+        path = path_of("broker", "groups", options.group, "reset")
+        response = node.post_with_end_cursor(options.topic, options.group, path, body)
     elif options.partition is None:
         raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
     else:
