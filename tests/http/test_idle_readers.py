@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter
-from collections.abc import Iterator
 
 import msgspec
 import pytest
@@ -12,6 +10,7 @@ import trio
 import trio.testing
 
 from tests.support.in_process import Client, running
+from tests.support.task_meter import metered
 
 STREAM = {b"accept": b"text/event-stream"}
 QUIET_POLLS = (
@@ -30,26 +29,6 @@ QUIET_STREAMS = (
     "/broker/topics/quiet/0/records?offset=0",
     "/broker/consume/busy/quiet/1",
 )
-
-
-class Steps(trio.abc.Instrument):
-    """Counts the steps of tasks by name."""
-
-    def __init__(self) -> None:
-        self.by_name: Counter[str] = Counter()
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.by_name[task.name] += 1
-
-
-@contextlib.contextmanager
-def counted() -> Iterator[Counter[str]]:
-    steps = Steps()
-    trio.lowlevel.add_instrument(steps)
-    try:
-        yield steps.by_name
-    finally:
-        trio.lowlevel.remove_instrument(steps)
 
 
 async def be_busy(client: Client) -> None:
@@ -87,9 +66,9 @@ async def test_a_long_poll_is_not_woken_by_unrelated_writes(target: str) -> None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.get, target, name="the quiet one")
             await trio.testing.wait_all_tasks_blocked()
-            with counted() as steps:
+            with metered() as work:
                 await be_busy(client)
-            assert steps["the quiet one"] == 0 < sum(steps.values())
+            assert work.steps["the quiet one"] == 0 < sum(work.steps.values())
             nursery.cancel_scope.cancel()
 
 
@@ -104,10 +83,10 @@ async def test_a_stream_is_not_woken_by_unrelated_writes(target: str) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follow, client, target, sent, name="the quiet one")
             await trio.testing.wait_all_tasks_blocked()
-            with counted() as steps:
+            with metered() as work:
                 await be_busy(client)
             assert len(sent) == 1 and sent[0].startswith(b"retry: 1000\n")
-            assert steps["the quiet one"] == 0 < sum(steps.values())
+            assert work.steps["the quiet one"] == 0 < sum(work.steps.values())
             nursery.cancel_scope.cancel()
 
 
@@ -125,13 +104,13 @@ async def test_a_continuous_query_is_not_woken_by_unrelated_records(mock_clock: 
             await trio.testing.wait_all_tasks_blocked(0.01)
             mock_clock.jump(0.2)
         await trio.testing.wait_all_tasks_blocked(0.01)
-        with counted() as steps:
+        with metered() as work:
             await be_busy(client)
-        assert its_steps(steps) == 0
-        with counted() as steps:
+        assert its_steps(work.steps) == 0
+        with metered() as work:
             await client.post("/broker/topics/quiet/produce", b"{}")
             await trio.testing.wait_all_tasks_blocked(0.01)
-        assert its_steps(steps) > 0
+        assert its_steps(work.steps) > 0
 
 
 async def test_a_late_change_is_found_without_scanning_earlier_ones(mock_clock: trio.testing.MockClock) -> None:

@@ -1,9 +1,6 @@
 """The work of a node follows its records and not its waiting clients. Work is counted in task switches and function calls."""
 
-import contextlib
-import cProfile
 import math
-from dataclasses import dataclass
 
 import pytest
 import trio
@@ -11,6 +8,7 @@ import trio
 from ayder.http import routes
 from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, write
 from tests.support.soak import in_soak
+from tests.support.task_meter import metered
 
 FEW, MANY = 20, 200
 NOISE = (MANY - FEW) * 4 // 5
@@ -38,33 +36,9 @@ def read_memory_limit_once(monkeypatch):
     monkeypatch.setattr("ayder.node.monitoring.memory_report.LIMIT_INTERVAL_S", 1e9)
 
 
-@dataclass(eq=False)
-class Work(trio.abc.Instrument):
-    """Calls count only within tasks. The number of the event loop's turns that run no task varies with the clock's start."""
-
-    profile: cProfile.Profile
-    switches: int = 0
-    calls: int = 0
-    heartbeats: int = 0
-
-    def before_task_step(self, task):
-        self.switches += 1
-        self.profile.enable(subcalls=False, builtins=False)
-
-    def after_task_step(self, task):
-        self.profile.disable()
-
-
-@contextlib.contextmanager
-def counted():
-    with cProfile.Profile(subcalls=False, builtins=False) as profile:
-        work = Work(profile)
-        trio.lowlevel.add_instrument(work)
-        try:
-            yield work
-        finally:
-            trio.lowlevel.remove_instrument(work)
-    work.calls = sum(entry.callcount for entry in profile.getstats())
+def idle_heartbeats(kind):
+    """Return how many heartbeats a client gets in an idle minute."""
+    return 6 if kind.is_stream else 0
 
 
 async def measure(kind, count, protocol):
@@ -75,15 +49,14 @@ async def measure(kind, count, protocol):
         await trio.sleep_until(math.ceil(trio.current_time()) + 1.01)  # the same periodic tasks then run for any count
         assert not any(b"HTTP/1.1 " in data and b"HTTP/1.1 200" not in data for data in crowd.received())
         found = {}
-        with counted() as found["idle"]:
+        with metered(calls=True) as found["idle"]:
             await trio.sleep(kind.max_wait_s + 1)
         received = crowd.received()
-        found["idle"].heartbeats = sum(data.count(b": heartbeat") for data in received)
-        assert found["idle"].heartbeats == (6 * count if kind.is_stream else 0)
+        assert sum(data.count(b": heartbeat") for data in received) == count * idle_heartbeats(kind)
         assert kind.is_stream or not any(received)
         for name, target, receivers in (("for nobody", kind.for_nobody, 0), ("for one", kind.for_one, 1)):
             if target:
-                with counted() as found[name]:
+                with metered(calls=True) as found[name]:
                     await write(node.client, target)
                     await trio.sleep(0.4)
                 assert sum(map(bool, crowd.received())) == receivers
@@ -101,10 +74,12 @@ async def measure(kind, count, protocol):
 async def test_work_does_not_grow_with_the_number_of_waiting_clients(name, protocol):
     few, many = await measure(KINDS[name], FEW, protocol), await measure(KINDS[name], MANY, protocol)
     for situation, work in many.items():
-        heartbeats = work.heartbeats - few[situation].heartbeats
-        assert work.switches <= few[situation].switches + NOISE, situation
-        noise = IDLE_CALLS_NOISE if situation == "idle" else NOISE
-        assert work.calls <= few[situation].calls + noise + heartbeats * CALLS_PER_HEARTBEAT[protocol], situation
+        assert work.steps.total() <= few[situation].steps.total() + NOISE, situation
+        extra_calls = NOISE
+        if situation == "idle":
+            extra_heartbeats = (MANY - FEW) * idle_heartbeats(KINDS[name])
+            extra_calls = IDLE_CALLS_NOISE + extra_heartbeats * CALLS_PER_HEARTBEAT[protocol]
+        assert work.calls <= few[situation].calls + extra_calls, situation
 
 
 def test_every_route_that_waits_has_a_row():

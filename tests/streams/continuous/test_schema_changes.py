@@ -2,7 +2,6 @@
 
 import base64
 import json
-import sys
 
 import pytest
 import trio
@@ -17,6 +16,7 @@ from tests.schemas.orders import put as register
 from tests.schemas.orders import record
 from tests.streams.stream_requests import put, records, table, until_read
 from tests.support.in_process import running
+from tests.support.task_meter import metered
 
 ID = {"name": "id", "type": "long"}
 
@@ -255,20 +255,11 @@ async def calls_to_read_everything(client, name):
     streams = client.node.streams
     spec = decode_spec(state.streams.by_name[name].spec)
     machine = await build_machine(spec, streams.schemas, accepted_id=0)
-    calls = 0
-
-    def count(_frame, event, _argument):
-        nonlocal calls
-        calls += event in ("call", "c_call")
-
-    for profiler in (None, count):
+    for is_counted in (False, True):
         inputs = inputs_of(state, spec)
-        sys.setprofile(profiler)
-        try:
+        with metered(calls=is_counted, c_calls=True) as work:
             assert await read_round(machine, streams.fetcher, inputs, streams.now_ms, records=10_000, seconds=10_000)
-        finally:
-            sys.setprofile(None)
-    return calls
+    return work.calls
 
 
 @pytest.mark.slow
