@@ -1,6 +1,7 @@
 #!/bin/sh
 # Back up a running node, verify the backup, restore it into a new directory and read from it.
 set -eu
+[ -z "${BASH_VERSION:-}" ] || set +B  # the sh of macOS would expand the braces of JSON inside "$(...)"
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 installed=$(dirname "$0")/../.venv/bin  # by make serve
 if [ -z "${AYDER:-}" ]; then AYDER=ayder PATH="$installed:$PATH"; fi

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Schemas: register and evolve a schema, enforce it on a topic, and decode with it in a query.
 set -eu
+[ -z "${BASH_VERSION:-}" ] || set +B  # the sh of macOS would expand the braces of JSON inside "$(...)"
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
 refused() { curl -sS -H "Authorization: Bearer $TOKEN" "$@"; }

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Exactly-once processing: a worker books each payment once, although it is killed repeatedly.
 set -eu
+[ -z "${BASH_VERSION:-}" ] || set +B  # the sh of macOS would expand the braces of JSON inside "$(...)"
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
 any() { curl -sS -H "Authorization: Bearer $TOKEN" "$@"; }
