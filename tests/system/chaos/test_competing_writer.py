@@ -6,6 +6,7 @@ freed space, so a last deletion after it has stopped must make the node writable
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import subprocess
@@ -135,7 +136,8 @@ def test_deleted_records_free_their_space(disk: Path, tmp_path: Path, case: str)
         with competitor(disk):
             for number in range(keys):
                 reply = client.request("PUT", f"/kv/n/{number}", RECORD[:30_000])
-                assert reply.status in (200, 503), reply  # they are rejected from the first failed flush on
+                # Writes are rejected once a flush has failed, and there is nothing to flush before the first key.
+                assert reply.status == 200 or (reply.status == 503 and number > 0), reply
             use_up_preallocated_space(client)
             time.sleep(3)  # the log cleaner sees the full disk and has nothing to free yet
             before, first = segment_bytes(disk), first_segment(disk)
@@ -152,6 +154,8 @@ def test_deleted_records_free_their_space(disk: Path, tmp_path: Path, case: str)
         delete(client, "b")
         wait_for(lambda: produce(client, "c") == 200, "writes are accepted again")
         check_third_topic(client)
+        if keys:
+            assert base64.b64decode(client.get("/kv/n/0")["value"]) == RECORD[:30_000]
 
 
 def test_deleted_keys_free_their_part_of_the_log(disk: Path, tmp_path: Path) -> None:
