@@ -210,6 +210,30 @@ def test_a_launcher_that_is_killed_while_python_starts_leaves_no_node(root):
         assert launcher.stdout.read() == ""
 
 
+DIE_AFTER_FORK = """
+#include <pthread.h>
+#include <signal.h>
+static void die(void) { raise(SIGKILL); }
+__attribute__((constructor)) static void install(void) { pthread_atfork(0, die, 0); }
+"""
+
+
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+@pytest.mark.xfail(strict=True, raises=subprocess.TimeoutExpired, reason="PyInstaller's child waits for its launcher for ever")
+def test_a_launcher_that_is_killed_just_after_its_fork_leaves_no_process(built, tmp_path):
+    """Once PyInstaller has fixed this, remove the exception from the installation page."""
+    library = tmp_path / "die_after_fork.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"], input=DIE_AFTER_FORK, text=True, check=True)
+    variables = {"LD_PRELOAD": f"./{library.name}", "TMPDIR": str(tmp_path)}
+    with subprocess.Popen([built, "--version"], cwd=tmp_path, env=variables, stdout=subprocess.PIPE, process_group=0) as launcher:
+        try:
+            assert launcher.wait() == -signal.SIGKILL
+            launcher.communicate(timeout=10)  # the child keeps the pipe open for as long as it lives
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(launcher.pid, signal.SIGKILL)
+
+
 def test_a_local_cluster_runs_and_stops(root):
     port = free_ports(6)[0]
     with root.started("cluster", "--port", str(port), "--data", "/cluster") as launcher:
