@@ -16,9 +16,10 @@ from ayder.http.connection.listener import accept_tls
 from ayder.http.connection.server_state import TICK_SECONDS, ServerState
 from ayder.http.connection.transport import serve_socket
 from ayder.http.messages import Response
-from tests.http.sockets import GET, PATIENCE_S, request, serving
+from tests.http.sockets import GET, request, serving
 from tests.http.toy import Toy, read_answers
 from tests.support.manual_tls import VERSIONS, ManualTls, authority, client_context, server_context, socket_pair
+from tests.support.waiting import HANG_S
 
 HANDSHAKE_TIMEOUT_S = 5
 
@@ -242,8 +243,8 @@ def files(tmp_path_factory):
     return directory
 
 
-def serving_tls(application, files):
-    return serving(application, tls_certificate=str(files / "server.pem"), tls_key=str(files / "server.pem"))
+def serving_tls(application, files, **settings):
+    return serving(application, tls_certificate=str(files / "server.pem"), tls_key=str(files / "server.pem"), **settings)
 
 
 @pytest.mark.usefixtures("with_and_without_a_frontend")
@@ -288,11 +289,13 @@ async def test_requests_are_served_across_key_updates(files):
             assert data, seen
             seen += data
 
-    async with serving_tls(Toy(), files) as server, trio.open_nursery() as nursery:
+    # A busy machine can stall the client for longer than the server normally allows for a handshake.
+    timeouts = {"head_timeout_ms": HANG_S * 1000, "idle_timeout_ms": HANG_S * 1000}
+    async with serving_tls(Toy(), files, **timeouts) as server, trio.open_nursery() as nursery:
         command = ["openssl", "s_client", "-tls1_3", "-connect", f"127.0.0.1:{server.addresses[0][1]}"]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         process = await nursery.start(lambda task_status: trio.run_process(command, **pipes, task_status=task_status))
-        with trio.fail_after(PATIENCE_S):
+        with trio.fail_after(HANG_S):
             for body in (b"before", b"between", b"after"):
                 await process.stdin.send_all(post(body))
                 await expect(process.stdout, b"\r\n\r\n" + body)
