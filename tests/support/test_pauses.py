@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support import pauses
-from tests.support.test_plugins import run_pytest
+from tests.support.nested_pytest import run_pytest
 
 WITH_PAUSES = SimpleNamespace(getoption={"pauses": 0}.get)
 
