@@ -15,5 +15,7 @@ def _has_address(address):
     return True
 
 
-needs_proc = pytest.mark.skipif(not Path("/proc/self").exists(), reason="this system has no /proc")
+HAS_PROC = Path("/proc/self").exists()
+
+needs_proc = pytest.mark.skipif(not HAS_PROC, reason="this system has no /proc")
 needs_loopback_range = pytest.mark.skipif(not _has_address("127.0.0.2"), reason="127.0.0.1 is the only IPv4 loopback address")

@@ -11,6 +11,7 @@ from ayder.node.monitoring import host_info, memory_report
 from ayder.runtime import cgroups, platform
 from tests.support.in_process import running
 from tests.support.lives import node_on_disk
+from tests.support.machine import needs_proc
 from tests.support.waiting import until
 
 USED = 100 << 20
@@ -71,11 +72,11 @@ def test_under_a_data_limit_the_meter_counts_what_that_limit_counts(monkeypatch)
     assert meter.used_bytes() == 5
 
 
+@needs_proc
 async def test_a_changed_limit_takes_effect_without_a_restart(monkeypatch):
     monkeypatch.setattr(memory_report, "LIMIT_INTERVAL_S", 0.05)
     async with running() as client:
         meter = client.node.memory.meter
-        meter.own_bytes = lambda: USED
         for limit, is_too_low in ((1 << 20, True), (None, False)):
             previous = meter.limit_bytes
             monkeypatch.setattr(cgroups, "memory_limit", lambda limit=limit: limit)
