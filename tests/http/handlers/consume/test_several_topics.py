@@ -319,6 +319,14 @@ def test_a_cursor_at_the_limits_is_decoded_and_a_larger_one_is_not():
             decode_set_cursor(text, "c")
 
 
+def test_the_error_for_a_cursor_from_before_a_restore_does_not_blame_a_header():
+    cursor = set_cursor(SetPosition({TopicKey(1, 0): (0,)}, turn=0), "old")
+    with pytest.raises(AyderError, match="Restart the reader") as raised:
+        decode_set_cursor(cursor, "new", "Last-Event-ID")
+    assert "Last-Event-ID" not in raised.value.message
+    assert raised.value.details["parameter"] == "Last-Event-ID"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "partitions"), [(256, 1), (4, 256)])
 async def test_one_topic_beyond_the_limits_is_refused_until_another_is_deleted(count, partitions):
