@@ -13,6 +13,7 @@ from __future__ import annotations
 import socket
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import httptools
@@ -98,6 +99,7 @@ class Connection:
         self._parser = httptools.HttpResponseParser(self)
         self._is_watched = False
         self._is_reusable = False
+        self._is_half_closed = False
         self._head_bytes = 0
         self._unsent: list[bytes] = []
         self._completed: list[Exchange] = []
@@ -232,11 +234,17 @@ class Connection:
     def on_message_complete(self) -> None:
         if self.exchanges[0].status:
             self._head_bytes = 0
-            self._is_reusable = self._parser.should_keep_alive()
+            self._is_reusable = self._parser.should_keep_alive() and not self._is_half_closed
             self._completed.append(exchange := self.exchanges.popleft())
             exchange.is_complete = True
 
     # -- closing --------------------------------------------------------------------------------------------------
+    def half_close(self) -> None:
+        """Tell the server that the client is leaving, but still read a response that is on its way."""
+        self._is_half_closed = True
+        with suppress(OSError):
+            self._tcp.shutdown(socket.SHUT_WR)
+
     def close(self, reason: str = "the connection was lost") -> None:
         """Close the socket, and fail the unfinished exchanges with ``reason``. Idempotent."""
         if self.is_closed:
