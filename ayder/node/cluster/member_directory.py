@@ -296,7 +296,7 @@ class MemberDirectory:
                 for name in network.peers:
                     self._reply(name)
             knows_all_addresses = {consensus.node_id, *network.peers}.issuperset(consensus.membership.members)
-            if not (consensus.hears_leader and knows_all_addresses):
+            if has_leader_lost_entries or not (consensus.hears_leader and knows_all_addresses):
                 for name in network.peers:
                     network.send(name, MembersQuery(consensus.current_term, consensus.node_id))
 

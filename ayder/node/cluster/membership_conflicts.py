@@ -13,8 +13,8 @@ compare their *epochs*. An epoch is the log index of a node's newest membership.
 
 Members do this in the peer handshake. A standalone node has no peer listener, and is asked over HTTP (``standalone_check.py``).
 
-If the snapshot already names the newer member, as a learner for example, the two do connect. Their ordinary messages then show
-the conflict (``received_report`` and ``received_members``).
+The two do connect if the snapshot already names the newer member, or if a third member supplies its address. Their ordinary
+messages then show the conflict (``received_report`` and ``received_members``).
 """
 
 from __future__ import annotations
@@ -117,11 +117,17 @@ class MembershipConflicts:
             self._outdated.record(report.sender)
 
     def received_members(self, reply: MembersReply) -> None:
-        """Record a peer that has applied a newer membership, unless this node may simply not have received that yet."""
+        """Record a peer that has applied another membership, unless the one that is behind may simply be catching up."""
         consensus = self._broker.driver.consensus
-        is_stale_without_leader = consensus.is_stale and not consensus.hears_leader
-        if self._is_leader or is_stale_without_leader:
+        can_be_repaired = consensus.hears_leader and not consensus.rollback.contradiction
+        if self._is_leader or (consensus.is_stale and not can_be_repaired):
             self._record_if_newer(reply.sender, reply.index)
+
+        # While there is a leader, a peer keeps sending its membership if its log contradicts the leader's.
+        report = consensus.memory.reports.get(reply.sender)
+        is_peer_stale = report is not None and report.copied
+        if is_peer_stale and consensus.hears_leader and reply.index < self.claim_for(reply.sender):
+            self._outdated.record(reply.sender)
 
     def _record_if_newer(self, peer: NodeId, epoch: LogIndex) -> None:
         if epoch > self._broker.membership_epoch:

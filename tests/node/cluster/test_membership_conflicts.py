@@ -156,6 +156,29 @@ async def test_removed_nodes_that_elect_a_leader_on_their_snapshots_warn(tmp_pat
         await assert_warns(cluster, (await readiness(cluster, SECOND))["leader"], of=FIRST)
 
 
+async def test_both_sides_warn_if_the_newer_members_return_and_elect_a_leader(tmp_path):
+    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
+        await cluster.grow(SECOND, THIRD)
+        await take_snapshots(cluster, FIRST, SECOND)
+        await cluster.grow(FOURTH)
+        await lead(cluster, THIRD)
+        await cluster.leader.post("/ha/membership/remove", {"node_id": FIRST})
+        await trio.sleep(3)
+        await cluster.stop_all()
+
+        await start_on_snapshots(cluster, FIRST, SECOND)
+        await cluster.settle()
+        await cluster.leader.call("PUT", "/kv/app/key", b"value", ok=200)
+        await cluster.start(THIRD)
+        await cluster.start(FOURTH)
+        await until(lambda: any(cluster.clients[name].node.driver.ready for name in (THIRD, FOURTH)))
+        await trio.sleep(20)
+        for name in (THIRD, FOURTH):
+            await assert_warns(cluster, FIRST, of=name)
+            await assert_warns(cluster, SECOND, of=name)
+            await assert_warns(cluster, name, of=SECOND)
+
+
 async def test_ordinary_changes_cause_no_warning(tmp_path, caplog):
     async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
         await cluster.grow(SECOND, THIRD)
