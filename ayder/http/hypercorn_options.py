@@ -48,6 +48,22 @@ IGNORED_OPTIONS: Final = {
 logger = logging.getLogger("ayder.http.asgi")
 
 
+def listeners(config: Any) -> tuple[tuple[str, bool], ...]:
+    """Return the host of each listener in hypercorn's ``Config``, and whether it uses TLS."""
+    found = [(_host_of(bind), config.ssl_enabled) for bind in config.bind]
+    if config.ssl_enabled:  # hypercorn otherwise ignores --insecure-bind
+        found += [(_host_of(bind), False) for bind in config.insecure_bind]
+    return tuple(found)
+
+
+def _host_of(bind: str) -> str:
+    """Return the host in a value of ``--bind``. A Unix socket counts as local, and an inherited descriptor does not."""
+    if bind.startswith("unix:"):
+        return "localhost"
+    host, _, port = bind.rpartition(":")
+    return host if port.isdigit() else bind
+
+
 class HypercornOptions:
     """The options of one worker. ``config`` and ``defaults`` are hypercorn's ``Config``; ``tasks`` runs its async methods."""
 

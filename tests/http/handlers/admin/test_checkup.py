@@ -1,7 +1,13 @@
 """``GET /admin/checkup``: the status of a node's peers, and where the ``dev`` token is accepted."""
 
+import attrs
+import hypercorn.config
 import pytest
 
+from ayder.config.loading import load_config
+from ayder.config.settings import StartedWith
+from ayder.http.hypercorn_options import listeners
+from ayder.node.monitoring.host_info import machine_info
 from tests.support.in_process import running, scoped_tokens
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
@@ -25,6 +31,26 @@ async def test_the_checkup_reports_where_the_dev_token_is_accepted() -> None:
     async with running(scoped_tokens(reader="consume:*")) as client:
         assert (await client.holding("reader").call("GET", "/admin/checkup")).status == 403
         assert (await client.get("/admin/checkup"))["clients"] == "loopback"
+
+
+TLS = {"certfile": "certificate.pem", "keyfile": "key.pem"}
+
+
+@pytest.mark.parametrize(
+    ("options", "clients", "dev_token"),
+    [
+        ({"bind": ["127.0.0.1:1", "[::1]:1", "localhost", "unix:socket"]}, "loopback", "this machine"),
+        ({"bind": ["127.0.0.1:1", "0.0.0.0:2"]}, "http", "everybody"),
+        ({"bind": "0.0.0.0:1", "insecure_bind": "127.0.0.1:2", **TLS}, "https", "everybody"),
+        ({"bind": "127.0.0.1:1", "insecure_bind": "[::]:2", **TLS}, "http", "everybody"),
+    ],
+)
+def test_the_listeners_of_hypercorn_decide_who_can_connect(options, clients, dev_token) -> None:
+    bound = listeners(hypercorn.config.Config.from_mapping(options))
+    config = load_config({"storage.log": "memory", "auth.insecure_dev": "true"}, {}, None, bind_known=False)
+    started_with = StartedWith(flags={}, file=None, bind_known=False, listeners=bound)
+    info = machine_info(attrs.evolve(config, started_with=started_with))
+    assert (info["clients"], info["dev_token"]) == (clients, dev_token)
 
 
 async def test_the_open_files_include_the_allowances_of_streams_and_long_polls() -> None:
