@@ -24,9 +24,15 @@ __all__ = ["CHROMIUM", "Browser"]
 
 CHROMIUM: Final = next((path for name in ("chromium", "chromium-browser", "google-chrome") if (path := shutil.which(name))), None)
 """Path of the Chromium executable, or ``None`` if it is not installed."""
+_UNUSED_FEATURES: Final = (
+    "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup,InitialWebUI,WebUIReloadButton,PreloadTopChromeWebUI,"
+    "SpareRendererForSitePerProcess"
+)
+"""They start processes for each window, mostly for its toolbar, which use more CPU time than a typical test."""
 _FLAGS: Final = (
     "--headless=new", "--remote-debugging-pipe", "--disable-gpu", "--disable-background-networking", "--disable-component-update",
     "--disable-sync", "--disable-extensions", "--no-first-run", "--hide-scrollbars", "--force-color-profile=srgb",
+    f"--disable-features={_UNUSED_FEATURES}",
 )  # fmt: skip
 _KEYS: Final = {"Enter": (13, "\r"), "Escape": (27, ""), "Tab": (9, "")}
 _WATCH_FOR_BAD_VALUES: Final = r"""
