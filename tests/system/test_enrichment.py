@@ -112,6 +112,7 @@ def database():
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.extra
 def test_each_order_is_written_once_with_a_row_that_the_model_allows(database):
     with running_cluster() as cluster, Client(cluster.urls, timeout=120) as client:
         client.topic("orders").create(3)

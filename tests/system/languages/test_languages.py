@@ -192,6 +192,7 @@ def test_a_failed_job_is_nacked_and_a_worker_can_stop_without_a_cluster(cluster,
     assert output(worker) == b""
 
 
+@pytest.mark.extra
 def test_the_generated_typescript_client(cluster, tmp_path):
     """The build also type-checks the users of the JavaScript client, with the types in its tarball."""
     npm, project = installed("npm"), tmp_path / "examples" / "node" / "generated"
@@ -214,6 +215,7 @@ def test_the_guide_shows_the_code_that_is_tested():
         assert paragraph in (EXAMPLES / "node" / "generated" / "generated-client.ts").read_text()
 
 
+@pytest.mark.extra
 def test_the_generated_python_client(cluster, tmp_path):
     generator = Path(installed("openapi-python-client")).resolve()
     path = f"{generator.parent}{os.pathsep}{os.environ['PATH']}"  # the generator runs ruff

@@ -16,6 +16,7 @@ def test_every_route_that_is_not_a_read_has_a_case_in_the_quick_run():
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.extra
 def test_three_nodes_accept_requests_at_the_limits_and_refuse_those_beyond(tmp_path):
     with three_nodes(tmp_path, seed=0) as runner:
         for case in CASES:

@@ -93,6 +93,7 @@ def stop(worker):
 @pytest.mark.slow
 @pytest.mark.chaos
 @pytest.mark.timeout(900)
+@pytest.mark.extra
 def test_nobody_is_charged_twice(tmp_path, database):
     with ExitStack() as closing:
         shop = Shop(tmp_path, database, closing)

@@ -60,6 +60,7 @@ RECALLS["failing"] = ["visa", *REASONS]
 @pytest.mark.chaos
 @pytest.mark.timeout(1200)
 @short_and_long("has_failing_jobs", short=False, long=True)
+@pytest.mark.extra
 def test_every_order_is_processed_with_bounded_threads_and_connections(tmp_path, database, has_failing_jobs):
     """Jobs that fail for ever take much CPU time, because the worker replaces a process after each crash or timeout."""
     with ExitStack() as closing:
