@@ -22,7 +22,7 @@ def test_writes_between_two_requests_are_not_lag(monkeypatch, capsys):
     monkeypatch.setattr(status, "Node", lambda _options: None)
     monkeypatch.setattr(status, "members", lambda _node: [status.Member(name, name) for name in ("a", "b", "stuck")])
     monkeypatch.setattr(status, "get", get)
-    status.run(SimpleNamespace(output="table", ready=False))
+    status.run(SimpleNamespace(output="table", ready=False, has_explicit_timeout=False))
     assert [line.split()[4] for line in capsys.readouterr().out.splitlines()[1:]] == ["0", "0", "1,500"]
 
 
