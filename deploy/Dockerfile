@@ -13,6 +13,7 @@ RUN apt-get update -qq \
     && pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
     --only-binary=:all: --require-hashes -r constraints/runtime.txt -r constraints/archive.txt -r constraints/speed.txt
 COPY pyproject.toml hatch_build.py README.md CHANGELOG.md ./
+COPY changelogs changelogs
 COPY ayder ayder
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
     --no-index --no-deps --no-build-isolation . \

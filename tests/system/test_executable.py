@@ -122,6 +122,7 @@ def test_the_node_commands_console_and_manual_work(root):
         assert "<title>" in root.run("api", "GET", "/console/")
         assert "export function subscribe(" in root.run("api", "GET", "/subscribe.js")
         assert root.run("docs", "keys") == (ROOT / "docs" / "guides" / "kv-store.md").read_text()
+        assert root.run("docs", "0.1.0") == (ROOT / "changelogs" / "0.1.0.md").read_text()
         assert "does not include SQL" in root.run("sql", "SELECT 1", status=1)
 
         launcher.terminate()

@@ -194,6 +194,7 @@ def test_the_installed_node_cli_client_and_manual_work(installed: Path, node: st
     assert "guides/kv-store" in run(ayder, "docs", cwd=tmp_path)
     assert "work-queues" in run(ayder, "docs", "--search", "visibility", "timeout", cwd=tmp_path)
     assert run(ayder, "docs", "changelog", cwd=tmp_path) == (ROOT / "CHANGELOG.md").read_text()
+    assert run(ayder, "docs", "0.1.0", cwd=tmp_path) == (ROOT / "changelogs" / "0.1.0.md").read_text()
     assert f"ExecStart={ayder} serve" in run(ayder, "systemd-unit", cwd=tmp_path)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import ayder
+from tests.support.releases import COMMITS
 from tests.system.docs.pages import DOCS, ROOT, text_of
 
 HISTORY = re.compile(
@@ -70,13 +71,28 @@ def test_addresses_and_sample_output_are_not_history(text: str) -> None:
     assert not history_in(text)
 
 
+def changelog_sections() -> list[str]:
+    """Return the section of each release in ``CHANGELOG.md``, newest first."""
+    return (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")[1:]
+
+
+def test_the_changelog_has_two_releases_and_links_to_all_others() -> None:
+    sections = changelog_sections()
+    assert {section.split()[0] for section in sections} == {ayder.__version__, *COMMITS}
+    for section in sections[2:]:
+        title, link = filter(None, section.splitlines())
+        path = f"changelogs/{title.split()[0]}.md"
+        assert f"]({path})" in link
+        assert (ROOT / path).read_text(encoding="utf-8").startswith(f"# {title}\n")
+
+
 def test_each_release_in_the_changelog_opens_with_at_most_five_highlights() -> None:
-    _, *releases = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## ")
-    assert releases
-    for release in releases:
+    newest = changelog_sections()[:2]
+    older = [path.read_text(encoding="utf-8") for path in ROOT.glob("changelogs/*.md")]
+    for release in newest + older:
         if release.strip().endswith("(unreleased)"):  # it has no entries yet
             continue
-        title, first_section, *_ = release.split("\n### ")
+        title, first_section, *_ = re.split(r"\n#+ ", release)
         heading, *highlights = filter(None, first_section.splitlines())
         assert heading == "Highlights", title
         assert 1 <= len(highlights) <= 5, title

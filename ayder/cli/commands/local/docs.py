@@ -36,6 +36,7 @@ _SECTIONS: Final = {
     "internals": "Internals",
     "examples": "Examples",
     "deploy": "Deployment files",
+    "changelogs": "Changelogs of older releases",
 }
 """Section titles by directory, in the order in which they are listed."""
 

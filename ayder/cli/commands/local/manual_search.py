@@ -22,7 +22,7 @@ _QUERY: Final = """
             WHEN rowid NOT IN (SELECT rowid FROM sections(:any_in_title)) THEN 2
             ELSE 1
         END,
-        bm25(sections, 0, 4, 8, 1) * CASE WHEN page LIKE 'internals/%' OR page = 'changelog' THEN 0.6 ELSE 1 END,
+        bm25(sections, 0, 4, 8, 1) * CASE WHEN page LIKE 'internals/%' OR page LIKE 'changelog%' THEN 0.6 ELSE 1 END,
         rowid
 """
 _MARKUP: Final = re.compile(
