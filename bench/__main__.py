@@ -92,8 +92,8 @@ def measure(name: str, root: Path, *, is_trial: bool, limit_s: float) -> dict[st
 def write(output: Path, results: dict[str, Any]) -> None:
     """Replace every figure, so that none from another run is left under this run's setup."""
     texts = dict.fromkeys(SECTIONS, "Not measured.") | {name: result["text"] for name, result in results.items()}
-    page.fill(output / page.PAGE, texts)
-    page.fill(output / page.TUNING, texts)
+    for path in page.SECTION_PAGES:
+        page.fill(output / path, texts)
     headlines = {}
     for result in results.values():
         headlines |= result.get("headlines", {})
@@ -117,7 +117,7 @@ def main() -> None:
     deadline, root, output = time.monotonic() + 60 * options.minutes, options.data_root.resolve(), REPOSITORY
     if options.trial:
         root = output = root / "trial"
-        for path in (page.PAGE, page.TUNING, page.README):
+        for path in (*page.SECTION_PAGES, page.README):
             (output / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(REPOSITORY / path, output / path)
     signal.signal(signal.SIGALRM, out_of_time)

@@ -1,14 +1,12 @@
-"""The CPU time of protocols, kinds of request and cluster sizes: ``python -m bench.cpu_ratios [TABLE ...] [--write]``.
+"""The CPU time of protocols, kinds of request and cluster sizes: ``python -m bench.cpu_ratios [TABLE ...]``.
 
-The loads of a table take turns, and each figure is the median of its ratios to the first load within the rounds. These tables
-have no rates, so they can be measured apart from the rest of the benchmarks page.
+The loads of a table take turns, and each figure is the median of its ratios to the first load within the rounds.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import ssl
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
@@ -22,7 +20,7 @@ import trustme
 
 from bench import modes, packing, page
 from bench.cluster import Nodes, cluster
-from bench.node import AUTH, REPOSITORY, Node, fresh_directory
+from bench.node import AUTH, Node, fresh_directory
 from bench.requirements import require
 from bench.saturation import Generator, Load
 
@@ -57,8 +55,7 @@ def ratio_table(head: Sequence[str], costs: Mapping[str, Cost], rounds: int) -> 
             cpu_us = median(turn[column] for turn in measured)
             print(f"{label}: {page.us(cpu_us)}, with ratios from {min(ratios):.2f} to {max(ratios):.2f}")
         rows.append(row)
-    load = f"a load average of {os.getloadavg()[0]:.1f} on {os.cpu_count()} CPUs"
-    return f"{page.table(head, rows)}\n\nMeasured in {rounds} rounds, at {load}."
+    return page.table(head, rows)
 
 
 def h2load_cpu_s(node: Node, flags: Sequence[str], requests: int) -> float:
@@ -202,7 +199,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.cpu_ratios", description=__doc__)
     parser.add_argument("tables", nargs="*", default=list(TABLES), help=f"some of: {', '.join(TABLES)}")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument("--write", action="store_true", help="replace these tables on the benchmarks page")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     if unknown := set(options.tables) - TABLES.keys():
@@ -212,8 +208,6 @@ def main() -> None:
         with fresh_directory(options.data_root.resolve()) as root:
             text = TABLES[name](root, options.rounds)
         print(f"\n{text}\n", flush=True)
-        if options.write:
-            page.fill(REPOSITORY / page.PAGE, {name: text})
 
 
 if __name__ == "__main__":

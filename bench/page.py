@@ -11,6 +11,8 @@ from pathlib import Path
 PAGE, README, CHART = Path("docs/reference/benchmarks.md"), Path("README.md"), Path("docs/reference/latency.svg")
 TUNING = Path("docs/operations/performance-tuning.md")
 """The page that has the sizing table."""
+DETAILS = Path("bench/README.md")
+SECTION_PAGES = (PAGE, TUNING, DETAILS)
 REGION = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 

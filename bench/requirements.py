@@ -11,4 +11,4 @@ def require(*programs: str, packages: Sequence[str] = ()) -> None:
     missing = [f"the program {name}" for name in programs if shutil.which(name) is None]
     missing += [f"the Python package {name}" for name in packages if importlib.util.find_spec(name) is None]
     if missing:
-        sys.exit(f"This benchmark needs {', '.join(missing)}. See docs/reference/benchmarks.md.")
+        sys.exit(f"This benchmark needs {', '.join(missing)}. See bench/README.md.")

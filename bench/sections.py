@@ -1,4 +1,4 @@
-"""Measures each section of the benchmarks page. The page describes the methods."""
+"""Measures each section of the benchmarks page and of ``README.md``, which describe the methods."""
 
 from __future__ import annotations
 
@@ -156,10 +156,16 @@ def plain(scale: Scale) -> Section:
         three_nodes.systems(scale.root, is_production=False) as loads,
         three_nodes.ayder_cluster(scale.root, is_production=False, http__accelerator="false") as (_, in_python),
     ):
-        few = in_turns(scale.rounds(3), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
-        loads["ayder without the accelerator"] = in_python
-        many = in_turns(scale.rounds(3), {system: partial(load, 900, scale.seconds(1)) for system, load in loads.items()})
-    rows = beside_nats("64 connections", few) + beside_nats("900 connections", many)
+        cases = {64: loads, 900: loads | {"ayder without the accelerator": in_python}}
+        turns = {
+            (connections, system): partial(load, connections, scale.seconds(1))
+            for connections, systems in cases.items()
+            for system, load in systems.items()
+        }
+        found = in_turns(scale.rounds(3), turns)
+    rows = []
+    for connections, systems in cases.items():
+        rows += beside_nats(f"{connections} connections", {system: found[connections, system] for system in systems})
     return Section(table(BESIDE_NATS, rows))
 
 
@@ -311,22 +317,24 @@ def waiting(scale: Scale) -> Section:
 
 
 def requests(scale: Scale) -> Section:
-    rows = []
-    with baselines.redis(scale.root) as redis:
+    def ours(node: Node, workload: produce.Workload) -> tuple[float, ...]:
+        seen, cpu_us = produce.measure(node, workload, 64, 1)
+        return seen.records_per_s, seen.p50_ms, seen.p99_ms, cpu_us
+
+    with ExitStack() as stack:
+        redis = stack.enter_context(baselines.redis(scale.root))
+        loads = {"Redis": partial(rate_and_latency, partial(redis.xadd, connections=64, seconds=1))}
         for label, workload in produce.WORKLOADS.items():
-            with produce.started_node(scale.root) as node:
+            loads[label] = partial(ours, stack.enter_context(produce.started_node(scale.root)), workload)
+        found = in_turns(scale.rounds(5), loads)
 
-                def ours(node: Node = node, workload: produce.Workload = workload) -> tuple[float, ...]:
-                    seen, cpu_us = produce.measure(node, workload, 64, 1)
-                    return seen.records_per_s, seen.p50_ms, seen.p99_ms, cpu_us
-
-                def xadd() -> list[float]:
-                    return [redis.xadd(connections=64, seconds=0.6).records_per_s]
-
-                found = in_turns(scale.rounds(3), {"ayder": ours, "Redis": xadd})
-            (rate, p50, p99, cpu_us), (theirs,) = found.values()
-            rows.append((label, figure(rate), ms(p50), ms(p99), us(cpu_us), figure(theirs), f"{rate / theirs:.2f}"))
-    return Section(table(("Request", "Requests/s", "p50", "p99", "Node CPU", "Redis, requests/s", "× Redis"), rows))
+    redis_rate, *redis_latencies = found.pop("Redis")
+    rows = [
+        (label, figure(rate), f"{rate / redis_rate:.2f}", ms(p50), ms(p99), us(cpu_us))
+        for label, (rate, p50, p99, cpu_us) in found.items()
+    ]
+    rows.append(("Redis", figure(redis_rate), "1.00", *map(ms, redis_latencies), ""))
+    return Section(table(("Request", "Requests/s", "÷ Redis", "p50", "p99", "Node CPU"), rows))
 
 
 def throughput(scale: Scale) -> Section:
@@ -408,36 +416,63 @@ def at_fixed_rate(rate: int, reached: float, p50_ms: float, p99_ms: float) -> tu
     return f"{figure(reached)} of {rate:,}; not sustained", "", ""
 
 
-def sustained_rate(generator: fixed_rate.SingleRequests, seconds: float, rounds: int) -> tuple[int, list[float]]:
-    """Return the highest rate up to ``TARGET_RATE`` that is sustained, and the generator's figures for it."""
-    generator.run(5000, seconds / 3)
-    rate = TARGET_RATE
+def at_sustained_rates(
+    rounds: int, paced: Mapping[str, Callable[[int], Sequence[float]]], others: Mapping[str, Callable[[], Sequence[float]]]
+) -> tuple[dict[str, int], dict]:
+    """Return a rate up to ``TARGET_RATE`` that each of the ``paced`` loads sustains, and the figures of all loads.
+
+    Whenever a rate has to be lowered, all loads are measured again, so that the figures come from the same turns.
+    """
+    rates = dict.fromkeys(paced, TARGET_RATE)
     while True:
-        figures = medians(generator.run(rate, seconds) for _ in range(rounds))
-        reached = figures[0]
-        if is_sustained(rate, reached) or rate == RATE_STEP:
-            return rate, figures
-        rate = max(1, int(reached / RATE_STEP)) * RATE_STEP
+        found = in_turns(rounds, {name: partial(load, rates[name]) for name, load in paced.items()} | others)
+        too_high = [name for name, rate in rates.items() if rate > RATE_STEP and not is_sustained(rate, found[name][0])]
+        if not too_high:
+            return rates, found
+        for name in too_high:
+            rates[name] = max(1, int(found[name][0] / RATE_STEP)) * RATE_STEP
+
+
+def first_partition_of(topic: str) -> str:
+    return f"/broker/topics/{topic}/produce?partition=0"
+
+
+def minimal_load(node: Node, topic: str, connections: int) -> saturation.Load:
+    return saturation.Load(node.port, [raw_http.encode(first_partition_of(topic), AUTH, fixed_rate.VALUE)], connections)
 
 
 def target_rate(scale: Scale) -> Section:
-    seconds, rounds = scale.seconds(3), scale.rounds(3)
+    seconds = scale.seconds(2)
+    generator = saturation.Generator(scale.root)
     with cluster(scale.root) as nodes:
         leader, _ = nodes.leader_and_follower()
-        generator = fixed_rate.SingleRequests(scale.root, leader.port)
-        rate, (reached, p50, p99, cpu_share) = sustained_rate(generator, seconds, rounds)
-        assert cpu_share < 0.8, "the load generator may be the limit"
-        loads = {
-            "Batches of 100": partial(fixed_rate.over_http, leader.url, TARGET_RATE, 100, scale.seconds(1)),
-            "`producer.send()` in one thread": partial(fixed_rate.through_producer, leader.url, TARGET_RATE, scale.seconds(1)),
+        leader.create_topic("rocket", 1, storage="rocket", retention={"max_bytes": 64 << 20})
+        paced, unthrottled = {}, {}
+        for kind, topic in {"Durable": "bench", "Rocket": "rocket"}.items():
+            single_requests = fixed_rate.SingleRequests(scale.root, leader.port, first_partition_of(topic))
+            single_requests.run(5000, seconds / 2)
+            paced[f"{kind}, at a fixed rate"] = partial(single_requests.run, seconds=seconds)
+            unthrottled[f"{kind}, unthrottled"] = partial(generator.run, minimal_load(leader, topic, 512), seconds)
+        batched = {
+            "Durable, in batches of 100": partial(fixed_rate.over_http, leader.url, TARGET_RATE, 100, seconds / 2),
+            "Durable, `producer.send()` in one thread": partial(
+                fixed_rate.through_producer, leader.url, TARGET_RATE, seconds / 2
+            ),
         }
-        batched = in_turns(rounds, loads)
+        rates, found = at_sustained_rates(scale.rounds(3), paced, unthrottled | batched)
 
-    single = "Single requests" if rate == TARGET_RATE else "Single requests, at the highest rate that is sustained"
-    rows = [(single, *at_fixed_rate(rate, reached, p50, p99))]
-    rows += [(label, *at_fixed_rate(TARGET_RATE, *figures)) for label, figures in batched.items()]
-    text = table(("Sent as", "Records/s", "p50", "p99"), rows)
-    return Section(f"{text}\n\nThe generator of single requests used {100 * cpu_share:.0f} % of one CPU.")
+    rows = []
+    for label, rate in rates.items():
+        reached, p50, p99, generator_cpu_share = found[label]
+        assert generator_cpu_share < 0.8, "the load generator may be the limit"
+        rows.append((label, *at_fixed_rate(rate, reached, p50, p99)))
+    rows.append(("The C program at a fixed rate, as reported", "49,871", "", "3.46 ms"))
+    for label in unthrottled:
+        reached, p50, p99, _ = found[label]
+        rows.append((label, figure(reached), ms(p50), ms(p99)))
+    rows.append(("The C program's highest rate, as reported", "93,807", "", ""))
+    rows += [(label, *at_fixed_rate(TARGET_RATE, *found[label])) for label in batched]
+    return Section(table(("Writes", "Records/s", "p50", "p99"), rows))
 
 
 def produce_modes(scale: Scale) -> Section:
@@ -471,15 +506,10 @@ def rocket(scale: Scale) -> Section:
 
 
 def rocket_on_three_nodes(scale: Scale, generator: saturation.Generator) -> str:
-    targets = {topic: f"/broker/topics/{topic}/produce?partition=0" for topic in ("bench", "rocket")}
     with cluster(scale.root) as nodes:
         leader, _ = nodes.leader_and_follower()
         leader.create_topic("rocket", 1, storage="rocket", retention={"max_bytes": 64 << 20})
-        paced = fixed_rate.SingleRequests(scale.root, leader.port, targets["rocket"])
-        rate, (reached, p50, p99, _) = sustained_rate(paced, scale.seconds(3), scale.rounds(3))
-
-        def load(topic: str, connections: int) -> saturation.Load:
-            return saturation.Load(leader.port, [raw_http.encode(targets[topic], AUTH, fixed_rate.VALUE)], connections)
+        load = partial(minimal_load, leader)
 
         def durable_beside(topic: str) -> saturation.Turn:
             with generator.in_background(load(topic, 400)):
@@ -487,8 +517,6 @@ def rocket_on_three_nodes(scale: Scale, generator: saturation.Generator) -> str:
 
         run = partial(generator.run, seconds=scale.seconds(1))
         loads = {
-            "Rocket, on 512 connections": partial(run, load("rocket", 512)),
-            "Durable, on 512 connections": partial(run, load("bench", 512)),
             "Rocket, on one connection": partial(run, load("rocket", 1)),
             "Durable, on one connection": partial(run, load("bench", 1)),
             "Durable, on 8 connections": partial(run, load("bench", 8)),
@@ -497,13 +525,7 @@ def rocket_on_three_nodes(scale: Scale, generator: saturation.Generator) -> str:
         }
         found = in_turns(scale.rounds(5), loads)
 
-    rows = [("Rocket, at a fixed rate", *at_fixed_rate(rate, reached, p50, p99))]
-    rows.append(("The C program at a fixed rate, as reported", "49,871", "", "3.46 ms"))
-    rows.append(("The C program's highest rate, as reported", "93,807", "", ""))
-    rows += [(label, figure(rate), ms(p50), ms(p99)) for label, (rate, p50, p99, _) in found.items()]
-    rocket_rate, durable_rate, _, _, _, beside_rocket, beside_durable = (figures[0] for figures in found.values())
-    print(f"Rocket's highest rate is {rocket_rate / durable_rate:.2f} times the durable one (target: 1.5).")
-    print(f"Durable writes reach {beside_rocket / beside_durable:.2f} times as much beside rocket load as beside durable load.")
+    rows = [(label, figure(rate), ms(p50), ms(p99)) for label, (rate, p50, p99, _) in found.items()]
     return table(("Three nodes", "Requests/s", "p50", "p99"), rows)
 
 
@@ -634,11 +656,16 @@ def python_client(scale: Scale) -> Section:
             "`queue.jobs()`": (partial(client.jobs, ours, 1), partial(client.xreadgroup, redis, 1), count),
             "`queue.worker().jobs(batch=50)`": (partial(client.worker, ours, 50), partial(client.xreadgroup, redis, 50), count),
         }
-        rows = []
-        for label, (*both, records) in pairs.items():
-            found = in_turns(scale.rounds(3), {side: partial(client.measure, side, records) for side in both})
-            (rate, cpu_us), (theirs, _) = found.values()
-            rows.append((label, figure(rate), us(cpu_us), figure(theirs), f"{rate / theirs:.2f}"))
+        loads = {}
+        for label, (our_call, their_call, records) in pairs.items():
+            loads[label, "ayder"] = partial(client.measure, our_call, records)
+            loads[label, "Redis"] = partial(client.measure, their_call, records)
+        found = in_turns(scale.rounds(3), loads)
+    rows = []
+    for label in pairs:
+        rate, cpu_us = found[label, "ayder"]
+        theirs, _ = found[label, "Redis"]
+        rows.append((label, figure(rate), us(cpu_us), figure(theirs), f"{rate / theirs:.2f}"))
     return Section(table(("Call", "Records/s", "Client CPU per record", "redis-py, records/s", "× redis-py"), rows))
 
 

@@ -1,5 +1,6 @@
 """The benchmarks can write every table of their page, and the README's."""
 
+import itertools
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,7 +9,7 @@ import pytest
 from ayder.client import AyderError, Client
 from bench import page, produce, three_nodes
 from bench.node import REPOSITORY
-from bench.sections import SECTIONS, at_fixed_rate
+from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates
 
 
 def regions(path):
@@ -16,8 +17,8 @@ def regions(path):
 
 
 def test_each_section_has_one_region():
-    assert regions(REPOSITORY / page.PAGE) == sorted({*SECTIONS, "setup"} - {"sizing"})
-    assert regions(REPOSITORY / page.TUNING) == ["sizing"]
+    found = [name for path in page.SECTION_PAGES for name in regions(REPOSITORY / path)]
+    assert sorted(found) == sorted({*SECTIONS, "setup"})
     assert regions(REPOSITORY / page.README) == ["headlines"]
 
 
@@ -38,6 +39,14 @@ def test_figures_are_rounded(value, digits, text):
 def test_a_rate_that_was_not_sustained_has_no_latency():
     assert at_fixed_rate(5000, 4950, 2.7, 9.3) == ("5,000", "2.7 ms", "9.3 ms")
     assert at_fixed_rate(5000, 4000, 300, 700) == ("4,000 of 5,000; not sustained", "", "")
+
+
+def test_a_sustained_rate_is_not_above_the_highest_on_a_machine_whose_speed_drifts():
+    capacities = itertools.chain([20_000] * 4, itertools.repeat(11_000))
+    paced = {"paced": lambda rate: [min(rate, next(capacities))]}
+    rates, found = at_sustained_rates(3, paced, {"unthrottled": lambda: [next(capacities)]})
+    assert rates == {"paced": 10_000}
+    assert found == {"paced": [10_000], "unthrottled": [11_000]}
 
 
 def test_the_production_case_sends_what_the_python_client_sends():
