@@ -68,7 +68,9 @@ class Row(NamedTuple):
 
 
 def size(size_bytes: int) -> str:
-    """Return a size in the largest unit that shows it exactly."""
+    """Return a size in the largest unit that shows it exactly. A limit of zero is turned off."""
+    if size_bytes == 0:
+        return "No limit"
     for unit, unit_bytes in _SIZE_UNITS.items():
         if size_bytes % unit_bytes == 0:
             return f"{size_bytes // unit_bytes:,} {unit}"
@@ -153,7 +155,7 @@ TABLES = {
         setting("Newest keys of a partition or KV namespace that are remembered longer", "topics.idempotency_window_entries"),
         setting("Time that those keys are remembered", "topics.idempotency_window_ms"),
         setting("Memory for the other keys", "topics.idempotency_memory_bytes"),
-        setting("Memory for all keys (0: no limit)", "topics.idempotency_budget_bytes"),
+        setting("Memory for all keys", "topics.idempotency_budget_bytes"),
     ],
     "Maximum size of a write": [
         Row("On a standalone node, by default", size(_ENTRY.standalone)),

@@ -1,4 +1,4 @@
-"""The stored format of statistics, which ``docs/reference/task-statistics.md`` describes. The console reads it too.
+"""The stored format of statistics, which ``docs/internals/task-formats.md`` describes. The console reads it too.
 
 It has no arguments and no error messages, because erasure would not reach them. A new version needs a new prefix for its keys,
 so that old and new workers can run together.
