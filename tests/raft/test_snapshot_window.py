@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from ayder.raft.snapshot_stream import CHUNK_BYTES
+from ayder.raft.snapshot_transfer import CHUNK_BYTES
 from ayder.raft.snapshot_window import MAX_WINDOW, MIN_WINDOW, ChunkRange, ChunkWindow
 
 

@@ -29,7 +29,8 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.raft.driver import Driver
 from ayder.raft.follower_pace import FollowerPace, Sample
 from ayder.raft.leader import Leader
-from ayder.raft.snapshot_stream import SnapshotSender, SnapshotStreams
+from ayder.raft.snapshot_sender import SnapshotSender
+from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.storage.interface import LogStore
 from ayder.storage.snapshots.snapshot_set import Manifest
 

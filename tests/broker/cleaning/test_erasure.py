@@ -21,7 +21,7 @@ from ayder.model.commands import Erase
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.raft.snapshot_stream import SnapshotReceiver
+from ayder.raft.snapshot_receiver import SnapshotReceiver
 from ayder.storage.aof import AofLogStore
 from ayder.storage.interface import SegmentInfo
 from tests.broker.segmented_node import node_on_disk as segmented

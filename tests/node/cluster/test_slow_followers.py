@@ -12,7 +12,7 @@ from ayder.broker.cleaning import catching_up, log_cleaner
 from ayder.broker.cleaning.full_disk import DiskSpace
 from ayder.broker.cleaning.pacing import Pacer
 from ayder.node.cluster.snapshots import NodeSnapshots
-from ayder.raft import follower_pace, snapshot_stream
+from ayder.raft import follower_pace, snapshot_sender
 from tests.support.catching_up import fill, pack, wipe
 from tests.support.erasure import erased, holding
 from tests.support.slow_links import slow_links
@@ -41,7 +41,7 @@ def shorter_times(monkeypatch):
     monkeypatch.setattr(Pacer, "pause", lambda _: None)  # it sleeps in real time
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1.0)
     monkeypatch.setattr(log_cleaner, "_PAUSE_FACTOR", 0)
-    monkeypatch.setattr(snapshot_stream, "PIN_IDLE_S", 2.0)
+    monkeypatch.setattr(snapshot_sender, "PIN_IDLE_S", 2.0)
     monkeypatch.setattr(follower_pace, "PATIENCE_S", 8.0)
     monkeypatch.setattr(follower_pace, "_MIN_RATE_S", 5.0)
 
