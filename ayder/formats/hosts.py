@@ -11,7 +11,7 @@ ALL_IPV4_ADDRESSES: Final = "0.0.0.0"  # noqa: S104  (used only if the operator 
 def is_loopback(host: str) -> bool:
     """Return whether ``host`` is ``localhost`` or a loopback address, which may have brackets or an IPv6 zone.
 
-    This decides where TLS is optional and where the token ``dev`` works, so other names are not resolved: whoever controls a
+    This decides where TLS is optional and where the token ``dev`` works, so other names are not resolved: the owner of a
     name could point it elsewhere later.
     """
     try:

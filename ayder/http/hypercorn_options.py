@@ -108,7 +108,7 @@ class HypercornOptions:
 
     @cached_property
     def _hypercorn_logger(self) -> Any:
-        """Hypercorn's ``Logger``, changed so that it cannot block the node when nobody reads standard output."""
+        """Hypercorn's ``Logger``, changed so that it cannot block the node when standard output is not being read."""
         log = self._config.log
         for handler in getattr(getattr(log, "access_logger", None), "handlers", ()):
             if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stdout__:

@@ -99,7 +99,7 @@ def has_slow_disk(voter: Voter, voters: Iterable[Voter]) -> bool:
 
 
 def is_latest_sync_slow(voter: Voter, voters: Iterable[Voter]) -> bool:
-    """Return whether this voter's disk is slow, judging only by its latest sample."""
+    """Return whether this voter's disk is slow, based only on its latest sample."""
     return has_slow_disk(attrs.evolve(voter, sync_s=voter.latest_sync_s), voters)
 
 

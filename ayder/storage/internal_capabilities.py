@@ -118,7 +118,7 @@ class MappedKvBackend(KvBackend, Protocol):
         """Verify every record, and yield the bytes read in each step. Raises ``KvDamaged``."""
 
     def allocate(self, files: Files, length: int) -> None:
-        """Try to make room for ``length`` bytes through ``files``, which may draw on a reserve."""
+        """Try to find disk space for ``length`` bytes through ``files``, which may draw on a reserve."""
 
 
 def has_mapped_file(backend: KvBackend) -> TypeGuard[MappedKvBackend]:

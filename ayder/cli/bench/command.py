@@ -148,7 +148,7 @@ def _topic(options: Options) -> Iterator[tuple[Node, str]]:
 
 
 def _clean_up(node: Node, *segments: str) -> None:
-    """Unlike ``Node.delete``, retry after a lost response, because nobody else uses a run's random name."""
+    """Unlike ``Node.delete``, retry after a lost response, because no other client uses a run's random name."""
     try:
         node.json(Call("DELETE", path_of(*segments)))
     except OutcomeUnknown as error:

@@ -43,7 +43,7 @@ MAX_ACTIVE_REQUESTS = 64
 By default a node accepts 100 connections from a remote address. A burst must leave some for urgent requests and long polls.
 """
 MAX_URGENT_REQUESTS = 16
-"""Maximum number of acknowledgements and commits at a time, beside those. Long polls have no limit."""
+"""Maximum number of acknowledgements and commits at a time, in addition to ordinary requests. Long polls have no limit."""
 MAX_RENEWALS = 8
 """Renewals have further connections, because acknowledgements and commits can come in bursts too."""
 NEXT_ADDRESS_DELAY_S = 0.25

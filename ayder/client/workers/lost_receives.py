@@ -1,4 +1,4 @@
-"""What a worker knows about its receive requests whose responses were lost.
+"""Tracks a worker's receive requests whose responses were lost.
 
 Such a request may have leased records. Its retry does not get them, so they stay hidden until their leases expire. Meanwhile an
 empty response does not show that the queue is drained. The doubt ends when the queue has no job that could be one of them, or

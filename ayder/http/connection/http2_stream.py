@@ -3,7 +3,7 @@
 The request and the response end independently, and the stream closes when both have ended or either side resets it. If a request
 is rejected early, the rest of its body is read and dropped, because many clients would report a reset instead of the response.
 
-Response bytes become frames at once if the client's windows and the connection have room. The others wait in ``_unsent``, and
+Response bytes become frames at once if the client's windows and the connection allow it. The others wait in ``_unsent``, and
 the stream is then in its connection's ``blocked`` queue. As with HTTP/1.1, only a ``Work`` or a streamed body gets a task.
 
 Invariants: a request reaches the application only if its body has the declared length; a response that is cut short ends with a
@@ -50,7 +50,7 @@ class Owner(ManagedConnection, Protocol):
     streams_due_at: float
 
     @property
-    def room(self) -> int: ...
+    def sendable_bytes(self) -> int: ...
 
     @property
     def holds_too_much(self) -> bool: ...
@@ -263,11 +263,11 @@ class Stream(msgspec.Struct, eq=False):
         return has_body
 
     def send_now(self, piece: bytes | memoryview) -> bool:
-        """Send as much as there is room for, queue the rest, and return whether everything was sent."""
+        """Send as much as flow control allows, queue the rest, and return whether everything was sent."""
         if self.is_closed:
             return False
         if not self._unsent:
-            if len(piece) <= self._room():  # the usual case, which needs no accounting
+            if len(piece) <= self._max_frame_bytes():  # the usual case, which needs no accounting
                 self._send_frame(piece)
                 return True
             if len(piece) > MAX_UNFLUSHED_BYTES and self._connection.must_drop_responses:
@@ -298,14 +298,14 @@ class Stream(msgspec.Struct, eq=False):
             await trio.lowlevel.checkpoint()
 
     def send_queued_frame(self) -> bool:
-        """Send one frame of a blocked response and go to the back of the queue, or return ``False`` if there is no room."""
-        room = self._room()
-        if room <= 0:
+        """Send one frame of a blocked response and go to the back of the queue, or return ``False`` if it must wait."""
+        max_bytes = self._max_frame_bytes()
+        if max_bytes <= 0:
             return False
         piece = self._unsent.pop(0)
-        if len(piece) > room:
-            self._unsent.insert(0, piece[room:])
-            piece = piece[:room]
+        if len(piece) > max_bytes:
+            self._unsent.insert(0, piece[max_bytes:])
+            piece = piece[:max_bytes]
         self._server.held_response_bytes -= len(piece)
 
         del self._connection.blocked[self.id]
@@ -317,8 +317,8 @@ class Stream(msgspec.Struct, eq=False):
         self._send_frame(piece)
         return True
 
-    def _room(self) -> int:
-        return min(MAX_FRAME_BYTES, self._connection.room, self._connection.frames.stream_window(self.id))
+    def _max_frame_bytes(self) -> int:
+        return min(MAX_FRAME_BYTES, self._connection.sendable_bytes, self._connection.frames.stream_window(self.id))
 
     def _send_frame(self, piece: bytes | memoryview) -> None:
         is_last = self._is_body_complete and not self._unsent
@@ -373,7 +373,7 @@ class Stream(msgspec.Struct, eq=False):
         try:
             if self.heartbeat is not None:
                 self.heartbeat()
-        except Exception:  # ``call_in_turn`` has nobody to report to
+        except Exception:  # ``call_in_turn`` has no caller to report to
             self._server.close_broken(self._connection)
 
     # --- ending

@@ -1,6 +1,6 @@
 """Finds a member that runs as a standalone node, because it was started on a disk snapshot from before its conversion.
 
-Such a node accepts writes beside the cluster, and has no peer listener. So while a member has no peer connection to another, it
+Such a node accepts writes outside the cluster, and has no peer listener. So while a member has no peer connection to another, it
 requests that member's ``/ready``. The two exchange their epochs (``node/cluster/membership_conflicts.py``) in a header::
 
     request     Ayder-Membership: <sender's id> <sender's epoch> <signature>

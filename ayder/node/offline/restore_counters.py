@@ -1,7 +1,7 @@
 """Makes KV versions and lease numbers jump in a restore with ``--new-cluster``. Everything here blocks.
 
-Running clients hold versions and receipts that the old cluster gave out after the restored point, so the new cluster must not
-give out the same numbers (guarantee K-2). Both counters follow from the log, and no command raises them. They are therefore
+Running clients hold versions and receipts that the old cluster issued after the restored point, so the new cluster must not
+issue the same numbers (guarantee K-2). Both counters follow from the log, and no command raises them. They are therefore
 raised in the saved state, and the log before that state is made impossible to replay:
 
 1. A no-op entry, the *restore entry*, is appended in a segment of its own.
@@ -57,7 +57,7 @@ class TruncatedLog:
     last_index: LogIndex
     """The last entry of the source. Later ones were written by the restore, and their keys need versions from after the jump."""
     revision: int
-    """The highest KV version that the source is known to have given out."""
+    """The highest KV version that the source is known to have issued."""
 
 
 def raise_counters(config: Config, log: LogStore, truncated: TruncatedLog | None = None) -> list[str]:
