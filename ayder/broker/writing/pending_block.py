@@ -170,6 +170,8 @@ class PendingBlock:
     """Approximate length of the encoded payload."""
     frees_disk: bool = True
     """Whether all commands free disk space, in which case the block may use the space reserved for a full disk."""
+    deleted_topics: tuple[str, ...] = ()
+    """The names of the topics that the block deletes."""
 
     # Filled while the block is prepared, and read by ``complete``.
     _retry_results: Mapping[int, Result] | None = None
@@ -312,6 +314,8 @@ class PendingBlock:
         """Add a control command, such as the creation of a topic."""
         self._open_runs.clear()  # otherwise later records would join an earlier run, and overtake this command
         self.frees_disk = self.frees_disk and isinstance(command, FREES_DISK_COMMANDS)
+        if isinstance(command, DeleteTopic):
+            self.deleted_topics += (command.name,)
         self._add_with_waiter(encode_command(command), waiter)
 
     def add_encoded(self, tag: int, body: bytes | bytearray, waiter: ResultWaiter | None) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+import trio.testing
 
 from tests.support.in_process import running
 
@@ -121,6 +122,28 @@ async def test_a_purge_leaves_later_jobs_finished_or_leased(order):
         assert await values(client, TOPIC) == []
 
 
+@pytest.mark.parametrize("order", ["none", "key", "partition"])
+@pytest.mark.parametrize("has_lease", [False, True])
+async def test_a_purge_leaves_later_unread_jobs_cancelled_or_due(order, has_lease):
+    queue = "/broker/queue/t/g"
+    receive = f"{queue}/receive?worker=w&lease_ms=3600000"
+    async with running() as client:
+        await client.produce("t", b"old", b"old and cancelled", b"old")
+        await client.call("PUT", queue, {"order": order}, ok=200)
+        if has_lease:
+            await client.post(f"{receive}&limit=1", {})
+        cursor = (await client.get(TOPIC))["next_cursor"]
+        await client.produce("t", b"cancelled")
+        await client.post("/broker/topics/t/produce?partition=0&deliver_after_ms=3600000", b"due")
+        await client.post(f"{queue}/cancel", {"jobs": [{"partition": 0, "offset": offset} for offset in (1, 3)]})
+        await client.post(f"{queue}/run-now", {"jobs": [{"partition": 0, "offset": 4}]})
+
+        purged = await client.post(f"{queue}/purge", {"end_cursor": cursor})
+        received = await client.post(f"{receive}&limit=9", {})
+        assert [job["value"] for job in received["messages"]] == ["due"]
+        assert purged["purged"] == 2
+
+
 async def test_a_purge_covers_every_row_group(monkeypatch):
     monkeypatch.setattr("ayder.broker.state.in_flight.ROW_GROUP_RECORDS", 2)
     async with running() as client:
@@ -141,6 +164,47 @@ async def test_a_topic_id_keeps_a_deletion_from_a_later_topic():
         await client.produce("t", b"later")
         await client.call("DELETE", f"/broker/topics/t{same_topic}", ok=404)
         await client.post(f"/broker/delete-before{same_topic}", {"topic": "t", "partition": 0, "before_offset": 1}, ok=404)
+        assert await values(client, TOPIC) == ["later"]
+
+
+@pytest.mark.parametrize(
+    "held_step", ["ayder.broker.writing.proposals.Proposals.take_block", "ayder.raft.driver.Driver.apply_committed"]
+)
+@pytest.mark.parametrize(("kind", "status"), [("delete", 503), ("trim", 200), ("commit", 404), ("transaction", 404)])
+async def test_a_topic_id_protects_a_topic_whose_recreation_is_uncommitted(monkeypatch, held_step, kind, status):
+    if kind == "transaction" and held_step.endswith("take_block"):
+        status = 200  # it overtakes the unproposed deletion, and so applies to the old topic
+    async with running() as client:
+        await client.produce("t", b"old")
+        topic_id = (await client.get("/broker/topics/t"))["topic_id"]
+        first_record = commit(offset=0, topic_id=topic_id)
+        late_request = {
+            "delete": ("DELETE", f"/broker/topics/t?topic_id={topic_id}"),
+            "trim": ("POST", f"/broker/delete-before?topic_id={topic_id}", {"topic": "t", "partition": 0, "before_offset": 1}),
+            "commit": ("POST", "/broker/commit", first_record),
+            "transaction": ("POST", "/broker/transaction", {"operations": [{"commit": first_record}]}),
+        }[kind]
+        statuses = {}
+
+        async def send(name, *request):
+            statuses[name] = (await client.call(*request)).status
+
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as held:
+                held.setattr(held_step, lambda _: None)
+                nursery.start_soon(send, "delete", "DELETE", "/broker/topics/t")
+                await trio.testing.wait_all_tasks_blocked()
+                nursery.start_soon(send, "create", "POST", "/broker/topics", {"name": "t"})
+                await trio.testing.wait_all_tasks_blocked()
+                nursery.start_soon(send, "late", *late_request)
+                await trio.testing.wait_all_tasks_blocked()
+            client.node.broker.driver.apply_committed()
+            client.node.broker.driver.poke()
+
+        assert (await client.get("/broker/topics/t"))["topic_id"] != topic_id
+        assert statuses == {"delete": 200, "create": 200, "late": status}
+        await client.produce("t", b"later")
+        await client.call(*late_request, ok=404)
         assert await values(client, TOPIC) == ["later"]
 
 
