@@ -1,4 +1,4 @@
-"""The recipes of docs/guides/logs-and-traces.md, with the real syslog-ng and OpenTelemetry exporter."""
+"""The recipes of examples/telemetry/README.md, with the real syslog-ng and OpenTelemetry exporter."""
 
 import json
 import os
@@ -20,7 +20,7 @@ from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import ROOT, examples, text_of
 
 pytestmark = pytest.mark.slow
-_, LOGS, TRACES = text_of("guides/logs-and-traces.md").split("\n## ")
+_, LOGS, TRACES = text_of("../examples/telemetry/README.md").split("\n## ")
 
 
 @pytest.fixture

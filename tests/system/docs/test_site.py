@@ -34,7 +34,14 @@ def test_the_sidebar_has_the_five_parts_and_every_page_once() -> None:
     entries = sidebar.from_index(ROOT)
     assert [title for entry in entries[2:] for title in entry] == ["Learn", "Operate", "Reference", "Older releases", "Internals"]
     manual = [str(path.relative_to(ROOT)) for path in DOCS.rglob("*.md")]
-    others = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "deploy/README.md", "examples/README.md"]
+    others = [
+        "README.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "deploy/README.md",
+        "examples/README.md",
+        "examples/telemetry/README.md",
+    ]
     assert sorted(pages_of(entries)) == sorted(manual + others)
 
 

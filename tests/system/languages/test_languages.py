@@ -209,8 +209,8 @@ def test_the_generated_typescript_client(cluster, tmp_path):
     assert "4. " in run("node", "build/generated-client.js", cwd=project, AYDER_URL=urls(cluster)[0])
 
 
-def test_the_guide_shows_the_code_that_is_tested():
-    (sample,) = re.findall(r"```ts\n(.*?)```", text_of("guides/node-and-go.md"), re.DOTALL)
+def test_the_readme_shows_the_code_that_is_tested():
+    (sample,) = re.findall(r"```ts\n(.*?)```", text_of("../examples/node/generated/README.md"), re.DOTALL)
     for paragraph in sample.split("\n\n"):
         assert paragraph in (EXAMPLES / "node" / "generated" / "generated-client.ts").read_text()
 
