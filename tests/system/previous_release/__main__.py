@@ -88,8 +88,9 @@ def run_suite(suite, arguments, adaptations, progress):
         command += ["-W", "ignore::pytest.PytestUnraisableExceptionWarning"]
         # Those tests turn warnings into errors, and may import internals that have moved since.
         command += ["-W", "ignore:deprecated import path:DeprecationWarning"]
+        environment = os.environ | {"DRAWN_TIMES": "1"} | progress.environment()
         # A seed would shuffle the tests, and it is too late to fix those that depend on their order.
-        environment = os.environ | {"DRAWN_TIMES": "1", "TEST_SEED": ""} | progress.environment()
+        environment.pop("TEST_SEED", None)
         done = subprocess.run([*command, *paths], cwd=tree, env=environment, check=False)
         if done.returncode not in (0, 1):
             sys.exit(f"pytest did not complete the suite {suite!r}: exit code {done.returncode}")
