@@ -1,4 +1,11 @@
-"""Lets a task wait until the log has applied or rejected the command that it submitted."""
+"""Lets a task wait until the log has applied or rejected the command that it submitted.
+
+The log reports a command's outcome by calling ``applied`` or ``failed`` on a *waiter*. This one wakes a task::
+
+    waiter = CommandWaiter(deadline_ns=log.clock_ns() + timeout_ns)
+    log.submit(tag, body, waiter)
+    result, log_index = await waiter.result()
+"""
 
 from __future__ import annotations
 
@@ -17,7 +24,9 @@ class CommandWaiter:
 
     def __init__(self, deadline_ns: int) -> None:
         self.deadline_ns = deadline_ns
+        """The log calls ``failed`` if the command has not been applied by then."""
         self.done = False
+        """Set by the log when it reports an outcome, so that it reports only one."""
         self._resolved = trio.Event()
         self._outcome: Any = None
         self._log_index: LogIndex = 0

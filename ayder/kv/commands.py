@@ -4,7 +4,7 @@ A *tag* is the number that identifies a command's type in the log. The commands 
 
 A *stored key* is the namespace, with the high bit of its last byte set, followed by the key. Namespace names are ASCII, so
 that bit marks the end of the namespace at no extra cost. Distinct (namespace, key) pairs never collide (guarantee K-6), and a
-namespace's keys sort together.
+namespace's keys sort together. For example, key ``x`` in namespace ``ab`` is stored as the bytes ``61 e2 78``.
 
 Command bodies, little-endian:
 
@@ -28,10 +28,11 @@ from ayder.model.errors import AyderError, CorruptLog
 ANY_VERSION: Final = -1
 MAX_STORED_KEY_BYTES: Final = 511
 """The longest key that a backend must accept. It is LMDB's limit."""
+
+# The internal namespaces of continuous queries. Clients cannot use them: a client's namespace may not start with "_".
 FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
 UNCHECKED_ROWS: Final = "_unchecked"
-"""Internal namespaces for continuous queries. Clients cannot use them: a client's namespace may not start with "_"."""
 
 _PUT: Final = struct.Struct("<qQH6x")
 _DELETE: Final = struct.Struct("<qH6x")
@@ -79,7 +80,9 @@ def split_key(stored: bytes) -> tuple[str, bytes]:
     """Split a stored key into its namespace and key. Raises ``ValueError`` if it is malformed."""
     for at, byte in enumerate(stored):
         if byte & _HIGH_BIT:
-            return (stored[:at] + bytes((byte ^ _HIGH_BIT,))).decode("ascii"), stored[at + 1 :]
+            namespace = stored[:at] + bytes((byte ^ _HIGH_BIT,))
+            key = stored[at + 1 :]
+            return namespace.decode("ascii"), key
     raise ValueError("the stored key has no namespace terminator")
 
 
@@ -93,11 +96,12 @@ def decode_put(payload: bytes, position: int, length: int) -> KvPut:
     if length < _PUT.size:
         raise _malformed("put", length)
     expected, ttl_ms, key_length = _PUT.unpack_from(payload, position)
-    at = position + _PUT.size
-    end = at + key_length
-    if end > position + length:
+    key_start = position + _PUT.size
+    value_start = key_start + key_length
+    end = position + length
+    if value_start > end:
         raise _malformed("put", length)
-    return KvPut(expected, ttl_ms, payload[at:end], payload[end : position + length])
+    return KvPut(expected, ttl_ms, payload[key_start:value_start], payload[value_start:end])
 
 
 def encode_delete(key: bytes, expected: int) -> bytes:
@@ -169,6 +173,8 @@ class KvRepeated(NamedTuple):
 
 
 class KvExpired(NamedTuple):
+    """The result of a command that removes expired keys or idempotency keys, or of a clock tick, which removes none."""
+
     removed: int
 
 

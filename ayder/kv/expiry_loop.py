@@ -24,6 +24,7 @@ from ayder.model.errors import AyderError
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _TICK_MS: Final = 250
+"""The interval between checks for expired keys, which is also the shortest interval between clock ticks."""
 _MAX_TICK_MS: Final = 10_000
 _TICKS_UNTIL_EXPIRY: Final = 16
 _MAX_DUE: Final = 1_000
@@ -45,7 +46,8 @@ class ExpiryLoop:
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _TICK_MS / 1000))
             now_ms = self._clock_ms()
-            if self._log.driver.ready and self._store.ttl_keys:
+            is_leader = self._log.driver.ready
+            if is_leader and self._store.ttl_keys > 0:
                 try:
                     await self._remove_due(now_ms)
                 except AyderError as error:  # rejected, or the outcome is unknown; the next iteration retries
@@ -54,19 +56,27 @@ class ExpiryLoop:
     async def _remove_due(self, now_ms: int) -> None:
         """Remove the keys that have expired by ``now_ms``.
 
-        Many clients can share a commit, but this task waits for each of its own. To keep up with them, it adds to each batch
-        as many keys as they changed during the previous one.
+        This task waits for each batch to commit, and clients can write many keys meanwhile. With batches of a fixed size, keys
+        could expire faster than they are removed. So each batch grows by the number of changes made during the previous one.
         """
         limit = _MAX_DUE
-        while has_expired(self._store.next_expiry_ms() or 0, now_ms):
-            revision = self._store.revision
+        while self._has_due_keys(now_ms):
+            revision_before = self._store.revision  # the revision counts all changes, including removals
             removed = await self._remove(self._store.due(now_ms, limit))
-            other_changes = self._store.revision - revision - removed
+            other_changes = self._store.revision - revision_before - removed
             limit = min(_MAX_DUE + other_changes, _MAX_DUE_PER_COMMIT)
         self._tick_if_stale(now_ms)
 
+    def _has_due_keys(self, now_ms: int) -> bool:
+        next_ms = self._store.next_expiry_ms()
+        return next_ms is not None and has_expired(next_ms, now_ms)
+
     async def _remove(self, due: list[tuple[bytes, int]]) -> int:
-        await trio.lowlevel.checkpoint()  # ``due`` is empty while obsolete entries are being skipped
+        """Commit the removal of these (key, version) pairs, and return the number of keys that were removed."""
+        # ``due`` is empty while the store skips the expiries of overwritten keys. Other tasks must run in that case too.
+        await trio.lowlevel.checkpoint()
+
+        # Submit all commands before waiting for any, so that they can share a commit.
         waiters = []
         for at in range(0, len(due), _MAX_DUE):
             waiter = CommandWaiter(self._log.clock_ns() + _EXPIRY_TIMEOUT_MS * 1_000_000)
@@ -87,6 +97,7 @@ class ExpiryLoop:
         log_time_ms = self._log.state.log_time_ms
         if next_ms is None:
             return
-        max_lag_ms = min(max((next_ms - log_time_ms) // _TICKS_UNTIL_EXPIRY, _TICK_MS), _MAX_TICK_MS)
+        until_expiry_ms = next_ms - log_time_ms
+        max_lag_ms = min(max(until_expiry_ms // _TICKS_UNTIL_EXPIRY, _TICK_MS), _MAX_TICK_MS)
         if now_ms - log_time_ms >= max_lag_ms:
             self._log.submit(KV_CLOCK_TICK, b"", None)

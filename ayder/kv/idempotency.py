@@ -1,16 +1,19 @@
 """Idempotency keys for KV puts and deletes: a retried request changes nothing and returns the original result.
 
-The deduplication state is kept in internal items of the store, so it is in the backend, exports and snapshots, and is identical
-on every node. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the client
-was told that the request failed (guarantee API-0).
+The deduplication state is kept in *internal items*: keys of the store that clients cannot see. It is thus saved and replicated
+like any other key. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the
+client was told that the request failed (guarantee API-0).
 
 A KV_ONCE command wraps a put or delete together with its *identity*: the namespace followed by the idempotency key. Identities
 are compared in full, never by hash alone (guarantee I-1). Each namespace remembers a *window* of recent identities, which are
 numbered in order of arrival. The ``_retries`` namespace contains:
 
-* ``k`` + BLAKE2b-256 of the identity → request digest, sequence number, log index, log time, result, identity.
-* ``o`` + namespace + u64 sequence number (big-endian) → that hash.
-* ``w`` + namespace → the first and next sequence numbers of the deduplication window.
+* ``k`` + hash of the identity → its first use (``Remembered``). A retry looks this up.
+* ``o`` + namespace + sequence number → that hash. Eviction finds the oldest identity here.
+* ``w`` + namespace → the window's *bounds*: the sequence numbers of its oldest identity and of the next one to arrive.
+
+Adding an identity evicts the oldest ones that exceed the window's limits. A KV_FORGET command evicts without adding one.
+A ``namespace`` in this module is the prefix of its stored keys: the ASCII name, with the high bit of the last byte set.
 
 The window's limits are part of each command, so eviction depends only on the log (I-2). One command evicts a bounded number
 of keys, and requests without an idempotency key incur no cost. See guarantees I-1 to I-7 and ADR 0011.
@@ -31,17 +34,25 @@ from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
 DIGEST_BYTES: Final = 16
 
-_ONCE: Final = struct.Struct("<16sQIHBB")
-_SEEN: Final = struct.Struct("<16sQQQB7xQQ")
-_FORGET: Final = struct.Struct("<QIHBx")
-_WINDOW: Final = struct.Struct("<QQ")
+_ONCE_HEADER: Final = struct.Struct("<16sQIHBB")
+"""Request digest, window in ms, window in entries, identity length, wrapped command's tag, and minimum lifetime in seconds.
+
+The identity and the wrapped command's body follow.
+"""
+_FORGET_HEADER: Final = struct.Struct("<QIHBx")
+"""Window in ms, window in entries, maximum number of keys to evict, and minimum lifetime in seconds. The namespace follows."""
+_FIRST_USE: Final = struct.Struct("<16sQQQB7xQQ")
+"""The fields of ``Remembered``, except for the identity, which follows."""
+_BOUNDS: Final = struct.Struct("<QQ")
 _SEQUENCE: Final = struct.Struct(">Q")
-_SPACE: Final = namespace_prefix("_retries")
-_USES: Final = _SPACE + b"k"
-_ORDER: Final = _SPACE + b"o"
-HEADS: Final = _SPACE + b"w"
+
+_RETRIES: Final = namespace_prefix("_retries")
+_USES: Final = _RETRIES + b"k"
+_ORDER: Final = _RETRIES + b"o"
+HEADS: Final = _RETRIES + b"w"
 """Key prefix of the internal items that hold the bounds of each namespace's deduplication window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
+"""Matches the namespace at the start of an identity."""
 
 # Result codes: stored, deleted, nothing to delete, and version mismatch.
 _STORED = 1
@@ -86,7 +97,9 @@ class WindowLimits(NamedTuple):
         """Return whether the oldest of ``held`` idempotency keys, which is ``age_ms`` old, may stay when another is added."""
         if age_ms > self.maximum_ms:
             return False
-        return held < self.entries or (self.minimum_s > 0 and age_ms <= self.minimum_s * 1000)
+        if held < self.entries:
+            return True
+        return self.minimum_s > 0 and age_ms <= self.minimum_s * 1000
 
 
 class _Once(NamedTuple):
@@ -113,8 +126,14 @@ class Use(NamedTuple):
 class Remembered(NamedTuple):
     """The stored record of an idempotency key's first use.
 
-    What ``first_value`` and ``second_value`` hold depends on ``result_code``. A put has its version and expiry time, a delete its
-    version, a mismatch the expected and current versions, and a transaction the length of its identity.
+    ``digest`` is a hash of the request, which tells a retry from a different request with the same key.
+    Every kind of result is stored as a code and two numbers::
+
+        result_code         first_value              second_value
+        _STORED             version                  expiry time
+        _DELETED, _ABSENT   version                  0
+        _MISMATCH           expected version         current version
+        TRANSACTION         length of the identity   0
     """
 
     digest: bytes
@@ -141,13 +160,16 @@ class Remembered(NamedTuple):
                 batch_id=self.log_index,
             )
         if self.result_code == _MISMATCH:
-            return mismatch(self.first_value, self.second_value, duplicate=True)
+            return mismatch(expected=self.first_value, current=self.second_value, duplicate=True)
         if self.result_code == _STORED:
-            return KvRepeated(KvStored(self.first_value, self.second_value), self.log_index)
-        return KvRepeated(KvDeleted(self.result_code == _DELETED, self.first_value), self.log_index)
+            stored = KvStored(version=self.first_value, expires_at_ms=self.second_value)
+            return KvRepeated(stored, self.log_index)
+        deleted = KvDeleted(deleted=self.result_code == _DELETED, version=self.first_value)
+        return KvRepeated(deleted, self.log_index)
 
 
 def mismatch(expected: int, current: int, **details: bool) -> AyderError:
+    """Return the error for a conditional write that found another version than it expected."""
     message = "the key's current version does not match the expected version; nothing was changed"
     return AyderError(ErrorCode.CAS_MISMATCH, message, expected=expected, current=current, **details)
 
@@ -157,21 +179,25 @@ def encode_once(identity: bytes, window: tuple[int, int] | WindowLimits, tag: in
     """Encode a KV_ONCE command, which adds an idempotency key to the put or delete given by ``tag`` and ``body``."""
     digest = hashlib.blake2b(bytes((tag,)), digest_size=DIGEST_BYTES)
     digest.update(body)
-    entries, window_ms, minimum_s = window if isinstance(window, WindowLimits) else WindowLimits(*window)
-    return b"%b%b%b" % (_ONCE.pack(digest.digest(), window_ms, entries, len(identity), tag, minimum_s), identity, body)
+    if not isinstance(window, WindowLimits):
+        window = WindowLimits(*window)
+    header = _ONCE_HEADER.pack(digest.digest(), window.maximum_ms, window.entries, len(identity), tag, window.minimum_s)
+    return b"".join((header, identity, body))
 
 
 def namespace_of_once(body: bytes | bytearray) -> bytes:
     """Return the namespace prefix of the idempotency key in a command body that ``encode_once`` returned."""
-    space = _NAMESPACE.match(body, _ONCE.size)
-    assert space is not None
-    return space[0]
+    match = _NAMESPACE.match(body, _ONCE_HEADER.size)
+    assert match is not None
+    return match[0]
 
 
 def split_once(body: bytes | bytearray) -> tuple[bytes, bytes]:
     """Return the header and the identity with which a KV_ONCE body begins. ``repeated_result`` reads nothing else."""
-    _, _, _, identity_length, _, _ = _ONCE.unpack_from(body)
-    return bytes(body[: _ONCE.size]), bytes(body[_ONCE.size : _ONCE.size + identity_length])
+    _digest, _window_ms, _entries, identity_length, _tag, _minimum_s = _ONCE_HEADER.unpack_from(body)
+    header = body[: _ONCE_HEADER.size]
+    identity = body[_ONCE_HEADER.size : _ONCE_HEADER.size + identity_length]
+    return bytes(header), bytes(identity)
 
 
 def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
@@ -184,15 +210,17 @@ def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
 
 
 def _decode(payload: bytes, position: int, length: int) -> _Once:
-    if length < _ONCE.size:
+    if length < _ONCE_HEADER.size:
         raise CorruptLog(f"a KV command with an idempotency key is too short for its header ({length} bytes)")
-    digest, window_ms, window_entries, identity_length, tag, minimum_s = _ONCE.unpack_from(payload, position)
-    at = position + _ONCE.size
-    inner = at + identity_length
-    if inner > position + length or tag == KV_ONCE:
+    digest, window_ms, window_entries, identity_length, tag, minimum_s = _ONCE_HEADER.unpack_from(payload, position)
+    identity_start = position + _ONCE_HEADER.size
+    wrapped_start = identity_start + identity_length
+    wrapped_length = position + length - wrapped_start
+    if wrapped_length < 0 or tag == KV_ONCE:
         raise CorruptLog(f"a KV command with an idempotency key is malformed ({length} bytes)")
     window = WindowLimits(window_entries, window_ms, minimum_s)
-    return _Once(digest, window, payload[at:inner], tag, inner, position + length - inner)
+    identity = payload[identity_start:wrapped_start]
+    return _Once(digest, window, identity, tag, wrapped_start, wrapped_length)
 
 
 # -- deduplication state ------------------------------------------------------------------------------------------
@@ -210,10 +238,12 @@ def apply_once(store: InternalItems, payload: bytes, position: int, length: int,
 
 def repeated_result(store: InternalItems, body: bytes, log_time_ms: int) -> KvResult | None:
     """Return the result of a KV_ONCE command if its idempotency key has been used, or else ``None``. Raises ``KvDamaged``."""
-    digest, window_ms, _, identity_length, _, _ = _ONCE.unpack_from(body)
-    identity = body[_ONCE.size : _ONCE.size + identity_length]
+    digest, window_ms, _entries, identity_length, _tag, _minimum_s = _ONCE_HEADER.unpack_from(body)
+    identity = body[_ONCE_HEADER.size : _ONCE_HEADER.size + identity_length]
     first_use = find(store, identity, window_ms, log_time_ms)
-    return None if first_use is None else first_use.result_for(identity, digest)
+    if first_use is None:
+        return None
+    return first_use.result_for(identity, digest)
 
 
 def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> bool:
@@ -225,12 +255,17 @@ def find(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int
     kept = store.recall(_USES + _hash(identity))
     if kept is None:
         return None
-    first_use = _decode_seen(kept)
-    return first_use if first_use.log_time_ms >= log_time_ms - window_ms else None
+    first_use = _decode_first_use(kept)
+    age_ms = log_time_ms - first_use.log_time_ms
+    if age_ms > window_ms:  # it has expired, but has not been evicted yet
+        return None
+    return first_use
 
 
-def _decode_seen(kept: bytes) -> Remembered:
-    return Remembered._make((*_SEEN.unpack_from(kept), kept[_SEEN.size :]))
+def _decode_first_use(record: bytes) -> Remembered:
+    fixed_fields = _FIRST_USE.unpack_from(record)
+    identity = record[_FIRST_USE.size :]
+    return Remembered._make((*fixed_fields, identity))
 
 
 def _hash(identity: bytes) -> bytes:
@@ -243,25 +278,33 @@ def remember_transaction(store: InternalItems, use: Use, encoded_outcome: bytes,
 
 
 def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int], details: bytes, entry: LogEntry) -> None:
-    """Record the first use of an idempotency key and its result. ``details`` must start with ``use.identity``."""
+    """Record the first use of an idempotency key and its result.
+
+    ``encoded_result`` is a row of the table in ``Remembered``. ``details`` is the identity, and then a transaction's outcome.
+    """
     match = _NAMESPACE.match(use.identity)
     if match is None:
         raise CorruptLog("the idempotency key of a KV command has no namespace")
     namespace = match[0]
-    order = _ORDER + namespace
+
     first, end = _bounds(store, namespace)
     window = WindowLimits(use.window_entries, use.window_ms, use.minimum_s)
-    first = _forget(store, order, first, end, window, entry.log_time_ms, MAX_EVICTIONS)
+    first = _evict(store, namespace, first, end, window, now_ms=entry.log_time_ms, max_keys=MAX_EVICTIONS)
+
+    sequence = end
     hashed = _hash(use.identity)
-    seen = _SEEN.pack(use.digest, end, entry.index, entry.log_time_ms, *encoded_result)
-    store.keep(_USES + hashed, seen + details)
-    store.keep(order + _SEQUENCE.pack(end), hashed)
-    store.keep(HEADS + namespace, _WINDOW.pack(first, end + 1))
+    fixed_fields = _FIRST_USE.pack(use.digest, sequence, entry.index, entry.log_time_ms, *encoded_result)
+    store.keep(_USES + hashed, fixed_fields + details)
+    store.keep(_ORDER + namespace + _SEQUENCE.pack(sequence), hashed)
+    store.keep(HEADS + namespace, _BOUNDS.pack(first, end + 1))
 
 
 def _bounds(store: InternalItems, namespace: bytes) -> tuple[int, int]:
     """Return the sequence numbers of a namespace's oldest remembered idempotency key and of the next one to be added."""
-    first, end = _WINDOW.unpack(store.recall(HEADS + namespace) or bytes(_WINDOW.size))
+    bounds = store.recall(HEADS + namespace)
+    if not bounds:
+        return 0, 0
+    first, end = _BOUNDS.unpack(bounds)
     return first, end
 
 
@@ -273,36 +316,40 @@ def _use_at(store: InternalItems, hashed: bytes, sequence: int) -> Remembered | 
     kept = store.recall(_USES + hashed)
     if kept is None:
         return None
-    use = _decode_seen(kept)
+    use = _decode_first_use(kept)
     return use if use.sequence == sequence else None
 
 
 def _encode_result(result: KvResult) -> tuple[int, int, int]:
+    """Return the ``result_code``, ``first_value`` and ``second_value`` that ``Remembered`` has for a put or delete."""
     if isinstance(result, KvStored):
         return _STORED, result.version, result.expires_at_ms
     if isinstance(result, KvDeleted):
-        return (_DELETED if result.deleted else _ABSENT), result.version, 0
+        result_code = _DELETED if result.deleted else _ABSENT
+        return result_code, result.version, 0
     assert isinstance(result, AyderError) and result.code is ErrorCode.CAS_MISMATCH, result
     return _MISMATCH, result.details["expected"], result.details["current"]
 
 
-def _forget(store: InternalItems, order: bytes, first: int, end: int, window: WindowLimits, now_ms: int, max_keys: int) -> int:
+def _evict(
+    store: InternalItems, namespace: bytes, first: int, end: int, window: WindowLimits, *, now_ms: int, max_keys: int
+) -> int:
     """Evict up to ``max_keys`` idempotency keys that exceed the limits in ``window``, and return the new value of ``first``.
 
-    The namespace's keys have the sequence numbers ``first`` to ``end - 1``. ``order`` is the prefix of the internal items that
-    map those numbers to the keys' hashes.
+    The namespace's keys have the sequence numbers ``first`` to ``end - 1``.
     """
     for _ in range(max_keys):
         if first == end:
             break
-        hashed = store.recall(order + _SEQUENCE.pack(first))
-        assert hashed is not None, (order, first)
+        order_key = _ORDER + namespace + _SEQUENCE.pack(first)
+        hashed = store.recall(order_key)
+        assert hashed is not None, (namespace, first)
         oldest = _use_at(store, hashed, first)
         if oldest is not None:
-            if window.keeps(end - first, now_ms - oldest.log_time_ms):
+            if window.keeps(held=end - first, age_ms=now_ms - oldest.log_time_ms):
                 break
             store.keep(_USES + hashed, None)
-        store.keep(order + _SEQUENCE.pack(first), None)
+        store.keep(order_key, None)
         first += 1
     return first
 
@@ -324,7 +371,9 @@ def oldest_index(store: InternalItems, namespace: bytes) -> int | None:
     if hashed is None:
         return None
     oldest = _use_at(store, hashed, first)
-    return 0 if oldest is None else oldest.log_index
+    if oldest is None:  # a later use has overwritten the record, so its index is unknown
+        return 0
+    return oldest.log_index
 
 
 def can_forget(store: InternalItems, namespace: bytes, window: WindowLimits, now_ms: int) -> bool:
@@ -337,23 +386,26 @@ def can_forget(store: InternalItems, namespace: bytes, window: WindowLimits, now
     if hashed is None:
         return False
     oldest = _use_at(store, hashed, first)
-    return oldest is None or not window.keeps(end - first - 1, now_ms - oldest.log_time_ms)  # ``keeps`` assumes one more key
+    if oldest is None:  # the key was used again, so its old sequence number can go
+        return True
+    # ``keeps`` reserves a slot for a new key. None is being added, so count one key less.
+    return not window.keeps(held=end - first - 1, age_ms=now_ms - oldest.log_time_ms)
 
 
 def encode_forget(namespace: bytes, window: WindowLimits, max_keys: int) -> bytes:
     """Encode a KV_FORGET command, which evicts a namespace's surplus idempotency keys after a burst of requests."""
-    return _FORGET.pack(window.maximum_ms, window.entries, max_keys, window.minimum_s) + namespace
+    return _FORGET_HEADER.pack(window.maximum_ms, window.entries, max_keys, window.minimum_s) + namespace
 
 
 def apply_forget(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvExpired:
     """Evict a namespace's surplus idempotency keys (a KV_FORGET command). Raises ``CorruptLog`` or ``KvDamaged``."""
-    if length <= _FORGET.size:
+    if length <= _FORGET_HEADER.size:
         raise CorruptLog(f"a command to evict idempotency keys has no namespace ({length} bytes)")
-    maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)
-    namespace = payload[position + _FORGET.size : position + length]
+    maximum_ms, entries, max_keys, minimum_s = _FORGET_HEADER.unpack_from(payload, position)
+    namespace = payload[position + _FORGET_HEADER.size : position + length]
     first, end = _bounds(store, namespace)
     window = WindowLimits(entries + 1, maximum_ms, minimum_s)  # ``keeps`` reserves a slot for a new key, but none is being added
-    new_first = _forget(store, _ORDER + namespace, first, end, window, entry.log_time_ms, max_keys)
+    new_first = _evict(store, namespace, first, end, window, now_ms=entry.log_time_ms, max_keys=max_keys)
     if new_first != first:
-        store.keep(HEADS + namespace, _WINDOW.pack(new_first, end))
-    return KvExpired(new_first - first)
+        store.keep(HEADS + namespace, _BOUNDS.pack(new_first, end))
+    return KvExpired(removed=new_first - first)

@@ -1,4 +1,8 @@
-"""The view of the replicated log that the KV store needs. ``Broker`` implements it."""
+"""The view of the replicated log that the KV store needs. ``Broker`` implements it.
+
+The broker contains the KV store, so this package cannot import it. These protocols describe the attributes that the package
+uses instead. For example, ``log.submit(...)`` writes a command, and ``log.state.kv`` shows its effect once it is applied.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,8 @@ from ayder.storage.interface import LogStore
 
 
 class _State(Protocol):
+    """The state that results from the log entries applied so far."""
+
     @property
     def kv(self) -> KvStateMachine: ...
 
@@ -22,6 +28,8 @@ class _State(Protocol):
 
 
 class _Driver(Protocol):
+    """The part of the node that runs Raft."""
+
     @property
     def ready(self) -> bool:
         """Whether this node is the leader and has applied all previously committed entries."""
@@ -44,7 +52,8 @@ class Log(Protocol):
     def driver(self) -> _Driver: ...
 
     @property
-    def store(self) -> LogStore: ...
+    def store(self) -> LogStore:
+        """The storage of the log's entries. The KV store is ``state.kv``."""
 
     def not_ready(self) -> AyderError:
         """Return the error for a read that must be retried later or on another node."""

@@ -11,15 +11,20 @@ Command body, little-endian::
     identity (if empty, nothing is recorded) | outcome (opaque to this module)
     per change: u8 tag (8: put, 9: delete) | 3 zero bytes | u32 length | body
 
-The *identity* is the idempotency key with its namespace. The two *window* fields say for how long, and how many, such keys are
-remembered; each is kept for at least the minimum lifetime. A ``Use`` holds these four values and the digest.
+* The *identity* is the idempotency key with its namespace.
+* The *request digest* tells a retry from a different request with the same idempotency key.
+* The two *window* fields say for how long, and how many, such keys are remembered. Each is kept for at least the minimum
+  lifetime.
+* The *outcome* is the leader's decision, from which the response is built.
+
+A ``Use`` (one request's use of an idempotency key) holds all of these except the outcome.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -29,10 +34,21 @@ from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.entries import LogEntry
 from ayder.model.errors import CorruptLog
 
-_HEAD: Final = struct.Struct(f"<{DIGEST_BYTES}sQIIHBx")
-_CHANGE: Final = struct.Struct("<B3xI")
-NO_USE: Final = Use(b"", bytes(DIGEST_BYTES), 0, 0)
+_HEADER: Final = struct.Struct(f"<{DIGEST_BYTES}sQIIHBx")
+_CHANGE_HEADER: Final = struct.Struct("<B3xI")
+NO_USE: Final = Use(identity=b"", digest=bytes(DIGEST_BYTES), window_ms=0, window_entries=0)
 """The placeholder for a request without an idempotency key."""
+
+
+class _Header(NamedTuple):
+    """The fields of ``_HEADER``."""
+
+    digest: bytes
+    window_ms: int
+    window_entries: int
+    outcome_length: int
+    identity_length: int
+    minimum_s: int
 
 
 class _StoredOutcome(msgspec.Struct, array_like=True, frozen=True):
@@ -40,6 +56,7 @@ class _StoredOutcome(msgspec.Struct, array_like=True, frozen=True):
 
     outcome: bytes
     versions: tuple[int, ...]
+    """The version that each put or delete returned, in order."""
 
 
 _encode_outcome = msgspec.msgpack.Encoder().encode
@@ -51,31 +68,31 @@ def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, by
 
     ``use`` is its idempotency key, ``outcome`` its encoded result, and ``changes`` the (tag, body) of each put and delete.
     """
-    identity, digest, window_ms, window_entries, minimum_s = use
-    parts = [_HEAD.pack(digest, window_ms, window_entries, len(outcome), len(identity), minimum_s), identity, outcome]
+    header = _HEADER.pack(use.digest, use.window_ms, use.window_entries, len(outcome), len(use.identity), use.minimum_s)
+    parts = [header, use.identity, outcome]
     for tag, body in changes:
-        parts += (_CHANGE.pack(tag, len(body)), body)
+        parts += (_CHANGE_HEADER.pack(tag, len(body)), body)
     return b"".join(parts)
 
 
 def transaction_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
     """Return an encoded transaction in which the body of each put and delete is replaced by ``change(tag, its body)``."""
-    _, _, _, outcome_length, identity_length, _ = _HEAD.unpack_from(body)
-    at = _HEAD.size + identity_length + outcome_length
-    parts = [body[:at]]
-    for tag, change_at, length in _changes_in(body, at, len(body)):
-        new = change(tag, body[change_at : change_at + length])
-        parts += (_CHANGE.pack(tag, len(new)), new)
+    header = _Header(*_HEADER.unpack_from(body))
+    changes_start = _HEADER.size + header.identity_length + header.outcome_length
+    parts = [body[:changes_start]]
+    for tag, start, length in _changes_in(body, changes_start, len(body)):
+        new_body = change(tag, body[start : start + length])
+        parts += (_CHANGE_HEADER.pack(tag, len(new_body)), new_body)
     return b"".join(parts)
 
 
 def _changes_in(payload: bytes, at: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the tag, position and length of each change."""
+    """Yield the tag of each change in ``payload[at:end]``, and the position and length of its body."""
     while at < end:
-        if at + _CHANGE.size > end:
+        if at + _CHANGE_HEADER.size > end:
             raise _malformed()
-        tag, length = _CHANGE.unpack_from(payload, at)
-        at += _CHANGE.size
+        tag, length = _CHANGE_HEADER.unpack_from(payload, at)
+        at += _CHANGE_HEADER.size
         if at + length > end or tag not in (KV_PUT, KV_DELETE):
             raise _malformed()
         yield tag, at, length
@@ -87,35 +104,45 @@ def _malformed() -> CorruptLog:
 
 
 def apply_transaction(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvDecided:
-    """Apply a transaction's KV changes and record its outcome for retries. Raises ``CorruptLog`` or ``KvDamaged``."""
-    if length < _HEAD.size:
+    """Apply a transaction's KV changes and record its outcome for retries. Raises ``CorruptLog`` or ``KvDamaged``.
+
+    The command's body is ``payload[position : position + length]``, and ``store`` is the KV state machine.
+    """
+    if length < _HEADER.size:
         raise _malformed()
-    digest, window_ms, window_entries, outcome_length, identity_length, minimum_s = _HEAD.unpack_from(payload, position)
-    at = position + _HEAD.size
-    identity = payload[at : at + identity_length]
-    at += identity_length
-    outcome = payload[at : at + outcome_length]
-    at += outcome_length
-    if at > position + length:
+    digest, window_ms, window_entries, outcome_length, identity_length, minimum_s = _HEADER.unpack_from(payload, position)
+    identity_start = position + _HEADER.size
+    outcome_start = identity_start + identity_length
+    changes_start = outcome_start + outcome_length
+    end = position + length
+    if changes_start > end:
         raise _malformed()
+    identity = payload[identity_start:outcome_start]
+    outcome = payload[outcome_start:changes_start]
+
+    # Find all the changes first, so that a truncated command is not applied in part.
+    changes = list(_changes_in(payload, changes_start, end))
     versions = []
-    for tag, change_at, change_length in list(_changes_in(payload, at, position + length)):
+    for tag, change_at, change_length in changes:
         result = store.apply(tag, payload, change_at, change_length, entry)
         assert isinstance(result, KvStored | KvDeleted), result
         versions.append(result.version)
+
     if identity:
         use = Use(identity, digest, window_ms, window_entries, minimum_s)
         remember_transaction(store, use, _encode_outcome(_StoredOutcome(outcome, tuple(versions))), entry)
-    return KvDecided(outcome, tuple(versions), entry.index, entry.log_time_ms, False)
+    return KvDecided(outcome, tuple(versions), entry.index, entry.log_time_ms, duplicate=False)
 
 
 def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Remembered, KvDecided] | None:
     """Return the first use of a transaction's idempotency key and its result, or ``None``. Raises ``KvDamaged``."""
-    first = find(store, use.identity, use.window_ms, log_time_ms) if use.identity else None
-    if first is None:
+    if not use.identity:
         return None
-    identity, encoded_outcome = first.as_transaction()
-    if identity != use.identity:
+    first_use = find(store, use.identity, use.window_ms, log_time_ms)
+    if first_use is None:
         return None
-    details = _decode_outcome(encoded_outcome)
-    return first, KvDecided(details.outcome, details.versions, first.log_index, first.log_time_ms, True)
+    identity, encoded_outcome = first_use.as_transaction()
+    if identity != use.identity:  # ``find`` looks up only the identity's hash
+        return None
+    stored = _decode_outcome(encoded_outcome)
+    return first_use, KvDecided(stored.outcome, stored.versions, first_use.log_index, first_use.log_time_ms, duplicate=True)
