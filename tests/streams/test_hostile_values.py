@@ -20,7 +20,7 @@ from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.join import ContinuousJoin
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.state_codec import pack, unpack
 from ayder.streams.machine import Batch
@@ -119,11 +119,11 @@ def test_a_continuous_query_accepts_and_restores_any_value(codec: Any, text: str
     for aggregate in (AGGREGATE, TOTAL):
         body = {"source": SOURCE, "aggregate": aggregate, "window": window, "into": {"topic": "o", "kv": "n"}, "idle_ms": 0}
         spec: Any = read_stream(body)
-        machine = ContinuousQuery(spec, codec)
+        machine = build_query(spec, codec)
         assert machine.feed(batch(0, text)) == 3
         effects = machine.take()
         checked([b",".join(row.value for row in effects.rows)])
-        following = ContinuousQuery(spec, codec)
+        following = build_query(spec, codec)
         for number, remembered in effects.state.items():
             if remembered is not None:
                 following.load(number, remembered)
@@ -192,7 +192,7 @@ def test_many_contains_conditions_do_not_search_a_long_string() -> None:
         assert run.feed(Batch(0, 0, 0, [long, short, short], [0, 0, 0])) == 3
         assert (run.matched, run.decoder.undecodable) == (2, undecodable)
         spec: Any = read_stream({"source": SOURCE, "filter": {"any": wanted}, "into": {"topic": "o"}})
-        machine = ContinuousQuery(spec, JsonCodec(Decode()))
+        machine = build_query(spec, JsonCodec(Decode()))
         assert machine.feed(Batch(0, 0, 0, [long, short, short], [0, 0, 0])) == 3
         assert (len(machine.take().rows), machine.counters.undecodable) == (2, undecodable)
 

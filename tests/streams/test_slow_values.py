@@ -10,7 +10,7 @@ import pytest
 from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.protobuf.codec import ProtobufCodec
-from ayder.streams.continuous import query
+from ayder.streams.continuous import grouping_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.machine import Batch
 from tests.schemas.large_schemas import compact
@@ -74,12 +74,12 @@ async def test_the_codec_of_a_long_schema_is_built_in_a_thread(monkeypatch, kind
 
 def test_a_large_value_in_many_windows_makes_small_steps(monkeypatch):
     """Scaled down by 100: values of 200 KiB in 100 windows use 20 MB of state."""
-    monkeypatch.setattr(query, "MEMORY_BYTES", query.MEMORY_BYTES // 100)
-    monkeypatch.setattr(query, "_MAX_STEP_GROUP_BYTES", query._MAX_STEP_GROUP_BYTES // 100)
+    monkeypatch.setattr(grouping_query, "MEMORY_BYTES", grouping_query.MEMORY_BYTES // 100)
+    monkeypatch.setattr(grouping_query, "_MAX_STEP_GROUP_BYTES", grouping_query._MAX_STEP_GROUP_BYTES // 100)
     window = {"type": "hopping", "size_ms": 100, "slide_ms": 1, "time_field": "t"}
     aggregate = {"measures": [{"op": "last", "field": "v"}]}
     spec = read_stream({"source": {"topic": "t"}, "into": {"topic": "out"}, "window": window, "aggregate": aggregate})
-    machine = query.ContinuousQuery(spec, JsonCodec(Decode()))
+    machine = grouping_query.GroupingQuery(spec, JsonCodec(Decode()))
     values = [json.dumps({"t": 1000 * at, "v": "v" * 2000}).encode() for at in range(1, 6)]
     starts, state = [], {}
     while values or machine.has_effects:

@@ -1,9 +1,10 @@
 """Continuous queries, which run on the leader and write their results to topics and KV tables exactly once.
 
-``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator (``query``, ``join`` or ``latest``),
-and commits the output rows, the operator's changed state and the source offsets atomically, as one *step* (``steps``). In names
-and in the HTTP API, a continuous query is called a *stream*. Its *table* is the KV namespace to which it writes rows. Read
-``runner.py`` first.
+``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator: ``copying_query``,
+``grouping_query``, ``join`` or ``latest``. It then commits the output rows, the operator's changed state and the source offsets
+atomically, as one *step* (``steps``). Read ``runner.py`` first.
+
+In names and in the HTTP API, a continuous query is called a *stream*. Its *table* is the KV namespace to which it writes rows.
 
 Each query has a status, which is replicated (``broker/state/streams.py``) and changes only through the log:
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ayder.streams.continuous.outputs import _topics_of_running_totals
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.stream_warnings import why_windows_stay_open
 from tests.streams.latest_tables import TOMBSTONE, record, send
@@ -88,7 +88,7 @@ async def test_groups_can_skip_tombstones_too():
 
 def blames_filter(body, values, partitions=1):
     spec = read_stream(body)
-    query = ContinuousQuery(spec, CODEC)
+    query = build_query(spec, CODEC)
     query.watermark.track((0, partition) for partition in range(partitions))
     for value in values:
         query.feed(batch([value]))

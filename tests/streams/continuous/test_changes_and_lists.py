@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from ayder.schemas.errors import SpecRefused
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.watermark import PartitionRead
 from tests.schemas import orders
@@ -24,7 +24,7 @@ CHANGES = {"topic": "out", "changes": True}
 
 def world_of(body):
     spec = read_stream(body)
-    return World(lambda: ContinuousQuery(spec, CODEC))
+    return World(lambda: build_query(spec, CODEC))
 
 
 @pytest.mark.parametrize("slide_ms", [20, 5])

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous import join
 from ayder.streams.continuous.join import ContinuousJoin
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream
 from ayder.streams.continuous.state_codec import pack, unpack
 from ayder.streams.continuous.watermark import CombinedWatermark, PartitionRead
@@ -59,7 +59,7 @@ def test_windows_match_a_batch_query_and_are_emitted_once(window: Any, values: l
     }
     spec = read_stream({**body, "into": {"topic": "o", "kv": "t"}})
     assert isinstance(spec, StreamQuery)
-    world = World(lambda: ContinuousQuery(spec, CODEC))
+    world = World(lambda: build_query(spec, CODEC))
     live(world, [(0, value) for value in values], steps)
     closed, batch = list(world.rows), batch_of(read_query(body), values)
     still_open = [row for row in batch if canonical([row]) & (canonical(closed)) == Counter()]
@@ -79,7 +79,7 @@ def test_unwindowed_groups_reflect_the_last_record(values: list[Any], steps: Any
     body = {"source": {"topic": "t", "partition": 0}, "aggregate": {"group_by": ["k"], "measures": [{"op": "sum", "field": "n"}]}}
     spec = read_stream({**body, "into": {"topic": "o", "kv": "t"}})
     assert isinstance(spec, StreamQuery)
-    world = World(lambda: ContinuousQuery(spec, CODEC))
+    world = World(lambda: build_query(spec, CODEC))
     live(world, [(0, value) for value in values], steps)
     assert canonical([json.loads(row) for row in world.table.values()]) == canonical(batch_of(read_query(body), values))
     newest = {row["key"]: row for row in world.rows}
@@ -213,7 +213,7 @@ def test_distinct_composite_keys_have_distinct_table_rows() -> None:
         {"left": source, "right": source | {"topic": "u"}, "on": on, "into": into},
     ):
         spec: Any = read_stream(body)
-        machine: Any = ContinuousJoin(spec, CODEC, CODEC) if "left" in body else ContinuousQuery(spec, CODEC)
+        machine: Any = ContinuousJoin(spec, CODEC, CODEC) if "left" in body else build_query(spec, CODEC)
         for side in range(2 if "left" in body else 1):
             assert machine.feed(Batch(side, 0, 0, values, [0] * len(values))) == len(values)
         effects = machine.take()
@@ -232,7 +232,7 @@ def test_equal_numbers_share_one_table_row() -> None:
     ):
         spec: Any = read_stream(body)
         for values in ([b'{"a":7,"at":1}', b'{"a":7.0,"at":2}'], [b'{"a":7.0,"at":2}', b'{"a":7,"at":1}']):
-            machine: Any = ContinuousJoin(spec, CODEC, CODEC) if "left" in body else ContinuousQuery(spec, CODEC)
+            machine: Any = ContinuousJoin(spec, CODEC, CODEC) if "left" in body else build_query(spec, CODEC)
             for side in range(2 if "left" in body else 1):
                 machine.feed(Batch(side, 0, 0, values, [0, 0]))
             effects = machine.take()
@@ -298,7 +298,7 @@ def test_windows_that_close_together_are_emitted_over_several_steps(ended: int) 
     }
     spec = read_stream(body)
     assert isinstance(spec, StreamQuery)
-    machine = ContinuousQuery(spec, CODEC)
+    machine = build_query(spec, CODEC)
     for n in range(ended):
         machine.feed(Batch(0, 0, n, [json.dumps({"k": n, "at": 0}).encode()], [0]))
         assert machine.take().rows == []

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.machine import Batch
 from tests.streams.stream_requests import JOIN, produce, put, until_read
@@ -47,14 +47,14 @@ def sessions_of(records, restarts):
     window = {"type": "session", "gap_ms": 5, "time_field": "at"}
     aggregate = {"group_by": ["user"], "measures": [{"op": "distinct", "field": "at"}]}
     spec = read_stream({"source": SOURCE, "window": window, "aggregate": aggregate, "into": {"topic": "o"}, "idle_ms": 0})
-    machine, state, rows = ContinuousQuery(spec, JsonCodec(Decode())), {}, []
+    machine, state, rows = build_query(spec, JsonCodec(Decode())), {}, []
     for offset, record in enumerate(records):
         assert machine.feed(Batch(0, 0, offset, [json.dumps(record).encode()], [0])) == 1
         effects = machine.take()
         rows += [json.loads(row.value) for row in effects.rows]
         state = {number: entry for number, entry in (state | effects.state).items() if entry is not None}
         if restarts:
-            metadata, machine = machine.step_metadata(), ContinuousQuery(spec, JsonCodec(Decode()))
+            metadata, machine = machine.step_metadata(), build_query(spec, JsonCodec(Decode()))
             for number in sorted(state):
                 machine.load(number, state[number])
             machine.resume(metadata)

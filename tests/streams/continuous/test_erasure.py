@@ -14,7 +14,7 @@ from ayder.model.erasure import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.streams.aggregation.aggregates import accumulator
 from ayder.streams.continuous.erasure import StateEraser, _ErasedKeys, _without
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import StreamQuery, read_stream
 from ayder.streams.continuous.state_codec import unpack
 from ayder.streams.machine import Batch
@@ -206,7 +206,7 @@ def test_values_equal_to_an_erased_key_are_removed_from_other_groups() -> None:
     assert isinstance(spec, StreamQuery)
 
     def state_after(*values: Any) -> Any:
-        machine = ContinuousQuery(spec, JsonCodec(Decode()))
+        machine = build_query(spec, JsonCodec(Decode()))
         machine.feed(Batch(0, 0, 0, [json.dumps({"g": 1, "v": value}).encode() for value in values], [*range(len(values))]))
         return unpack(next(filter(None, machine.take().state.values())))[-1]
 

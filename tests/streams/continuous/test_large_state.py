@@ -8,7 +8,7 @@ import pytest
 from ayder.streams.aggregation import grouping
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.join_buffer import BufferedEvent, JoinBuffer
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from tests.streams.operator_world import CODEC, batch
 from tests.streams.stream_requests import COUNT, JOIN
@@ -55,7 +55,7 @@ def test_the_join_buffer_matches_a_list(keys):
 
 def test_a_closed_session_is_found_behind_many_extended_ones_in_several_steps(monkeypatch):
     monkeypatch.setattr(grouping, "_KEYS_EXAMINED_AT_ONCE", 10)
-    query = ContinuousQuery(read_stream(COUNT | {"window": {"type": "session", "gap_ms": 100, "time_field": "at"}}), CODEC)
+    query = build_query(read_stream(COUNT | {"window": {"type": "session", "gap_ms": 100, "time_field": "at"}}), CODEC)
     feed(query, [{"user": n, "at": 0} for n in range(101)])
     feed(query, [{"user": n, "at": 90} for n in range(100)])
     query.feed(batch([{"user": 0, "at": 150}]))

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.state_codec import pack, unpack
 from ayder.streams.continuous.watermark import PartitionRead, PartitionWatermarks
@@ -91,7 +91,7 @@ def test_a_new_partition_holds_back_the_watermark():
 
 def test_a_busy_partition_whose_records_are_filtered_out_becomes_idle():
     spec = read_stream(ALL_PARTITIONS | {"filter": {"field": "user", "op": "eq", "value": "ann"}, "idle_ms": 100})
-    machine = ContinuousQuery(spec, JsonCodec(Decode()))
+    machine = build_query(spec, JsonCodec(Decode()))
     machine.watermark.track([(0, 0), (0, 1)])
     for at in (0, 100, 200):
         for partition, user in enumerate(("ann", "bob")):

@@ -4,7 +4,7 @@ from typing import get_args
 
 import pytest
 
-from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.queries.query_machine import QueryMachine
 from ayder.streams.queries.query_warnings import input_warnings
@@ -21,7 +21,7 @@ operators = pytest.mark.parametrize("operator", ["page", "whole topic", "continu
 def warnings_of(operator, body, values):
     if operator == "continuous":
         request = read_stream(body | {"source": PAGE, "into": {"topic": "out"}})
-        run = ContinuousQuery(request, CODEC)
+        run = build_query(request, CODEC)
     else:
         request = read_query(body | {"source": PAGE if operator == "page" else {"topic": "t"}})
         run = QueryMachine(request, CODEC)

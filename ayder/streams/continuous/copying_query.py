@@ -1,0 +1,104 @@
+"""The operator of a continuous query without groups, which writes one row for each record that passes the filter.
+
+A row is the whole record, or the fields that the query selects. It goes to a topic, to a *table* (a KV namespace), or to both.
+
+A row's key is built from the *key fields*, which the query lists in ``into.partition_by``. With ``["country", "city"]``, for
+example, a row may get the key ``DE|Berlin``. If the query has no key fields, the row keeps the record's own key, so that erasing
+that key also erases the row.
+
+Some details depend on the *rules*, the version of the query semantics that the query was created with (``streams/rules.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from ayder.schemas.decoding import Codec
+from ayder.streams.aggregation.json_rows import encode_record, stored_text_of, whole_record_row
+from ayder.streams.continuous.query import QueryOperator
+from ayder.streams.continuous.spec import StreamQuery, key_paths
+from ayder.streams.continuous.steps import Effects, OutRow, StepRows, key_of, row_timestamp, table_key_of, table_key_of_fields
+from ayder.streams.fields.expressions import MISSING, getter, projection
+from ayder.streams.fields.omissions import Omissions, UnseenFields
+from ayder.streams.machine import Batch
+
+
+class CopyingQuery(QueryOperator):
+    """A ``ContinuousMachine`` (``steps.py``) that holds nothing but the rows that have not been committed yet."""
+
+    takes_tombstones = True
+    waits_for_time = False
+    watermark_ms = None
+    memory_bytes = 0
+
+    def __init__(self, spec: StreamQuery, codec: Codec) -> None:
+        super().__init__(spec, codec)
+        self._select_fields = None
+        selected_fields = spec.transform.left_fields  # the request's field has the same name as in a join
+        if selected_fields:
+            self._select_fields = projection(selected_fields, spec.rules)
+            self.unseen_in_rows = UnseenFields(selected_fields)  # to warn of a selected field that no record has
+        self._key_getters = [getter(path, spec.rules) for path in key_paths(spec)]
+        self._rows = StepRows(to_topic=self._has_topic, to_table=self._has_table)
+
+        self.takes_keys = spec.rules.keeps_record_keys and not self._key_getters
+        """Whether each row keeps its record's own key."""
+        self.merges_by_timestamp = spec.rules.merges_inputs_by_timestamp and self._has_topic
+        self.copied_tombstones = Omissions(explain=False)
+        """The tombstones that became ordinary rows, for a warning. A header marks a tombstone, and rows have no headers."""
+
+    def _is_step_full(self) -> bool:
+        return self._rows.is_full(self.max_changes)
+
+    def _add_record(self, batch: Batch, index: int, record: dict[str, Any]) -> None:
+        self.matched += 1
+        if batch.tombstones and batch.is_tombstone(index):
+            self.copied_tombstones.add(batch.partition, batch.first_offset + index, "a tombstone")
+        if self.unseen_in_rows.paths:
+            self.unseen_in_rows.observe((record,))
+
+        if self._select_fields is not None:
+            value = encode_record(self._select_fields(record), self._rules)
+        else:
+            value = whole_record_row(batch.values[index], record, self.decoder, self._rules)
+
+        key_values = [get(record) for get in self._key_getters]
+        key_texts = ["" if part is MISSING else stored_text_of(part, self._rules) for part in key_values]
+        has_record_key = self.takes_keys
+        if has_record_key and batch.keys is not None:
+            key = batch.keys[index]
+        else:
+            key = key_of(key_texts).encode()
+
+        table_key = None  # the row is not written to a table
+        if self._has_table:
+            lacks_key_field = any(part is MISSING or part is None for part in key_values)
+            if lacks_key_field and self._rules.distinguishes_empty_table_keys:
+                # The row would overwrite that of a record whose field is "" or "null".
+                self.counters.without_key += 1
+            elif len(key_texts) > 1 and self._rules.shortens_key_fields_separately:
+                table_key = table_key_of_fields(key_texts)
+            else:
+                table_key = table_key_of(key, self._rules)
+
+        timestamp_ms = row_timestamp(batch.times[index], self._rules)
+        self._rows.add(OutRow(key, value, batch.partition, table_key, has_record_key, timestamp_ms))
+
+    @property
+    def has_effects(self) -> bool:
+        return len(self._rows) > 0
+
+    def _take_effects(self) -> Effects:
+        return self._rows.take()
+
+    def step_metadata(self) -> Any:
+        # The stored format is that of a grouping query, so it includes the numbers of groups and of grouped records.
+        grouping_counts = (0, 0)
+        return (self.counters.dump(self._rules), self.watermark.dump(), grouping_counts)
+
+    def load(self, number: int, state: bytes) -> None:
+        raise AssertionError("this operator saves no state")
+
+    def release(self) -> Iterator[None]:
+        return iter(())
