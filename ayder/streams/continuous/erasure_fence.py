@@ -1,13 +1,13 @@
 """Keeps a continuous query from writing erased data back into the log.
 
-An erasure removes what precedes it in the log. A query's task may hold the erased data in memory, so none of its steps may follow
-the erasure. From the moment that an erasure of its input is proposed, the task is therefore *outdated*: it proposes nothing more,
-and is replaced by one that starts from the stored state. Erasures of other topics do not affect it.
+An *erasure* is a log command that removes the records with certain keys. It covers only what precedes it in the log. The task
+that runs a query may hold those records in memory, so none of its *steps* (its commits of rows and state) may follow the erasure.
+
+From the moment that an erasure of its input is proposed, the task is therefore *outdated*: it proposes nothing more, and is
+replaced by one that starts from the stored state. Erasures of other topics do not affect it.
 """
 
 from __future__ import annotations
-
-from itertools import takewhile
 
 from ayder.broker.cleaning.erasure_streams import may_have_read
 from ayder.broker.state.machine import StateMachine
@@ -27,12 +27,18 @@ class ErasureFence:
         self._proposals = proposals
         self._stream = stream
         self._checked_index = state.applied_index
+        """The log index up to which erasures need not be examined again."""
 
     def is_outdated(self) -> bool:
-        applied = takewhile(lambda erasure: erasure.index > self._checked_index, reversed(self._state.erasures.known))
-        if any(may_have_read(self._stream, erasure.topic_ids) for erasure in applied):
-            return True
+        # First, the erasures that have been applied since the last check, newest first.
+        for erasure in reversed(self._state.erasures.known):
+            if erasure.index <= self._checked_index:
+                break
+            if may_have_read(self._stream, erasure.topic_ids):
+                return True
         self._checked_index = self._state.applied_index
+
+        # Then those that have only been proposed, because a step that is proposed now would follow them in the log.
         return any(may_have_read(self._stream, topic_ids) for topic_ids in self._proposals.unapplied_erasures())
 
     def check(self) -> None:

@@ -1,7 +1,12 @@
 """Detects the features of a continuous query that older releases lack.
 
 Any member can become the leader and run the query, so the handler that creates a query accepts these features only once every
-member supports them. The functions take the specification as decoded JSON.
+member supports them. The functions take the query's specification as decoded JSON, and name the features for an error message.
+
+A cluster's *feature level* is a number that is raised only when all members run a release that supports it. For example, the
+aggregate ``list`` needs level 7. The field ``rules``, which selects a version of the query semantics, can also need a level.
+
+The features that release 0.2.0 added have no level, so ``gated_features`` finds them separately.
 """
 
 from __future__ import annotations
@@ -14,8 +19,10 @@ from ayder.streams.rules import FIRST, Rules
 
 STREAMS_LEVEL: Final = 2
 """The feature level of release 0.3.0, which added ``rules`` 3, approximate aggregates, and groups stored in several KV keys."""
-_FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
-_VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
+_SOURCES: Final = ("source", "left", "right")
+"""The fields that describe an input topic: the first in a query, and the others in a join."""
+_FIELDS_SINCE_0_2: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
+_VALUES_SINCE_0_2: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
 """The fields, and the values of fields, that release 0.1.0 lacks."""
 _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 """Fields whose contents are user data rather than query keywords."""
@@ -31,7 +38,12 @@ def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
         LEVEL_6: features_of_level_6,
         LEVEL_7: features_of_level_7,
     }
-    return {level: features for level, find in finders.items() if (features := set(find(definition)))}
+    by_level = {}
+    for level, find_features in finders.items():
+        features = set(find_features(definition))
+        if features:
+            by_level[level] = features
+    return by_level
 
 
 def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
@@ -49,8 +61,7 @@ def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
 def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.3.0 rejects, possibly repeated."""
     yield from _rules_needing(LEVEL_3, definition)
-    for name in ("source", "left", "right"):
-        yield from (field for field in ("fallback", "proto_names") if field in definition.get(name, {}).get("decode", ()))
+    yield from _decode_options(definition, ("fallback", "proto_names"))
 
 
 def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
@@ -63,9 +74,7 @@ def features_of_level_5(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the keywords in a valid specification that release 0.5.0 rejects, possibly repeated."""
     yield from _rules_needing(LEVEL_5, definition)
     yield from definition.get("into", {}).keys() & {"by_record_key"}
-    for name in ("source", "left", "right"):
-        if "follow" in definition.get(name, {}).get("decode", ()):
-            yield "follow"
+    yield from _decode_options(definition, ("follow",))
 
 
 def features_of_level_6(definition: dict[str, Any]) -> Iterator[str]:
@@ -89,7 +98,17 @@ def _rules_needing(level: int, definition: dict[str, Any]) -> Iterator[str]:
         yield f"rules {rules.version}"
 
 
+def _decode_options(definition: dict[str, Any], options: tuple[str, ...]) -> Iterator[str]:
+    """Yield those of ``options`` that are set in a source's ``decode``."""
+    for source in _SOURCES:
+        decode = definition.get(source, {}).get("decode", {})
+        for option in options:
+            if option in decode:
+                yield option
+
+
 def _compares_fields(condition: Any) -> bool:
+    """Return whether a filter, or any condition nested in it, compares one field with another."""
     if isinstance(condition, list):
         return any(map(_compares_fields, condition))
     if condition is None:
@@ -102,12 +121,15 @@ def _is_framed_json(decode: Any) -> bool:
 
 
 def gated_features(definition: Any) -> Iterator[str]:
-    """Yield the keywords and wildcard paths in a specification that release 0.1.0 does not support, possibly repeated."""
+    """Yield the keywords and wildcard paths in a specification that release 0.1.0 does not support, possibly repeated.
+
+    They can be at any depth, so this calls itself for each nested value.
+    """
     if isinstance(definition, dict):
         for name, value in definition.items():
-            if name in _FIELDS and value is not None:
+            if name in _FIELDS_SINCE_0_2 and value is not None:
                 yield name
-            elif isinstance(value, str) and value in _VALUES.get(name, ()):
+            elif isinstance(value, str) and value in _VALUES_SINCE_0_2.get(name, ()):
                 yield value
             elif name == "decode" and _is_framed_json(value):
                 yield "framing"
@@ -116,5 +138,5 @@ def gated_features(definition: Any) -> Iterator[str]:
     elif isinstance(definition, list):
         for item in definition:
             yield from gated_features(item)
-    elif isinstance(definition, str) and "*" in definition.split("."):
+    elif isinstance(definition, str) and "*" in definition.split("."):  # a path such as ``items.*.price``
         yield definition

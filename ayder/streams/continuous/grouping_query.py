@@ -29,9 +29,10 @@ from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregation.grouping import Group, Grouping, release_group
 from ayder.streams.continuous.group_rows import GroupRows
-from ayder.streams.continuous.group_state import GroupState, spilling_accumulator_factory
+from ayder.streams.continuous.group_state import GroupState
 from ayder.streams.continuous.query import QueryOperator
 from ayder.streams.continuous.spec import StreamQuery, writes_running_results
+from ayder.streams.continuous.spilling_accumulators import spilling_accumulator_factory
 from ayder.streams.continuous.steps import Effects, StateLimits, StepTooLarge
 from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.fields.elements import elements_of

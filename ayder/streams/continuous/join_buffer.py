@@ -1,7 +1,11 @@
 """The events that a continuous join keeps in memory, by key and by time.
 
-There can be over a million, so they are kept in objects that the garbage collector does not track: structs with ``gc=False``,
-and tuples of those. Only a key with many events has a list, because a tuple is copied for each change.
+An *event* is a record from the join's left or right side that may still match a later one. Each event is in two indexes: a
+sorted sequence for its side and join key, to find matches, and a heap of all events, to find those that have expired.
+
+There can be over a million events, and the garbage collector would pause the node while it visits them. So they are kept in
+objects that it does not track: structs with ``gc=False``, and tuples of those. Only a key with many events has a list, because
+a tuple is copied for each change.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from ayder.streams.fields.group_keys import large_table
 from ayder.streams.join.windowed_join import LEFT, RIGHT, JoinKey
 
 _EVENT_BYTES: Final = 700
+"""Estimated memory of an event, without its body and record key."""
 _MAX_TUPLE_EVENTS: Final = 32
 _TABLES_PER_SIDE: Final = 16
 """Keys are split over several dicts, because resizing a dict copies all its entries at once."""
@@ -33,7 +38,7 @@ class BufferedEvent(Struct, order=True, gc=False):
     side: int
     key: JoinKey
     written_key: JoinKey
-    """The key before its times were normalised. This form is stored and shown."""
+    """The join key as the record had it, which is stored and shown. In ``key``, times are normalised for comparison."""
     offset: int
     body: bytes
     """The projected fields, as JSON."""
@@ -69,7 +74,10 @@ class JoinBuffer:
         stored = table.get(event.key, ())
         events = stored if isinstance(stored, list) else list(stored)
         insort(events, event)
-        table[event.key] = events if len(events) > _MAX_TUPLE_EVENTS else tuple(events)
+        if len(events) > _MAX_TUPLE_EVENTS:
+            table[event.key] = events
+        else:
+            table[event.key] = tuple(events)
         heapq.heappush(self._heap, event)
         self.memory_bytes += event.held_bytes
 
@@ -81,7 +89,7 @@ class JoinBuffer:
         return events[start:end]
 
     def pop_older(self, time_ms: int) -> BufferedEvent | None:
-        """Return the oldest event if it is before ``time_ms``. It can be found by key until it is passed to ``forget``."""
+        """Remove the oldest event from the heap and return it, if it is before ``time_ms``. Pass it to ``forget`` afterwards."""
         if not self._heap or self._heap[0].time_ms >= time_ms:
             return None
         event = heapq.heappop(self._heap)
@@ -89,7 +97,11 @@ class JoinBuffer:
         return event
 
     def forget(self, popped: Sequence[BufferedEvent]) -> None:
-        """Remove events from their keys. They are removed together, because each removal moves all of a key's later events."""
+        """Remove the events that ``pop_older`` has returned from the index by key.
+
+        They are the oldest, so they are at the start of their keys' sequences. They are removed together, because each removal
+        moves all of a key's later events.
+        """
         counts = Counter([(event.side, event.key) for event in popped])
         for (side, key), count in counts.items():
             table = self._table(side, key)

@@ -1,7 +1,10 @@
 """Finds the records that were deleted before a continuous query read them, and skips them on request.
 
-A skip is a step that only advances the query's offsets, so it can be written from outside the query's task. If the task commits
-a step first, the skip is rejected and is tried again.
+If retention deletes such records, the query fails, so that the loss is noticed. A user can then resume it with ``--skip-lost``.
+
+A query (``Stream``) commits its progress in numbered *steps*, and the log accepts only the step with the next number. A *skip* is
+a step that only advances the query's offsets, so it can be written from outside the task that runs the query. If that task
+commits a step first, the skip is rejected and is tried again.
 """
 
 from __future__ import annotations
@@ -43,12 +46,13 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
         # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
         is_stored = await _skip(state, proposer, resume.name)
     except AyderError:
-        is_stored = False
+        is_stored = False  # it is retried below, if ``resume`` itself has succeeded
     result, _ = await resumed.result()
     assert isinstance(result, StreamChanged), result
+
     for _ in range(_MAX_ATTEMPTS):
         stream = state.streams.by_name.get(resume.name)
-        if is_stored or stream is None:
+        if is_stored or stream is None:  # a deleted query has nothing to skip
             return result
         if stream.state != RUNNING and count_lost(state, stream):  # it has stopped again, so a skip would be rejected
             break
@@ -57,7 +61,7 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
         except AyderError as error:
             if error.code.outcome is Outcome.UNKNOWN:
                 raise
-            break
+            break  # this error would claim that nothing has happened, but the query has been resumed
     raise AyderError(
         ErrorCode.COMMIT_TIMEOUT,
         "the query was resumed, but its skip over lost records may not be stored; send the request again",
@@ -67,8 +71,11 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
 async def _skip(state: StateMachine, proposer: Proposer, name: str) -> bool:
     """Move a query past the records that retention deleted unread. Return false if the log rejected that update."""
     stream = state.streams.by_name.get(name)
-    if stream is None or not (inputs := _inputs_with_lost_records(state, stream)):
+    if stream is None:
+        return True
+    inputs = _inputs_with_lost_records(state, stream)
+    if not inputs:
         return True
     offsets = {input_.offset_key: input_.partition.log_start_offset for input_ in inputs}
-    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.metadata, 0)
+    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.metadata, guarded=0)  # it has no commands
     return await proposer.step(step, [])

@@ -4,9 +4,14 @@ Each query has limits of its own, but their sum can exceed the node's memory. Th
 each new leader that loads the same state. So a query measures the node's memory whenever its state has grown by
 ``CHECK_INTERVAL_BYTES``, and fails if less than a margin is left. A query that is small or does not grow is unaffected.
 
-Queries free their state one at a time. One that finds the memory short first waits for that, so that no more fail than must.
-Python often keeps freed memory for reuse, so the node may still look full afterwards. The margin is therefore halved while the
-queries hold less state than they once did.
+Two rules keep more queries from failing than necessary:
+
+* Queries free their state one at a time. A query that finds too little memory waits for its turn, and then measures again,
+  because another may have freed enough in the meantime.
+* The margin is halved while the queries hold less state than at their peak. Python often keeps freed memory for reuse, so the
+  node may look full although the queries can grow.
+
+The argument ``release`` is a generator that frees a little of a query's state in each iteration.
 """
 
 from __future__ import annotations
@@ -44,7 +49,9 @@ class MemoryGuard:
         state_bytes = self._state_bytes()
         self._peak_state_bytes = max(self._peak_state_bytes, state_bytes)
         reuses_memory = state_bytes < self._peak_state_bytes
-        margin_bytes = self._margin_bytes // 2 if reuses_memory else self._margin_bytes
+        margin_bytes = self._margin_bytes
+        if reuses_memory:
+            margin_bytes //= 2
         return self._meter.used_bytes() > self._meter.limit_bytes - margin_bytes
 
     async def require_margin(self, release: Iterator[None]) -> None:

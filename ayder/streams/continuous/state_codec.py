@@ -1,7 +1,8 @@
-"""Lossless MessagePack encoding of operator state.
+"""Lossless MessagePack encoding of the state that a continuous query stores.
 
 MessagePack has no decimals, no integers beyond 64 bits, and no tuples as distinct from lists. Each of these is encoded as a
-two-element list: a type letter, and the value in a form that MessagePack supports.
+two-element list: a type letter, and the value in a form that MessagePack supports. For example, ``(1, Decimal("2.5"))`` becomes
+``["t", [1, ["d", "2.5"]]]``. The state itself never contains a list, so this is unambiguous.
 """
 
 from __future__ import annotations
@@ -45,4 +46,6 @@ def _from_msgpack(value: Any) -> Any:
     letter, inner = value
     if letter == _TUPLE:
         return tuple([_from_msgpack(each) for each in inner])
-    return Decimal(inner) if letter == _DECIMAL else int(inner, 16)
+    if letter == _DECIMAL:
+        return Decimal(inner)
+    return int(inner, 16)

@@ -13,7 +13,8 @@ import trio
 from ayder.model.erasure import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.streams.aggregation.aggregates import accumulator
-from ayder.streams.continuous.erasure import StateEraser, _ErasedKeys, _without
+from ayder.streams.continuous.erased_values import ErasedKeys, clean_accumulator
+from ayder.streams.continuous.erasure import StateEraser
 from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import StreamQuery, read_stream
 from ayder.streams.continuous.state_codec import unpack
@@ -194,8 +195,8 @@ def test_a_key_that_is_a_time_is_erased_from_a_distinct_count(op):
     for value in ("2026-03-01T10:00:00Z", "2026-03-02T10:00:00Z"):
         merged.add(value, 0, 0)
     assert merged.result() == 2
-    keys = _ErasedKeys([Erasure(1, 1, salt, (digest_of(salt, erased.encode()),), {})])
-    assert _without(op, merged.dump(), keys) == ("2026-03-02T10:00:00Z",)
+    keys = ErasedKeys([Erasure(1, 1, salt, (digest_of(salt, erased.encode()),), {})])
+    assert clean_accumulator(op, merged.dump(), keys) == ("2026-03-02T10:00:00Z",)
 
 
 def test_values_equal_to_an_erased_key_are_removed_from_other_groups() -> None:
@@ -210,8 +211,8 @@ def test_values_equal_to_an_erased_key_are_removed_from_other_groups() -> None:
         machine.feed(Batch(0, 0, 0, [json.dumps({"g": 1, "v": value}).encode() for value in values], [*range(len(values))]))
         return unpack(next(filter(None, machine.take().state.values())))[-1]
 
-    names = _ErasedKeys([Erasure(1, 1, salt, (digest_of(salt, b"ann"), digest_of(salt, b"7")), {})])
-    left = {op: _without(op, state, names) for op, state in zip(ops, state_after("ann", 3, "bob", True, 7), strict=True)}
+    names = ErasedKeys([Erasure(1, 1, salt, (digest_of(salt, b"ann"), digest_of(salt, b"7")), {})])
+    left = {op: clean_accumulator(op, state, names) for op, state in zip(ops, state_after("ann", 3, "bob", True, 7), strict=True)}
     assert left["distinct"] == (3, "bob", (True,)) and left["count"] == 5 and left["sum"] == (2, 10, None)
     assert left["first"] == left["last"] == (None, None)
     assert left["min"] == (3, 3, None) and left["max"] == (None, None, "bob")

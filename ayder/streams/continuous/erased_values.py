@@ -1,0 +1,160 @@
+"""Finds erased record keys in the table rows and stored groups of a continuous query.
+
+A user can *erase* a record key, such as the customer id ``ann``. A query may have copied that id into its *table* (the KV
+namespace that it writes rows to) or into its groups. ``erasure.py`` scans both, and uses these functions on each entry:
+
+* A row or group that has ``ann`` in one of its key fields is deleted.
+* Other groups lose only the values that equal ``ann``, for example in a ``distinct`` count. Sums stay as they are, because the
+  origin of their values is not tracked.
+* Other rows lose such values from the results of the ``list`` aggregate.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from decimal import Decimal
+from typing import Any, Final
+
+import msgspec
+
+from ayder.model.erasure import Erasure, digest_of
+from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.schemas.errors import Undecodable
+from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
+from ayder.streams.fields.expressions import MISSING, getter
+from ayder.streams.rules import NEWEST, Rules
+
+_KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
+_ESCAPED: Final = re.compile(rb"\\(.)")
+
+
+class ErasedKeys:
+    """The keys of several erasures. Only their salted digests are known, because the keys themselves must not be kept."""
+
+    def __init__(self, erasures: Iterable[Erasure]) -> None:
+        self._by_salt: dict[bytes, set[bytes]] = {}
+        for erasure in erasures:
+            self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
+
+    def matches(self, key: bytes) -> bool:
+        return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
+
+    def matches_value(self, value: Any) -> bool:
+        """Return whether a field's value equals an erased key, either as written or in the normalised form that row keys use."""
+        if value is None:
+            return False
+        spellings = {text_of(value), stored_text_of(value, NEWEST)}
+        return any(self.matches(text.encode()) for text in spellings)
+
+    def matches_any(self, values: Iterable[Any]) -> bool:
+        return any(map(self.matches_value, values))
+
+
+# -- table rows -----------------------------------------------------------------------------------------------------
+class _KeyFields(msgspec.Struct):
+    """The key fields within the JSON of a row. A grouping query writes ``group``, and a join writes ``key_parts``."""
+
+    group: dict[str, Any] = {}
+    key_parts: list[Any] = []
+
+
+_decode_key_fields: Final = msgspec.json.Decoder(_KeyFields, float_hook=Decimal).decode
+
+
+def has_erased_key_fields(row: bytes, erased: ErasedKeys) -> bool:
+    """Return whether the row of a group or a join belongs to an erased key."""
+    try:
+        fields = _decode_key_fields(row)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
+        return False  # not written by a query
+    return erased.matches_any((*fields.group.values(), *fields.key_parts))
+
+
+def split_key(key: bytes) -> list[bytes]:
+    """Split a row's key, such as ``DE|Berlin``, into its fields."""
+    fields = _KEY_FIELD.findall(key)[:-1]  # the pattern also matches the empty string at the very end
+    return [_ESCAPED.sub(rb"\1", field) for field in fields]
+
+
+def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str], rules: Rules) -> list[str]:
+    """Recover the fields of a key that was too long and was truncated. ``paths`` names these fields.
+
+    The fields before the cut come from the key, and the others from the row. A field that the row lacks is returned as empty,
+    which is right if the record lacked it too. But the query may just not have selected the field, so the caller must check
+    that the result gives the same key again.
+    """
+    complete_fields = split_key(key)[:-1]
+    fields = [field.decode(errors="replace") for field in complete_fields]
+    record = _decode_row(row)
+    for path in paths[len(complete_fields) :]:
+        if path in record:  # a selected field is named by its whole path, as in {"user.id": 7}
+            value = record[path]
+        else:
+            value = getter(path, rules)(record)
+        fields.append("" if value is MISSING else stored_text_of(value, rules))
+    return fields
+
+
+def clean_lists(row: bytes, list_names: Sequence[str], erased: ErasedKeys) -> bytes | None:
+    """Return a row without the erased keys in the named lists, or ``None`` if it needs no change."""
+    record = _decode_row(row)
+    shortened = {}
+    for name in list_names:
+        items = record.get(name)
+        if isinstance(items, list):
+            kept = [item for item in items if not erased.matches_value(item)]
+            if len(kept) < len(items):
+                shortened[name] = kept
+    if not shortened:
+        return None
+    return encode(record | shortened)
+
+
+def _decode_row(row: bytes) -> dict[str, Any]:
+    """Decode a row. Users can also write to a table, so a value that is not a JSON object counts as an empty one."""
+    try:
+        record = JsonCodec(Decode()).decode(row)
+    except Undecodable:
+        return {}
+    return record if isinstance(record, dict) else {}
+
+
+# -- stored groups --------------------------------------------------------------------------------------------------
+def clean_group(entry: Any, ops: Sequence[str], erased: ErasedKeys) -> Any:
+    """Return a stored group without erased values, or ``None`` if the whole group must be deleted.
+
+    ``ops`` names the query's aggregate functions, such as ``["sum", "distinct"]``. The group has an accumulator for each.
+    """
+    key_values, start_ms, end_ms, last_ms, count, accumulators, *rest = entry
+    if erased.matches_any(key_values):
+        return None
+    cleaned = [clean_accumulator(op, state, erased) for op, state in zip(ops, accumulators, strict=True)]
+    return (key_values, start_ms, end_ms, last_ms, count, tuple(cleaned), *rest)
+
+
+def clean_accumulator(op: str, state: Any, erased: ErasedKeys) -> Any:
+    """Return an accumulator's state (``streams/aggregation/aggregates.py``) without the values that equal an erased key."""
+    match op:
+        case "distinct" | "approx_distinct" if type(state) is tuple:  # otherwise it is a sketch, which holds only hashes
+            # A boolean is stored inside a tuple, so that true differs from 1. It is always kept.
+            return tuple([value for value in state if type(value) is tuple or not erased.matches_value(value)])
+        case "first" | "last":
+            _position, value = state
+            if erased.matches_value(value):
+                return (None, None)  # as if the group had no value yet
+            return state
+        case "list":
+            items, is_truncated = state
+            kept = [(time_ms, arrival, value) for time_ms, arrival, value in items if not erased.matches_value(value)]
+            return (tuple(kept), is_truncated)
+        case "min" | "max":
+            number, as_written, text = state  # the extreme number, that number as the record had it, and the extreme string
+            if erased.matches_value(as_written):
+                number = None
+                as_written = None
+            if erased.matches_value(text):
+                text = None
+            return (number, as_written, text)
+        case _:
+            return state
