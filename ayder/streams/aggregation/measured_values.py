@@ -1,4 +1,8 @@
-"""Helpers that the exact and the approximate aggregate functions share."""
+"""Helpers for the field values that aggregate functions receive: reading them as numbers, and estimating their memory.
+
+The exact functions (``aggregates.py``) and the approximate ones (``sketches.py``) share them, and so accept the same values.
+For example, both read the string ``"12.5"`` as a number, and skip ``"tea"``.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +15,14 @@ from ayder.streams.values.comparisons import comparable
 _SIZED: Final = (str, int, Decimal)
 """Types whose values have no size limit."""
 _SHORT_VALUE_BYTES: Final = 48
+"""The memory that callers already allow for each value in their fixed estimates."""
 
 
 def held_bytes(value: Any) -> int:
     """Return the extra memory, in bytes, that a long string or number uses compared with a short value."""
-    return max(getsizeof(value) - _SHORT_VALUE_BYTES, 0) if isinstance(value, _SIZED) else 0
+    if not isinstance(value, _SIZED):
+        return 0
+    return max(getsizeof(value) - _SHORT_VALUE_BYTES, 0)
 
 
 def number_of(value: Any) -> int | Decimal | None:
@@ -24,10 +31,12 @@ def number_of(value: Any) -> int | Decimal | None:
         return value
     if type(value) is Decimal:
         return None if value.is_nan() else value
-    compared = comparable(value)
+    compared = comparable(value)  # converts floats and strings in number syntax
     return None if isinstance(compared, str) else compared
 
 
 def finite_or_none(number: Any) -> Any:
     """Return a value, or ``None`` if it is infinite. Some codecs decode infinities, which JSON cannot represent."""
-    return None if isinstance(number, Decimal) and not number.is_finite() else number
+    if isinstance(number, Decimal) and not number.is_finite():
+        return None
+    return number

@@ -1,5 +1,8 @@
 """Approximate distinct counts and percentiles, whose memory use does not grow with the number of records.
 
+A *sketch* is a small summary of many values. ``DistinctSketch`` computes ``approx_distinct``, and ``PercentileSketch`` computes
+``approx_p50``, ``approx_p95`` and ``approx_p99``. Both implement the ``Accumulator`` protocol of ``aggregates.py``.
+
 Both are mergeable: the result depends only on the values, not on their order or on how they were split between sketches.
 ``add`` returns the bytes by which a sketch grew. It ignores ``time_ms`` and ``arrival``, which only other aggregates need.
 
@@ -19,6 +22,7 @@ from ayder.streams.aggregation.measured_values import number_of
 from ayder.streams.fields.group_keys import group_key
 from ayder.streams.values.comparisons import TextKey
 
+# Distinct counts. A value's 64-bit hash is split into the index of a register and the bits that determine its rank.
 _INDEX_BITS: Final = 12
 _REGISTERS: Final = 1 << _INDEX_BITS
 _RANK_BITS: Final = 64 - _INDEX_BITS
@@ -27,14 +31,18 @@ MAX_EXACT_VALUES: Final = 100
 _MAX_EXACT_BYTES: Final = 16 << 10
 _EXACT_VALUE_BYTES: Final = 100
 
+# Percentiles. Bucket ``_BUCKET_OF_ONE + n`` counts the numbers above ``_GAMMA ** (n - 1)`` and up to ``_GAMMA ** n``.
+# A negative number has the negated bucket of its absolute value, and 0 has bucket 0. Buckets therefore sort as their numbers do.
 _GAMMA: Final = 1.009 / 0.991
 """Ratio between the upper and the lower bound of a percentile's bucket."""
 _LOG10_GAMMA: Final = math.log10(_GAMMA)
 _LOG10_MIDDLE: Final = math.log10(2 / (_GAMMA + 1))
+"""Logarithm of the ratio between the number that represents a bucket and the bucket's upper bound."""
 _BUCKET_OF_ONE: Final = 1 << 28
-"""The bucket number of 1, so large that every positive value gets a positive number. ``-x`` gets the negated number of ``x``."""
+"""The bucket of the number 1. It is so high that even the smallest positive number has a positive bucket."""
 _INFINITE_BUCKET: Final = 2 * _BUCKET_OF_ONE
 _MAX_EXPONENT: Final = 999_999
+"""Numbers with a higher power of ten count as infinite, and those with one below its negative as 0."""
 _BUCKET_BYTES: Final = 100
 _FOUR_DIGITS: Final = Context(prec=4, Emax=2 * _MAX_EXPONENT, Emin=-2 * _MAX_EXPONENT, traps=[])
 _decode_buckets: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
@@ -43,14 +51,18 @@ _decode_buckets: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 class DistinctSketch(msgspec.Struct, gc=False):
     """Estimates the number of distinct values with HyperLogLog. The standard error is 1.04 / sqrt(``_REGISTERS``), or 1.6%.
 
+    A sketch starts by keeping its values in ``exact``. Once they are too many or too long, it switches to ``registers`` for good.
+
     The estimator needs no bias tables. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
     """
 
     key_of_text: TextKey
+    """Converts a string to the form in which it is compared, so that two spellings of one time are equal."""
     exact: dict[Any, Any] | None = None
-    """The values as written, by key, until they are too many or too long."""
+    """Maps the form in which each value is compared to the value as it was written."""
     exact_bytes: int = 0
     registers: bytearray | None = None
+    """The highest rank that each register has seen (see ``_add_to_registers``), or 0 if it has seen no value."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         stored = value if type(value) in (str, bytes) else group_key(value)
@@ -61,7 +73,7 @@ class DistinctSketch(msgspec.Struct, gc=False):
     def _take(self, value: Any) -> int:
         key = self.key_of_text(value) if type(value) is str else value
         if self.registers is not None:
-            _register(self.registers, _canonical(key))
+            _add_to_registers(self.registers, _canonical(key))
             return 0
         if self.exact is None:
             self.exact = {}
@@ -73,11 +85,11 @@ class DistinctSketch(msgspec.Struct, gc=False):
         if len(self.exact) <= MAX_EXACT_VALUES and self.exact_bytes <= _MAX_EXACT_BYTES:
             return self.exact_bytes - before
         self._use_registers(bytearray(_REGISTERS))
-        return _REGISTERS - before
+        return _REGISTERS - before  # the registers, of one byte each, replace the exact values
 
     def _use_registers(self, registers: bytearray) -> None:
         for key in self.exact or ():
-            _register(registers, _canonical(key))
+            _add_to_registers(registers, _canonical(key))
         self.registers = registers
         self.exact = None
         self.exact_bytes = 0
@@ -91,7 +103,11 @@ class DistinctSketch(msgspec.Struct, gc=False):
             self.registers = bytearray(map(max, self.registers, other.registers))
 
     def dump(self) -> Any:
-        return tuple((self.exact or {}).values()) if self.registers is None else bytes(self.registers)
+        if self.registers is not None:
+            return bytes(self.registers)
+        if self.exact is None:
+            return ()
+        return tuple(self.exact.values())
 
     def load(self, state: Any) -> None:
         if isinstance(state, bytes):
@@ -106,18 +122,19 @@ class DistinctSketch(msgspec.Struct, gc=False):
         # Ertl's estimator: sum 2**-rank over the registers, with a separate term for the empty ones.
         empty = self.registers.count(0)
         total = _REGISTERS * _sigma(empty / _REGISTERS)
-        left = _REGISTERS - empty
+        uncounted = _REGISTERS - empty
         rank = 0
-        while left:
+        while uncounted:
             rank += 1
             count = self.registers.count(rank)
             total += math.ldexp(count, -rank)
-            left -= count
+            uncounted -= count
         return round(_REGISTERS**2 / (2 * math.log(2) * total))
 
 
 def _canonical(key: Any) -> bytes:
     """Encode a value so that equal values, such as ``1`` and ``1.0``, give the same bytes in every process."""
+    # The first byte stands for the type, so that values of different types never give the same bytes.
     if type(key) is str:
         return b"s" + key.encode("utf-8", "surrogatepass")
     if type(key) is bytes:
@@ -126,24 +143,27 @@ def _canonical(key: Any) -> bytes:
         return b"t" if key[0] else b"f"
     number = Decimal(key)
     if not number or not number.is_finite():
-        return b"n%f" % float(number or 0)
-    digits = f"{number:e}".partition("e")[0].replace(".", "").rstrip("0")
+        return b"n%f" % float(number or 0)  # -0 becomes 0
+    mantissa, _, _ = f"{number:e}".partition("e")
+    digits = mantissa.replace(".", "").rstrip("0")
     return f"n{digits}e{number.adjusted()}".encode()
 
 
-def _register(registers: bytearray, encoded: bytes) -> None:
+def _add_to_registers(registers: bytearray, encoded: bytes) -> None:
     """Add the value ``encoded`` to HyperLogLog ``registers``.
 
     The low bits of its hash select a register, which keeps the highest *rank*: the position of the first 1 in the other bits.
     """
     hashed = int.from_bytes(blake2b(encoded, digest_size=8).digest(), "big")
     index = hashed % _REGISTERS
-    rank = _RANK_BITS + 1 - (hashed >> _INDEX_BITS).bit_length()
+    leading_zeros = _RANK_BITS - (hashed >> _INDEX_BITS).bit_length()
+    rank = leading_zeros + 1
     registers[index] = max(registers[index], rank)
 
 
 def _sigma(fraction: float) -> float:
     """Return the estimator's correction for this fraction of empty registers, which must be below 1."""
+    # Sum the series x + x**2 + 2 * x**4 + 4 * x**8 + ... until its terms are too small to change a float.
     total = fraction
     weight = 1.0
     while True:
@@ -164,6 +184,7 @@ class PercentileSketch(msgspec.Struct, gc=False):
 
     percent: int
     buckets: dict[int, int] = {}
+    """How many numbers each bucket has. msgspec gives each instance its own dict."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         number = number_of(value)
@@ -214,6 +235,12 @@ def _value_of(bucket: int) -> int | Decimal | None:
         return 0
     if abs(bucket) == _INFINITE_BUCKET:
         return None
-    exponent, fraction = divmod((abs(bucket) - _BUCKET_OF_ONE) * _LOG10_GAMMA + _LOG10_MIDDLE, 1)
-    number = _FOUR_DIGITS.create_decimal(f"{math.copysign(10**fraction, bucket)}e{int(exponent)}")
-    return int(number) if 3 <= exponent < 20 else number  # write 12340 instead of 1.234E+4
+    log10_upper_bound = (abs(bucket) - _BUCKET_OF_ONE) * _LOG10_GAMMA
+    # The number is built from a mantissa and an exponent, because it may be outside the range of a float.
+    exponent, log10_mantissa = divmod(log10_upper_bound + _LOG10_MIDDLE, 1)
+    mantissa = math.copysign(10**log10_mantissa, bucket)
+    number = _FOUR_DIGITS.create_decimal(f"{mantissa}e{int(exponent)}")
+    is_short_integer = 3 <= exponent < 20  # four significant digits leave no fraction from 1,000 on
+    if is_short_integer:
+        return int(number)  # write 12340 instead of 1.234E+4
+    return number

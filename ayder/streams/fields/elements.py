@@ -1,7 +1,12 @@
 """Unnests an array field for ``aggregate.each``, so that, for example, the items of an order can be grouped.
 
 Each element yields a copy of the record with the element in place of the array. ``items.sku`` then refers to one item, and
-other fields such as ``customer`` remain available.
+other fields such as ``customer`` remain available::
+
+    {"customer": 7, "items": [{"sku": "a"}, {"sku": "b"}]}
+
+    {"customer": 7, "items": {"sku": "a"}}
+    {"customer": 7, "items": {"sku": "b"}}
 """
 
 from __future__ import annotations
@@ -34,30 +39,39 @@ def elements_of(
     path = aggregate.each
     if path is None:
         return None
-    windows = 1
-    if window is not None and window.size_ms and window.slide_ms:
-        windows = math.ceil(window.size_ms / window.slide_ms)
-    work_per_element = windows * (_GROUP_WORK + len(aggregate.measures))
-    limit = min(MAX_ELEMENTS, max(1, _MAX_WORK // work_per_element))
+    limit = _max_elements(aggregate, window)
     get = getter(path, rules)
     parts = segments(path)
 
     def unnest(record: dict[str, Any]) -> Iterator[dict[str, Any]]:
         array = get(record)
-        if not isinstance(array, list):
-            array = [] if array is MISSING or array is None else [array]
+        if array is MISSING or array is None:
+            array = []
+        elif not isinstance(array, list):
+            array = [array]
         if len(array) > limit:
             raise Undecodable(f"{path!r} has {len(array)} elements, but aggregate.each allows at most {limit} in this query")
-        return (_with(record, parts, element) for element in array)
+        return (_replace_at(record, parts, element) for element in array)
 
     return unnest
 
 
-def _with(record: dict[str, Any], parts: tuple[str, ...], element: Any) -> dict[str, Any]:
+def _max_elements(aggregate: Aggregate, window: Window | None) -> int:
+    """Return how many elements of one record this query can aggregate without blocking the event loop."""
+    windows_per_element = 1
+    if window is not None and window.size_ms and window.slide_ms:  # such windows overlap
+        windows_per_element = math.ceil(window.size_ms / window.slide_ms)
+    work_per_element = windows_per_element * (_GROUP_WORK + len(aggregate.measures))
+    affordable = max(1, _MAX_WORK // work_per_element)
+    return min(MAX_ELEMENTS, affordable)
+
+
+def _replace_at(record: dict[str, Any], parts: tuple[str, ...], element: Any) -> dict[str, Any]:
     """Return a copy of the object with the value at the path replaced by ``element``."""
     first = parts[0]
     rest = parts[1:]
     inner = record.get(first)
     if rest and isinstance(inner, dict):
-        return {**record, first: _with(inner, rest, element)}
+        return {**record, first: _replace_at(inner, rest, element)}
+    # Either one name is left, or the path leads to no nested object. Getters also find a field that is named "a.b".
     return {**record, ".".join(parts): element}

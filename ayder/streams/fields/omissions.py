@@ -1,4 +1,8 @@
-"""Tracks what a query's warnings report: the records that it skipped, and the fields that never had a value."""
+"""Tracks what a query's warnings report: the records that it skipped, and the fields that never had a value.
+
+For example, ``sum(price)`` skips a record whose price is ``"12,50"``. ``Omissions`` counts it, and keeps its position and the
+reason ``'price' is the string "12,50"``. With ``sum(pirce)``, the misspelt path remains in ``UnseenFields`` to the end.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,10 @@ class Omissions:
 
     def add_value(self, partition: int, offset: int, field: str, value: Any) -> None:
         """Count a record that was skipped because of the value of ``field``."""
-        self.add(partition, offset, f"{field!r} {describe_value(value)}" if self.wants_example else "")
+        reason = ""
+        if self.wants_example:  # otherwise the reason is not kept, so it need not be formatted
+            reason = f"{field!r} {describe_value(value)}"
+        self.add(partition, offset, reason)
 
 
 class UnseenFields:
@@ -41,6 +48,7 @@ class UnseenFields:
 
     def __init__(self, paths: Iterable[str]) -> None:
         self.paths = {path: getter(path, NEWEST) for path in paths}
+        """Maps each such path to the function that reads it from a record."""
 
     def observe(self, records: Sequence[Any]) -> None:
         """Remove the paths at which any of these records has a value other than ``null``."""
@@ -53,13 +61,18 @@ class UnseenFields:
 
 def describe_value(value: Any) -> str:
     """Describe a field's value for a message, for example ``is missing`` or ``is the string "12,50"``."""
-    if value is MISSING or value is None:
-        return "is missing" if value is MISSING else "is null"
+    if value is MISSING:
+        return "is missing"
+    if value is None:
+        return "is null"
     if isinstance(value, str):
-        text = value if len(value) <= _MAX_SHOWN_CHARACTERS else f"{value[:_MAX_SHOWN_CHARACTERS]}…"
-        return f'is the string "{text}"'
-    if isinstance(value, dict | list):
-        return "is an object" if isinstance(value, dict) else "is an array"
+        if len(value) > _MAX_SHOWN_CHARACTERS:
+            value = f"{value[:_MAX_SHOWN_CHARACTERS]}…"
+        return f'is the string "{value}"'
+    if isinstance(value, dict):
+        return "is an object"
+    if isinstance(value, list):
+        return "is an array"
     if isinstance(value, bool):
         return f"is {str(value).lower()}"
     return f"is {str(value)[:_MAX_SHOWN_CHARACTERS]}"

@@ -1,1 +1,1 @@
-"""How single values are compared and read as times, under each version of the rules. Read ``comparisons.py`` first."""
+"""Comparing single field values, and reading them as times. Read ``comparisons.py`` first."""

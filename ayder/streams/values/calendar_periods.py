@@ -1,5 +1,8 @@
 """Boundaries of calendar days, weeks and months in a time zone.
 
+Queries use these as windows. For example, ``Periods("month", "Europe/Berlin").around(time_ms)`` returns the midnights in Berlin
+that begin and end the month of that time. All times are Unix milliseconds.
+
 Weeks begin on Monday. A day has 23 or 25 hours when daylight saving time starts or ends.
 """
 
@@ -15,9 +18,9 @@ Period = Literal["day", "week", "month"]
 PERIODS: Final = ("day", "week", "month")
 
 _DAY_MS: Final = 86_400_000
-_MAX_TIME_MS: Final = 250_000_000_000_000
-"""Upper limit for calendar arithmetic. Outside roughly the years 1 to 9999, every period is treated as a 24-hour day."""
+# ``datetime`` supports only the years 1 to 9999. Outside these slightly narrower limits, every period is a 24-hour day.
 _MIN_TIME_MS: Final = -62_000_000_000_000
+_MAX_TIME_MS: Final = 250_000_000_000_000
 
 
 def zone_named(name: str | None) -> datetime.tzinfo:
@@ -36,29 +39,32 @@ class Periods:
     def __init__(self, period: Period, time_zone: str | None) -> None:
         self._period = period
         self._zone = zone_named(time_zone)
-        self._last = (0, 0)
+        self._cached = (0, 0)
+        """The start and end of the period that was last found. At first it is empty, and so contains no time."""
 
     def around(self, time_ms: int) -> tuple[int, int]:
         """Return the start and end of the period that contains ``time_ms``."""
-        first, end = self._last
-        if not first <= time_ms < end:
-            self._last = first, end = self._find(time_ms)
-        return first, end
+        start_ms, end_ms = self._cached
+        if not start_ms <= time_ms < end_ms:
+            self._cached = self._find(time_ms)
+        return self._cached
 
     def _find(self, time_ms: int) -> tuple[int, int]:
         if not _MIN_TIME_MS < time_ms < _MAX_TIME_MS:
-            first = time_ms - time_ms % _DAY_MS
-            return first, first + _DAY_MS
+            start_ms = time_ms - time_ms % _DAY_MS
+            return start_ms, start_ms + _DAY_MS
         day = (EPOCH + time_ms * MILLISECOND).astimezone(self._zone).date()
         if self._period == "day":
-            following = day + datetime.timedelta(days=1)
+            first_day = day
+            next_first_day = first_day + datetime.timedelta(days=1)
         elif self._period == "week":
-            day -= datetime.timedelta(days=day.weekday())
-            following = day + datetime.timedelta(days=7)
+            first_day = day - datetime.timedelta(days=day.weekday())
+            next_first_day = first_day + datetime.timedelta(days=7)
         else:
-            day = day.replace(day=1)
-            following = (day + datetime.timedelta(days=31)).replace(day=1)
-        return self._midnight(day), self._midnight(following)
+            first_day = day.replace(day=1)
+            day_in_next_month = first_day + datetime.timedelta(days=31)
+            next_first_day = day_in_next_month.replace(day=1)
+        return self._midnight_ms(first_day), self._midnight_ms(next_first_day)
 
-    def _midnight(self, day: datetime.date) -> int:
+    def _midnight_ms(self, day: datetime.date) -> int:
         return (datetime.datetime(day.year, day.month, day.day, tzinfo=self._zone) - EPOCH) // MILLISECOND
