@@ -1,0 +1,183 @@
+"""Stops a continuous query before it drops or misreads records that were written with another version of its schema.
+
+The *reader* is the schema version that the query was created with, and a record's *writer* is the version that it was written
+with. The query fails, without committing a record, in two cases:
+
+* The writer lacks a field that the query needs. For example, the query sums ``total``, and version 2 has removed that field.
+* The query has *old rules*, meaning query semantics before version 5, and they would decode the record wrongly. Those rules do
+  not look up which version a record was written with.
+
+Resuming the query *accepts* the versions that existed when it stopped. Their highest id is part of the error message, which is
+stored as the query's ``reason``. A field that an accepted version lacks no longer stops the query, but
+``streams/continuous/missing_fields.py`` warns of it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.codecs import run_schema_work
+from ayder.schemas.decoding import Codec
+from ayder.schemas.errors import Undecodable
+from ayder.schemas.registry import SchemaRegistry
+from ayder.schemas.topics.version_codecs import Candidate, FirstFit, is_same_schema
+from ayder.schemas.versions.newer_versions import removed_paths, with_names_of
+from ayder.schemas.versions.subjects import Registered, SchemaContent
+
+_ACCEPTANCE: Final = re.compile(r"schema versions up to id (\d+) are accepted$")
+"""The end of a query's ``reason``. It is stored and parsed: never reword it."""
+
+
+def reason_after_resume(reason: str) -> str:
+    """Return the part of a stopped query's ``reason`` that it keeps when it is paused or resumed."""
+    match = _ACCEPTANCE.search(reason)
+    return match[0] if match else ""
+
+
+def accepted_id(reason: str) -> int:
+    """Return the highest schema id that a running query with this ``reason`` has accepted, or 0 if there is none."""
+    match = _ACCEPTANCE.search(reason)
+    return int(match[1]) if match else 0
+
+
+@attrs.frozen
+class StopConditions:
+    """The properties of a continuous query that decide whether it stops for a schema version."""
+
+    accepted_id: int
+    """The query stops only for versions with a higher id."""
+    needed_paths: Sequence[Sequence[str]]
+    """The fields that the query needs, each as a path such as ``("customer", "id")``."""
+    has_old_rules: bool
+
+
+@attrs.define(eq=False, kw_only=True)
+class VersionGuard:
+    """Checks each codec of one input topic against the query's stop conditions, before the codec is first used."""
+
+    _registry: SchemaRegistry
+    _topic: str
+    _schema_name: str | None
+    _stops: StopConditions
+    _old_codec: Codec
+    """How old rules decode every record."""
+    _removed_cache: dict[tuple[int, bool], list[str]] = attrs.field(init=False, factory=dict)
+    """The results of ``_removed_paths``, by the writer's id and whether its records keep their own field names."""
+
+    async def check(self, codec: FirstFit, reader: Registered, newer_ids: Iterable[int]) -> OldRulesCodec | None:
+        """Raise ``AyderError`` (schema_mismatch) if the records that ``codec`` decodes lack a needed field.
+
+        Return a codec to use in its place if each record has to be checked as well, and otherwise ``None``.
+
+        ``codec.candidates`` has the records' possible writers, the most likely one first. ``newer_ids`` has the ids of all
+        versions after the reader, oldest first.
+        """
+        other_ids = [candidate.writer.id for candidate in codec.candidates if candidate.writer.id != reader.id]
+        if all(schema_id <= self._stops.accepted_id for schema_id in other_ids):
+            return None
+
+        candidate = codec.candidates[0]
+        writer = candidate.writer
+        removed = await self._removed_paths(reader, writer, read_as=candidate.result)
+        unaccepted = await self._unaccepted_paths(removed, reader, candidate, newer_ids)
+        if unaccepted:
+            raise self._error(f"version {writer.version} has no field {unaccepted[0]!r}", "they are read without that field")
+
+        # A query that was resumed without a field reads records with their own version, whatever its rules.
+        if removed or not self._stops.has_old_rules:
+            return None
+        error = partial(self._error, "the query's rules would drop or misread them", "they are read with their own version")
+        return OldRulesCodec(old=self._old_codec, correct=codec, error=error, trusts_old=writer.id == reader.id)
+
+    async def _unaccepted_paths(
+        self, removed: list[str], reader: Registered, candidate: Candidate, newer_ids: Iterable[int]
+    ) -> list[str]:
+        """Return the paths in ``removed``, except those that an accepted version already lacked."""
+        accepted_ids = [schema_id for schema_id in newer_ids if schema_id <= self._stops.accepted_id]
+        has_own_names = candidate.result is candidate.writer.content
+        for schema_id in reversed(accepted_ids):
+            if not removed:
+                break
+            accepted = self._registry.with_id(schema_id)
+            if accepted is None:
+                continue
+            # Read it in the same way as the candidate, so that a renamed field counts as removed in both or in neither.
+            read_as = accepted.content if has_own_names else None
+            already_removed = await self._removed_paths(reader, accepted, read_as=read_as)
+            removed = [path for path in removed if path not in already_removed]
+        return removed
+
+    async def _removed_paths(self, reader: Registered, writer: Registered, *, read_as: SchemaContent | None) -> list[str]:
+        """Return the needed paths that the reader has, but the writer's decoded records lack.
+
+        ``read_as`` is the schema of the decoded records. ``None`` stands for the writer's schema with the reader's field names.
+        """
+
+        def find_removed() -> list[str]:
+            if read_as is not None:
+                decoded = read_as
+            elif is_same_schema(writer, reader):  # two versions of one schema
+                decoded = with_names_of(reader.content, writer.content)
+            else:
+                decoded = writer.content
+            return removed_paths(reader.content, decoded, self._stops.needed_paths)
+
+        has_own_names = read_as is writer.content
+        key = (writer.id, has_own_names)
+        if key not in self._removed_cache:
+            self._removed_cache[key] = await run_schema_work(find_removed, reader.content.text, writer.content.text)
+            await trio.lowlevel.checkpoint()  # the caller may be looping over many versions
+        return self._removed_cache[key]
+
+    def _error(self, problem: str, consequence: str) -> AyderError:
+        newest_id = self._registry.directory().next_id - 1
+        return AyderError(
+            ErrorCode.SCHEMA_MISMATCH,
+            f"topic {self._topic!r} has records of another version of schema {self._schema_name!r}, and {problem}; "
+            f"none was skipped. If you resume the query, {consequence}, and "
+            f"schema versions up to id {newest_id} are accepted",
+        )
+
+
+@attrs.frozen
+class OldRulesCodec:
+    """Decodes as old rules do, and stops the query if the correct codec shows that this would drop or misread a record."""
+
+    _old: Codec
+    _correct: Codec
+    _error: Callable[[], AyderError]
+    trusts_old: bool
+    """Whether ``_old`` has the right writer's schema, so that it can drop a record but not misread one."""
+
+    def decode(self, value: bytes, /) -> object:
+        try:
+            decoded = self._old.decode(value)
+        except Undecodable:
+            self._correct.decode(value)  # if this raises too, the value is invalid, and is skipped as usual
+            raise self._error() from None
+        try:
+            is_right = self.trusts_old or _is_part_of(decoded, self._correct.decode(value))
+        except Undecodable:
+            return decoded
+        if not is_right:
+            raise self._error()
+        return decoded
+
+
+def _is_part_of(value: object, whole: object) -> bool:
+    """Return whether two decoded values are equal, apart from fields that only ``whole`` has."""
+    if isinstance(value, dict) and isinstance(whole, dict):
+        return all(name in whole and _is_part_of(item, whole[name]) for name, item in value.items())
+    if isinstance(value, list) and isinstance(whole, list):
+        return len(value) == len(whole) and all(map(_is_part_of, value, whole))
+    if value == whole:
+        return True
+    # NaN differs from itself, and a float from the ``Decimal`` with the same digits, so compare those as text.
+    return not isinstance(value, str) and str(value) == str(whole)
