@@ -1,5 +1,11 @@
 """The operators of ``POST /broker/join``. ``join_scan.py`` feeds them with records.
 
+A join has a left and a right *side*, each of which is a topic. An *event* is a record that has a join key and an event time. Its
+*partners* are the events of the other side that have the same key, and whose times differ from its own by at most the window.
+
+``JoinMachine`` produces the rows. It looks up partners in a cache (``WindowedJoin``), which holds some *blocks* of consecutive
+records of the other side. ``Indexer`` divides that side into blocks, and ``BlockLoader`` loads a block into the cache.
+
 Rows follow the log order of the *driving side* (``driver``), which is the left side except in a right join. Each of its events
 is looked up in the other side, and gets its rows at once, in the log order of its partners. A full join then makes a second pass
 with the sides swapped, for the unmatched events of the right side.
@@ -17,7 +23,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import compress
-from operator import attrgetter, ge, le
+from operator import attrgetter
 from typing import Any, Final
 
 from ayder.schemas.decoding import Codec
@@ -32,6 +38,11 @@ SidePartition = tuple[int, int]
 """A ``(side, partition number)`` pair."""
 NEEDS_BLOCKS: Final = "blocks"
 """The ``stopped_by`` of a ``JoinMachine`` that continues once the blocks around ``needed_ms`` are in memory."""
+_PARTITION_SHIFT: Final = 64
+_LOG_TIME_SHIFT: Final = 80
+"""From high to low bits, ``Partner.arrival`` holds the log time, the partition (16 bits) and the offset (64 bits)."""
+_UNMATCHED: Final = (None,)
+"""Stands for the partners of an unmatched event, which gets one row without a partner."""
 _arrival: Final = attrgetter("arrival")
 
 
@@ -55,32 +66,43 @@ class JoinMachine:
         self.request = request
         self._row_limit = row_limit
         self._pair_order = pair_order(request, NEWEST)
-        self._missing = b"null" if request.emit.missing_as == "null" else b"{}"
+        self._missing_json = b"null" if request.emit.missing_as == "null" else b"{}"
+
+        # The current pass.
         self._side = self.driver
         """The side that is being fed."""
-        self._others: WindowedJoin | None = None
-        self._position = 0
+        self._cache: WindowedJoin | None = None
+
+        # The position in the result.
+        self._rows_passed = 0
         """Number of rows that have been added or skipped."""
-        self._position_of_event = 0
-        """Value of ``_position`` before the first event that is not finished."""
+        self._rows_before_event = 0
+        """Value of ``_rows_passed`` before the first event that is not finished."""
+
+        # The current batch.
         self._steps: Iterator[None] | None = None
-        """The rest of the work on the current batch."""
-        self._batch = Batch(0, 0, 0, [], [])
-        self._events = Events(0, (), [], [], [], [])
-        self._finished = 0
+        """The rest of the work on the current batch, or ``None`` between batches."""
+        self._batch = Batch(source=0, partition=0, first_offset=0, values=[], times=[])
+        self._events = Events(records_read=0, indexes=(), keys=[], times=[], records=[], skipped=[])
+        self._finished_records = 0
         """Number of records at the start of the current batch that have all their rows."""
         self._slice_ended: Callable[[], bool] = never
 
     @property
     def has_progress(self) -> bool:
         """Whether this page has added a row or consumed a record, so that the next page would not simply repeat it."""
-        return bool(self.rows.count or (not self.is_full_join and self.sides[self.driver].consumed))
+        if self.rows.count > 0:
+            return True
+        # A full join starts over for each page, so only its rows count.
+        return not self.is_full_join and self.sides[self.driver].consumed > 0
 
     @property
     def next_skip_rows(self) -> int:
         """The number of rows that the request for the next page must skip, because they have already been sent."""
-        passed = max(self._position, self.request.emit.skip_rows)
-        return passed if self.is_full_join else passed - self._position_of_event
+        sent = max(self._rows_passed, self.request.emit.skip_rows)  # this page may have stopped while it was still skipping
+        if self.is_full_join:
+            return sent
+        return sent - self._rows_before_event
 
     @property
     def watermark_ms(self) -> int:
@@ -90,10 +112,10 @@ class JoinMachine:
             return 0
         return min(left, right) - self.request.window.allowed_lateness_ms
 
-    def start_pass(self, side: int, others: WindowedJoin) -> None:
-        """Set the side whose records will be fed next. ``others`` holds the events of the opposite side."""
+    def start_pass(self, side: int, cache: WindowedJoin) -> None:
+        """Set the side whose records will be fed next. ``cache`` holds the events of the opposite side."""
         self._side = side
-        self._others = others
+        self._cache = cache
 
     def feed(self, batch: Batch) -> int:
         """Work on a batch until the time slice ends.
@@ -104,93 +126,114 @@ class JoinMachine:
         self._slice_ended = batch.slice_ended
         if self.stopped_by is None and self.has_progress and self.is_overdue():
             self.stopped_by = "max_ms"
-        if self._steps is None:
+
+        if self._steps is None:  # this is a new batch
             if self.stopped_by is not None:
                 return 0
             self._events = self.sides[self._side].read(batch)
             self._batch = batch
-            self._finished = 0
+            self._finished_records = 0
             self._steps = self._join(self._events, batch.first_offset)
-        if self.stopped_by is None and self._advance(self._steps):
-            return 0
+        if self.stopped_by is None:
+            is_paused = self._advance(self._steps)
+            if is_paused:
+                return 0
+
         self._steps = None
-        if self._side == self.driver:
-            _count_records(self.sides[self._side], self._batch, self._events, self._finished)
-        return self._finished
+        if self._side == self.driver:  # ``Indexer`` counts the records of the other side
+            _count_records(self.sides[self._side], self._batch, self._events, self._finished_records)
+        return self._finished_records
 
     def _advance(self, steps: Iterator[None]) -> bool:
         """Run ``steps`` until it yields. Return true if it must be resumed, and false if it has ended or reached a limit."""
-        for _ in steps:
-            return self.stopped_by in (None, NEEDS_BLOCKS)
-        return False
+        try:
+            next(steps)
+        except StopIteration:
+            return False
+        return self.stopped_by in (None, NEEDS_BLOCKS)
 
     def _join(self, events: Events, first_offset: int) -> Iterator[None]:
         """Add the result rows for these decoded records, yielding when it is time to pause and when ``stopped_by`` is set."""
-        others = self._others
-        assert others is not None
-        partners_of = others.partners
+        cache = self._cache
+        assert cache is not None
+        partners_of = cache.partners
         is_outer = self.request.join.type != "inner"
-        first_ms, last_ms = others.covered
+        first_ms, last_ms = cache.covered  # the event times for which the cache has all partners
         candidates: Iterator[Any] = zip(events.indexes, events.keys, events.times, events.records, strict=True)
-        if not is_outer and events.times and first_ms <= min(events.times) and max(events.times) <= last_ms:
-            candidates = compress(candidates, others.has_keys(events.keys))  # saves a call for each event without a partner
+        if not is_outer and events.times:
+            is_batch_covered = first_ms <= min(events.times) and max(events.times) <= last_ms
+            if is_batch_covered:  # dropping the events with unknown keys at once saves a call for each
+                candidates = compress(candidates, cache.has_keys(events.keys))
+
         for index, key, time_ms, record in candidates:
             if not first_ms <= time_ms <= last_ms:
-                self._finished = index
+                self._finished_records = index
                 self.needed_ms = time_ms
                 self.stopped_by = NEEDS_BLOCKS
-                yield
-                first_ms, last_ms = others.covered
+                yield  # ``JoinScan`` loads the blocks before it resumes this
+                first_ms, last_ms = cache.covered
             partners = () if key is None else partners_of(key, time_ms)
             if partners or is_outer:
-                self._finished = index
+                self._finished_records = index
                 yield from self._add_rows(key, time_ms, record, first_offset + index, partners)
-        self._finished = events.records_read
+        self._finished_records = events.records_read
 
     def _add_rows(
         self, key: JoinKey, time_ms: int, record: dict[str, Any], offset: int, partners: Sequence[Partner]
     ) -> Iterator[None]:
         """Add the result rows for one record and its matches (``partners``), except those that an earlier page returned."""
         if self.request.once:
-            partners = yield from self._left_first(time_ms, offset, partners)
-        shown: Sequence[Partner | None] = partners  # one item per row; None is the row of an unmatched event
-        if self._side != self.driver:  # the first pass has returned the pairs
-            shown = () if partners else (None,)
-        elif partners:
+            partners = yield from self._deduplicate(time_ms, offset, partners)
+
+        row_partners: Sequence[Partner | None] = ()  # the partner in each of the event's rows
+        if not partners:
+            if self.request.join.type != "inner":
+                row_partners = _UNMATCHED
+        elif self._side == self.driver:  # the second pass of a full join must not return the pairs again
             self.pairs += len(partners)
-            if len(partners) > 1:  # in log order, records appended between two pages come last and do not shift ``skip_rows``
-                shown = sorted(partners, key=_arrival)
-        elif self.request.join.type != "inner":
-            shown = (None,)
-        if (to_skip := self.request.emit.skip_rows - self._position) > 0:
-            self._position += min(to_skip, len(shown))
-            shown = shown[to_skip:]
-        if shown:
-            key_fields = join_key_fields(key_parts(self.sides[self._side].written_key(key, record)))
-            own = (time_ms, self.sides[self._side].body_of(record))
-            for partner in shown:
+            row_partners = partners
+            if len(partners) > 1:
+                # In log order, records that are appended between two pages come last, and so do not shift ``skip_rows``.
+                row_partners = sorted(partners, key=_arrival)
+
+        to_skip = self.request.emit.skip_rows - self._rows_passed
+        if to_skip > 0:
+            self._rows_passed += min(to_skip, len(row_partners))
+            row_partners = row_partners[to_skip:]
+
+        if row_partners:
+            side = self.sides[self._side]
+            key_fields = join_key_fields(key_parts(side.written_key(key, record)))
+            own = (time_ms, side.body_of(record))
+            for partner in row_partners:
                 other = None if partner is None else (partner.time_ms, partner.body)
-                left, right = (own, other) if self._side == LEFT else (other, own)
-                if self._add(join_row(key_fields, left, right, self._missing)) and partner is None:
+                if self._side == LEFT:
+                    row = join_row(key_fields, own, other, self._missing_json)
+                else:
+                    row = join_row(key_fields, other, own, self._missing_json)
+                was_added = self._add(row)
+                if was_added and partner is None:
                     self.unmatched[self._side] += 1
                 if self.stopped_by is not None or self._slice_ended():
                     yield
         elif self._slice_ended():
             yield
-        self._position_of_event = self._position
+        self._rows_before_event = self._rows_passed
 
-    def _left_first(self, time_ms: int, offset: int, partners: Sequence[Partner]) -> Generator[None, None, list[Partner]]:
-        """Return the matches of the record at ``time_ms`` and ``offset`` for which the pair's left record is not the later one.
+    def _deduplicate(self, time_ms: int, offset: int, partners: Sequence[Partner]) -> Generator[None, None, list[Partner]]:
+        """Apply the ``dedupe_once`` option to the partners of the event at ``time_ms`` and ``offset``, and return those left.
 
-        This implements the ``dedupe_once`` option, with which a self-join returns each pair once instead of in both orders.
+        A self-join finds each pair twice, as (a, b) and as (b, a). This drops the one whose left record is the later of the two.
         """
         order = self._pair_order
-        position = order(Partner(time_ms, 0, offset, self._batch.partition, b""))
-        is_kept = ge if self._side == LEFT else le
+        own_position = order(Partner(time_ms, arrival=0, offset=offset, partition=self._batch.partition, body=b""))
         kept = []
         for first in range(0, len(partners), PARTNERS_PER_CALL):
-            some = partners[first : first + PARTNERS_PER_CALL]
-            kept += [partner for partner in some if is_kept(order(partner), position)]
+            chunk = partners[first : first + PARTNERS_PER_CALL]
+            if self._side == LEFT:
+                kept += [partner for partner in chunk if order(partner) >= own_position]
+            else:
+                kept += [partner for partner in chunk if order(partner) <= own_position]
             if self._slice_ended():
                 yield
         return kept
@@ -201,11 +244,12 @@ class JoinMachine:
         if rows.count >= self.request.emit.max_rows:
             self.stopped_by = "max_rows"
             return False
+        # The first row is added whatever its size, so that every page makes progress.
         if rows.count and rows.size_bytes + len(row) > self.request.max_bytes:
             self.stopped_by = "max_bytes"
             return False
         rows.add(row)
-        self._position += 1
+        self._rows_passed += 1
         if rows.count == self._row_limit:
             self.stopped_by = "max_rows"
         return True
@@ -214,65 +258,69 @@ class JoinMachine:
 class Indexer:
     """Consumes the side of a join in which matches are looked up, and builds its ``TimeIndex``.
 
-    It also keeps the first records in memory, so that a small topic is decoded only once. ``counts`` says whether to add the
-    records to the side's statistics. It is false in the second pass of a full join, because the first pass has counted them.
+    It also keeps the first records in memory, so that a small topic is decoded only once. ``updates_statistics`` is false in the
+    second pass of a full join, because the first pass has already counted the records.
     """
 
-    def __init__(self, side: JoinSide, others: WindowedJoin, *, counts: bool) -> None:
+    def __init__(self, side: JoinSide, cache: WindowedJoin, *, updates_statistics: bool) -> None:
         self.stopped_by: str | None = None
         self._side = side
-        self._others = others
-        self._counts = counts
+        self._cache = cache
+        self._updates_statistics = updates_statistics
 
     def feed(self, batch: Batch) -> int:
         events = self._side.read(batch)
-        others = self._others
-        if self._counts:
+        cache = self._cache
+        if self._updates_statistics:
             _count_records(self._side, batch, events, events.records_read)
         if events.times:
             size_bytes = sum(map(len, batch.values[: events.records_read]))
-            block, is_new = others.index.add((batch.partition, batch.first_offset), events.records_read, size_bytes, events.times)
-            if others.holds(block) or (is_new and others.memory_bytes < others.spare_bytes):
-                others.add(block, events.keys, _partners_in(self._side, batch, events))
+            start = (batch.partition, batch.first_offset)
+            block, is_new = cache.index.add(start, events.records_read, size_bytes, events.times)
+            # A block is cached whole or not at all, so its first batch decides.
+            has_space = cache.memory_bytes < cache.spare_bytes
+            if cache.holds(block) or (is_new and has_space):
+                cache.add(block, events.keys, _partners_in(self._side, batch, events))
         return events.records_read
 
 
 class BlockLoader:
-    """Consumes the records of one ``JoinBlock`` (a range of offsets) and adds them to ``others``, where matches are looked up."""
+    """Consumes the records of one ``JoinBlock`` (a range of offsets) and adds them to ``cache``, where matches are looked up."""
 
-    def __init__(self, side: JoinSide, others: WindowedJoin, block: JoinBlock) -> None:
+    def __init__(self, side: JoinSide, cache: WindowedJoin, block: JoinBlock) -> None:
         self.stopped_by: str | None = None
         self._side = side
-        self._others = others
+        self._cache = cache
         self._block = block
-        others.add(block, (), ())  # retention may have deleted all its records
+        # Mark the block as loaded now, because ``feed`` is never called if retention has deleted all its records.
+        cache.add(block, keys=(), events=())
 
     def feed(self, batch: Batch) -> int:
         events = self._side.read(batch)
         # After records that retention has deleted, a read can extend beyond the block.
         count = bisect_left(events.indexes, self._block.end_offset - batch.first_offset)
-        self._others.add(self._block, events.keys[:count], _partners_in(self._side, batch, events)[:count])
+        self._cache.add(self._block, events.keys[:count], _partners_in(self._side, batch, events)[:count])
         return events.records_read
 
 
 def _partners_in(side: JoinSide, batch: Batch, events: Events) -> list[Partner]:
     """Convert a batch's decoded records to the form in which a join keeps them in memory."""
-    # From high to low bits, ``Partner.arrival`` holds the log time, the partition (16 bits) and the offset (64 bits).
-    arrivals = batch.arrivals
-    first_offset = batch.first_offset
-    body_of = side.body_of
-    start = (batch.partition << 64) + first_offset
-    return [
-        Partner(time_ms, (arrivals[index] << 80) + start + index, first_offset + index, batch.partition, body_of(record))
-        for index, time_ms, record in zip(events.indexes, events.times, events.records, strict=True)
-    ]
+    log_times = batch.arrivals
+    partition = batch.partition
+    partition_bits = partition << _PARTITION_SHIFT
+    partners = []
+    for index, time_ms, record in zip(events.indexes, events.times, events.records, strict=True):
+        offset = batch.first_offset + index
+        arrival = (log_times[index] << _LOG_TIME_SHIFT) + partition_bits + offset
+        partners.append(Partner(time_ms, arrival, offset, partition, side.body_of(record)))
+    return partners
 
 
 def _count_records(side: JoinSide, batch: Batch, events: Events, records: int) -> None:
     """Add the first ``records`` records of a batch to a side's statistics."""
     side.consumed += records
-    count = bisect_left(events.indexes, records)
-    side.count_events(events.keys[:count], events.times[:count])
+    event_count = bisect_left(events.indexes, records)
+    side.count_events(events.keys[:event_count], events.times[:event_count])
     for skipped in events.skipped:
         if skipped.at < records:
             side.count_skipped(batch, skipped)

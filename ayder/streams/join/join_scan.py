@@ -1,7 +1,14 @@
 """Reads the two topics of a ``POST /broker/join`` request and feeds them to the operators in ``join_machine.py``.
 
-A *pass* first indexes one side by event time (``windowed_join.py``), and then reads the driving side in log order. Whenever a
-record's partners are not in memory, it pauses to load their blocks. A full join makes a second pass with the sides swapped.
+The two topics are the join's *sides*. The *driving side* (``machine.driver``) determines the order of the rows, and is the left
+one except in a right join. A record's *partners* are the records of the other side that have its key and are close enough in
+event time. A *pass* has two steps:
+
+1. Index the other side: divide it into *blocks* of consecutive records, and note the range of event times in each.
+2. Read the driving side in log order, and look up each record's partners in a cache of blocks (``WindowedJoin``). Whenever the
+   cache lacks blocks for a record's time, pause to load them.
+
+A full join makes a second pass with the sides swapped, to find the right side's unmatched records.
 
 A large result is returned in *pages*, one per request. To avoid indexing the same records for every page, the node caches the
 indexes of the last few unfinished joins. A node that lacks an index builds it again, and returns the same rows.
@@ -23,7 +30,7 @@ import attrs
 import trio
 
 from ayder.streams.join.join_machine import NEEDS_BLOCKS, BlockLoader, Indexer, JoinMachine, SidePartition
-from ayder.streams.join.windowed_join import LEFT, RIGHT, JoinBlock, TimeIndex, WindowedJoin
+from ayder.streams.join.windowed_join import LEFT, RIGHT, JoinBlock, TimeIndex, WindowedJoin, opposite
 from ayder.streams.machine import Machine
 from ayder.streams.scheduler import CLEANUP_S, QueryScheduler, drain, execute
 from ayder.streams.sources.merge import Budget, Cursor, Merge
@@ -37,6 +44,7 @@ _SCALE: Final = 4
 """Factor by which a join's reads and batches are larger than usual."""
 
 Indexes = tuple[TimeIndex, TimeIndex]
+"""The index of the left side and that of the right side."""
 
 
 class UnfinishedJoin(NamedTuple):
@@ -58,14 +66,14 @@ class UnfinishedJoins:
         Return an empty state if none is cached, or if ``ends`` is given and differs from the cached end offsets.
         """
         join = self._joins.pop(key, None)
-        if join is None or ends not in (None, join.ends):
-            return UnfinishedJoin((TimeIndex(), TimeIndex()), ends)
-        return join
+        if join is not None and (ends is None or ends == join.ends):
+            return join
+        return UnfinishedJoin((TimeIndex(), TimeIndex()), ends)
 
     def keep(self, key: Hashable, join: UnfinishedJoin) -> None:
         self._joins[key] = join
         if len(self._joins) > _MAX_UNFINISHED_JOINS:
-            self._joins.popitem(last=False)
+            self._joins.popitem(last=False)  # the oldest
 
 
 @attrs.define(slots=True, eq=False)
@@ -79,12 +87,14 @@ class JoinScan:
     scheduler: QueryScheduler
     deadline: float
     memory_limit: int
-    _starts: dict[SidePartition, int] = attrs.field(init=False)
+    _start_offsets: dict[SidePartition, int] = attrs.field(init=False)
+    """The offset at which this request starts in each partition."""
     _blocks_read: set[JoinBlock] = attrs.field(factory=set)
     _records_read_again: int = 0
+    """Number of records in blocks that were loaded more than once, since the cache last grew."""
 
     def __attrs_post_init__(self) -> None:
-        self._starts = {(cursor.source, cursor.partition): cursor.next_offset for side in self.cursors for cursor in side}
+        self._start_offsets = {(cursor.source, cursor.partition): cursor.next_offset for side in self.cursors for cursor in side}
         self.machine.is_overdue = partial(_has_passed, self.deadline)
 
     async def run(self) -> None:
@@ -93,12 +103,16 @@ class JoinScan:
         if not machine.is_full_join:
             await self._run_pass(machine.driver, self.cursors[machine.driver])
             return
+
         for side in (LEFT, RIGHT):
-            if machine.stopped_by is None:
-                cursors = [self._cursor(cursor, self._start(cursor), cursor.end_offset) for cursor in self.cursors[side]]
-                await self._run_pass(side, cursors)
-                for original, cursor in zip(self.cursors[side], cursors, strict=True):
-                    original.deleted_count = max(original.deleted_count, cursor.deleted_count)
+            if machine.stopped_by is not None:
+                break
+            originals = self.cursors[side]
+            cursors = [self._unlimited_cursor(cursor, self._start_offset(cursor), cursor.end_offset) for cursor in originals]
+            await self._run_pass(side, cursors)
+            # Both passes read this side, so a sum would count the same deleted records twice.
+            for original, cursor in zip(originals, cursors, strict=True):
+                original.deleted_count = max(original.deleted_count, cursor.deleted_count)
 
     @property
     def has_more(self) -> bool:
@@ -115,13 +129,15 @@ class JoinScan:
             return {cursor.partition: cursor.end_offset for cursor in cursors}
         if side == self.machine.driver and not self.machine.is_full_join:
             return {cursor.partition: cursor.next_offset for cursor in cursors}
-        return {cursor.partition: self._start(cursor) for cursor in cursors}
+        # Every page needs all of this side.
+        return {cursor.partition: self._start_offset(cursor) for cursor in cursors}
 
-    def _start(self, cursor: Cursor) -> int:
-        return self._starts[cursor.source, cursor.partition]
+    def _start_offset(self, cursor: Cursor) -> int:
+        return self._start_offsets[cursor.source, cursor.partition]
 
     @staticmethod
-    def _cursor(original: Cursor, first_offset: int, end_offset: int) -> Cursor:
+    def _unlimited_cursor(original: Cursor, first_offset: int, end_offset: int) -> Cursor:
+        """Return a new cursor for a range of the same partition, to which the source's record limit does not apply."""
         return Cursor(original.source, original.partition, original.records, first_offset, end_offset, Budget(sys.maxsize))
 
     async def _execute(self, operator: Machine, merge: Merge, deadline: float = math.inf) -> None:
@@ -130,32 +146,36 @@ class JoinScan:
     async def _run_pass(self, side: int, cursors: Sequence[Cursor]) -> None:
         """Index the opposite side by event time, and then look up the matches of each record of ``side`` in it."""
         machine = self.machine
-        other_side = 1 - side
-        others = WindowedJoin(self.indexes[other_side], machine.request.window.size_ms)
+        other_side = opposite(side)
+        cache = WindowedJoin(self.indexes[other_side], machine.request.window.size_ms)
         try:
-            if limit := await self._index(other_side, others):
+            if limit := await self._index(other_side, cache):
                 machine.stopped_by = limit
                 return
-            machine.start_pass(side, others)
+            machine.start_pass(side, cache)
             merge = await merge_of(cursors, scale=_SCALE)
             await self._execute(machine, merge)
             while machine.stopped_by == NEEDS_BLOCKS:
-                machine.stopped_by = await self._load(other_side, others)
+                # If the blocks fit in memory, this clears ``stopped_by``, and the machine continues.
+                machine.stopped_by = await self._load(other_side, cache)
                 await self._execute(machine, merge)
         finally:
             with trio.move_on_after(CLEANUP_S, shield=True):  # even if the client has disconnected
-                await drain(others.release(), self.scheduler)
+                await drain(cache.release(), self.scheduler)
 
-    async def _index(self, side: int, others: WindowedJoin) -> str | None:
-        """Add the records of ``side`` that are not indexed yet to ``others.index``. If a limit stops this, return its name."""
+    async def _index(self, side: int, cache: WindowedJoin) -> str | None:
+        """Add the records of ``side`` that are not indexed yet to ``cache.index``. If a limit stops this, return its name."""
         machine = self.machine
-        index = others.index
-        indexer = Indexer(machine.sides[side], others, counts=side != machine.driver)
+        index = cache.index
+        is_first_pass = side != machine.driver
+        indexer = Indexer(machine.sides[side], cache, updates_statistics=is_first_pass)
         scale = _SCALE if len(self.cursors[side]) <= _FEW_PARTITIONS else 1
         # A full join ignores the deadline here. Its next page starts over, so a page without a row would make no progress.
         deadline = math.inf if machine.is_full_join else self.deadline
         for original in self.cursors[side]:
-            cursor = self._cursor(original, index.ends.get(original.partition, self._start(original)), original.end_offset)
+            # An earlier page may have indexed some or all of the partition.
+            first_offset = index.ends.get(original.partition, self._start_offset(original))
+            cursor = self._unlimited_cursor(original, first_offset, original.end_offset)
             if cursor.has_more and indexer.stopped_by is None:
                 await self._execute(indexer, Merge([cursor], scale=scale), deadline)
                 index.ends[cursor.partition] = cursor.next_offset
@@ -163,37 +183,42 @@ class JoinScan:
         index.seal()
         return indexer.stopped_by
 
-    async def _load(self, side: int, others: WindowedJoin) -> str | None:
+    async def _load(self, side: int, cache: WindowedJoin) -> str | None:
         """Load the records of ``side`` around the time ``machine.needed_ms``. Return ``"memory"`` if they do not fit."""
         machine = self.machine
-        missing = others.move_to(machine.needed_ms)
-        if missing:
-            await drain(others.evict(others.spare_bytes), self.scheduler)
-        originals = {cursor.partition: cursor for cursor in self.cursors[side]} if missing else {}
+        missing = cache.move_to(machine.needed_ms)
+        if not missing:
+            cache.update_covered()
+            return None
+
+        await drain(cache.evict(cache.spare_bytes), self.scheduler)
+        originals = {cursor.partition: cursor for cursor in self.cursors[side]}
         for block in missing:
-            cursor = self._cursor(originals[block.partition], block.first_offset, block.end_offset)
-            await self._execute(BlockLoader(machine.sides[side], others, block), Merge([cursor], scale=_SCALE))
-            if cursor.deleted:
-                originals[block.partition].deleted_count += cursor.deleted_count
-                block.first_offset = cursor.deleted.stop
-            self._note_read(block, others)
-            if others.memory_bytes > self.memory_limit:
-                await drain(others.evict(0), self.scheduler)
-                if others.memory_bytes > self.memory_limit:
+            original = originals[block.partition]
+            cursor = self._unlimited_cursor(original, block.first_offset, block.end_offset)
+            loader = BlockLoader(machine.sides[side], cache, block)
+            await self._execute(loader, Merge([cursor], scale=_SCALE))
+            if cursor.deleted:  # retention has deleted records since they were indexed
+                original.deleted_count += cursor.deleted_count
+                block.first_offset = cursor.deleted.stop  # so that loading the block again does not count them again
+            self._grow_cache_if_needed(block, cache)
+            if cache.memory_bytes > self.memory_limit:
+                await drain(cache.evict(spare_bytes=0), self.scheduler)  # keep only the blocks that are needed now
+                if cache.memory_bytes > self.memory_limit:
                     return "memory"
-        others.update_covered()
+        cache.update_covered()
         return None
 
-    def _note_read(self, block: JoinBlock, others: WindowedJoin) -> None:
-        """Note that ``block``, a range of records, was loaded into the cache ``others``. Double the cache if it is too small.
+    def _grow_cache_if_needed(self, block: JoinBlock, cache: WindowedJoin) -> None:
+        """Note that ``block`` has been loaded, and double the cache if it is too small.
 
-        It is too small if more records have been reloaded than the other side of the join has consumed. That happens when the
-        other side's event times are far out of order.
+        It is too small if more records have been reloaded than the driving side has consumed. That happens when the driving
+        side's event times are far out of order.
         """
         if block in self._blocks_read:
             self._records_read_again += block.end_offset - block.first_offset
             if self._records_read_again > self.machine.sides[self.machine.driver].consumed:
-                others.spare_bytes = min(2 * others.spare_bytes, self.memory_limit)
+                cache.spare_bytes = min(2 * cache.spare_bytes, self.memory_limit)
                 self._records_read_again = 0
         self._blocks_read.add(block)
 

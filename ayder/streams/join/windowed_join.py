@@ -1,5 +1,8 @@
 """Finds an event's partners on the other side of a join, in memory that depends on the window and not on the topic's length.
 
+An *event* is a record that has a join key and an event time. Its *partners* are the events of the other topic, or *side*, that
+have the same key and are within the window. With a window of 10, an event at time 50 has its partners from time 40 to time 60.
+
 Composite keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1`` differs from ``"1"``.
 
 The side in which partners are looked up is first read once, to build a ``TimeIndex``: the range of event times in each
@@ -45,8 +48,14 @@ SPARE_BYTES: Final = 8 << 20
 """Initial amount of memory for blocks outside the current window."""
 _EVENT_BYTES: Final = 330
 """Estimated memory of one cached event, without its body."""
+_KEY_PART_BYTES: Final = _EVENT_BYTES // 4
+"""Estimated memory of each short part of a composite key."""
 _TABLES: Final = 16
 """Keys are split over several dicts, because resizing a dict copies all its entries at once."""
+
+
+def opposite(side: int) -> int:
+    return RIGHT if side == LEFT else LEFT
 
 
 def join_key(paths: Sequence[str], rules: Rules) -> Callable[[Any], JoinKey | None]:
@@ -65,10 +74,12 @@ def join_key(paths: Sequence[str], rules: Rules) -> Callable[[Any], JoinKey | No
 
 
 def key_parts(key: JoinKey) -> list[Any]:
+    """Return the value of each field of a join key, with booleans unwrapped."""
     if not isinstance(key, tuple):
         return [key]
-    parts = key if len(key) > 1 else (key,)
-    return [part[0] if isinstance(part, tuple) else part for part in parts]
+    if len(key) == 1:  # a wrapped boolean, because a composite key has at least two parts
+        return list(key)
+    return [part[0] if isinstance(part, tuple) else part for part in key]
 
 
 class Partner(Struct, frozen=True, order=True, gc=False):
@@ -103,8 +114,12 @@ class TimeIndex:
         self.ends: dict[int, int] = {}
         """By partition, the offset up to which records have been indexed."""
         self.latest_ms: list[int] = []
-        """For each block, the highest event time in it or in any block before it. Set by ``seal``."""
+        """For each block, the highest event time in it or in any block before it. Set by ``seal``.
+
+        Unlike the blocks' own ``max_ms``, this list is sorted, and so allows a binary search.
+        """
         self._open: JoinBlock | None = None
+        """The last block, if it is not full yet."""
 
     def add(self, start: Position, count: int, size_bytes: int, times: Sequence[int]) -> tuple[JoinBlock, bool]:
         """Index ``count`` consecutive records from ``start`` on, and return their block and whether it is new.
@@ -115,7 +130,7 @@ class TimeIndex:
         block = self._open
         is_new = False
         if block is None or (block.partition, block.end_offset) != start:
-            block = JoinBlock(partition, offset, offset, times[0], times[0])
+            block = JoinBlock(partition, first_offset=offset, end_offset=offset, min_ms=times[0], max_ms=times[0])
             is_new = True
             self.blocks.append(block)
         block.min_ms = min(block.min_ms, *times)
@@ -134,8 +149,9 @@ class TimeIndex:
 
     def overlapping(self, first_ms: int, last_ms: int) -> list[JoinBlock]:
         """Return the blocks that may have events from ``first_ms`` to ``last_ms``, inclusive."""
-        candidates = self.blocks[bisect_left(self.latest_ms, first_ms) : bisect_right(self.blocks, last_ms, key=_min_ms)]
-        return [block for block in candidates if block.max_ms >= first_ms]
+        start = bisect_left(self.latest_ms, first_ms)  # all blocks before this one end too early
+        end = bisect_right(self.blocks, last_ms, key=_min_ms)  # all blocks from this one on begin too late
+        return [block for block in self.blocks[start:end] if block.max_ms >= first_ms]
 
 
 _min_ms: Final = attrgetter("min_ms")
@@ -146,6 +162,7 @@ class _LoadedJoinBlock(Struct, gc=False):
     """The join keys and records that were loaded for one ``JoinBlock``, kept so that they can be evicted together."""
 
     batches: list[tuple[tuple[JoinKey, ...], tuple[Partner, ...]]]
+    """The keys and the events of each call to ``WindowedJoin.add``."""
     memory_bytes: int = 0
 
 
@@ -160,15 +177,18 @@ class WindowedJoin:
         self.index = index
         self.memory_bytes = 0
         self.spare_bytes = SPARE_BYTES
+        """The memory allowed for blocks outside the current window."""
         self.covered: tuple[float, float] = (math.inf, -math.inf)
-        """The first and last event time for which ``partners`` is complete."""
+        """The first and last event time for which ``partners`` is complete. At first, this range is empty."""
         self._size_ms = size_ms
         self._tables: tuple[dict[JoinKey, Partner | list[Partner]], ...] = tuple([large_table() for _ in range(_TABLES)])
         """Each key's events, sorted. A single event is stored without a list, which the garbage collector would track."""
         self._loaded: OrderedDict[JoinBlock, _LoadedJoinBlock] = OrderedDict()
         """The least recently needed block comes first."""
-        self._needed: set[JoinBlock] = set()
         self._time_ms = 0
+        """The time of the last ``move_to``. The *current window* is the one around it."""
+        self._needed: set[JoinBlock] = set()
+        """The blocks that overlap the current window."""
 
     def partners(self, key: JoinKey, time_ms: int) -> Sequence[Partner]:
         """Return the records with this key that are within the join window of ``time_ms``, which must be in ``covered``."""
@@ -177,9 +197,12 @@ class WindowedJoin:
             return ()
         size_ms = self._size_ms
         if isinstance(known, Partner):
-            return (known,) if -size_ms <= time_ms - known.time_ms <= size_ms else ()
-        first = bisect_left(known, time_ms - size_ms, key=_time_ms)
-        return known[first : bisect_right(known, time_ms + size_ms, first, key=_time_ms)]
+            if -size_ms <= time_ms - known.time_ms <= size_ms:
+                return (known,)
+            return ()
+        start = bisect_left(known, time_ms - size_ms, key=_time_ms)
+        end = bisect_right(known, time_ms + size_ms, start, key=_time_ms)
+        return known[start:end]
 
     def has_keys(self, keys: Sequence[JoinKey]) -> list[bool]:
         """Return for each key whether a record in memory has it."""
@@ -208,11 +231,11 @@ class WindowedJoin:
         for key, event in zip(keys, events, strict=True):
             table = tables[hash(key) % _TABLES]
             known = table.setdefault(key, event)
-            if known is event:
+            if known is event:  # the key is new
                 continue
             if isinstance(known, Partner):
                 table[key] = sorted((known, event))
-            elif event.time_ms > known[-1].time_ms:
+            elif event.time_ms > known[-1].time_ms:  # the usual case, which needs no search
                 known.append(event)
             else:
                 insort(known, event)
@@ -246,19 +269,24 @@ class WindowedJoin:
         """Set ``covered`` to the widest range around the time of the last ``move_to`` that needs only blocks in memory."""
         blocks = self.index.blocks
         latest_ms = self.index.latest_ms
-        # Find the nearest event time on each side of the current window that belongs to a block that is not in memory.
-        after = bisect_right(blocks, self._time_ms + self._size_ms, key=_min_ms)
-        missing_before_ms = -math.inf
+        first_after_window = bisect_right(blocks, self._time_ms + self._size_ms, key=_min_ms)
+
+        # Find the earliest event after the current window that is not in memory.
         missing_after_ms = math.inf
-        for at in range(after, len(blocks)):
-            if blocks[at] not in self._loaded:
-                missing_after_ms = blocks[at].min_ms
+        for position in range(first_after_window, len(blocks)):
+            if blocks[position] not in self._loaded:
+                missing_after_ms = blocks[position].min_ms
                 break
-        for at in reversed(range(after)):
-            if latest_ms[at] <= missing_before_ms:
+
+        # Find the latest such event before it. Blocks are sorted by their start, so an earlier block may end later.
+        missing_before_ms = -math.inf
+        for position in reversed(range(first_after_window)):
+            if latest_ms[position] <= missing_before_ms:  # none of the remaining blocks ends later
                 break
-            if blocks[at] not in self._loaded:
-                missing_before_ms = max(missing_before_ms, blocks[at].max_ms)
+            if blocks[position] not in self._loaded:
+                missing_before_ms = max(missing_before_ms, blocks[position].max_ms)
+
+        # A time is covered if both of these events are outside its window.
         self.covered = (missing_before_ms + self._size_ms + 1, missing_after_ms - self._size_ms - 1)
 
     def release(self) -> Iterator[None]:
@@ -272,11 +300,13 @@ class WindowedJoin:
 
 def _keys_bytes(keys: Sequence[JoinKey]) -> int:
     are_small_integers = set(map(type, keys)) == {int} and max(map(int.bit_length, keys)) <= 64
-    return 0 if are_small_integers else sum(map(key_bytes, keys))
+    if are_small_integers:  # saves a call for each key
+        return 0
+    return sum(map(key_bytes, keys))
 
 
 def key_bytes(key: JoinKey) -> int:
     """Estimate the memory that a key needs beyond that of a short value."""
     if type(key) is tuple:
-        return sum([_EVENT_BYTES // 4 + held_bytes(part) for part in key])
+        return sum([_KEY_PART_BYTES + held_bytes(part) for part in key])
     return held_bytes(key)

@@ -17,7 +17,7 @@ from ayder.formats.durations import duration_ms
 from ayder.streams.one_line.query import USE_SQL, ParsedQuery
 
 _JOIN: Final = re.compile(
-    r"""(?:select\s+(?P<first>.+?)\s+from\s+)?
+    r"""(?:select\s+(?P<leading_fields>.+?)\s+from\s+)?
     (?P<left>\S+)\s+(?:(?P<kind>inner|left|right|full)\s+(?:outer\s+)?)?join\s+(?P<right>\S+)
     \s+on\s+(?P<first_key>[^\s=]+)\s*==?\s*(?P<second_key>[^\s=]+)
     (?:\s+within\s+(?P<within>\S+))?
@@ -29,9 +29,17 @@ _IS_JOIN: Final = re.compile(
     r"(?:select\s.+?\sfrom\s+)?\S+\s+(?:(?:inner|left|right|full)\s+(?:outer\s+)?)?join\s", re.IGNORECASE
 )
 _QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
-_EXPRESSION: Final = re.compile(r"\s(where|group|order|having|as|limit|[-*/%])\s|[+|]|(?<!\.)\*|\*(?!\.|$)|^\*", re.IGNORECASE)
+_EXPRESSION: Final = re.compile(
+    r"""
+    \s(where|group|order|having|as|limit|[-*/%])\s   # a keyword or an operator between spaces
+    | [+|]
+    | (?<!\.)\* | \*(?!\.|$) | ^\*                   # a * that is not a segment of a path, as it is in items.*.sku
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
 """Arithmetic or a SQL clause, which would otherwise become part of a field name."""
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
+"""The window of a join without ``within``. A request must have a window, so ten years stand for "unlimited"."""
 _MAX_RECORDS: Final = 100_000
 """The limit on rows, and on records per topic, that is put into the request body. ``ayder query`` removes the second limit.
 
@@ -51,56 +59,63 @@ def parse_join(text: str) -> ParsedQuery:
     match = _JOIN.fullmatch(text.strip().removesuffix(";").rstrip())
     if match is None:
         raise ValueError(f"invalid join; write it like `{_EXAMPLE}`, optionally with `within 1h` before `select`, or {USE_SQL}")
-    topics = match["left"], match["right"]
-    if topics[0] == topics[1]:
+    left = match["left"]
+    right = match["right"]
+    if left == right:
         raise ValueError("joining a topic with itself requires a JSON file; see `ayder docs queries` for an example")
-    keys = _keys(topics, match["first_key"], match["second_key"])
-    shown: tuple[list[str], list[str]] = ([], [])
-    for field in re.split(r"\s*,\s*", match["first"] or match["fields"] or ""):
-        side = _side(topics, field)
-        if side is None:
-            raise ValueError(
-                f"a join must select fields, each with its topic, such as: select {topics[0]}.total, {topics[1]}.name"
-            )
-        shown[side].append(_path(topics, field))
+    topics = (left, right)
+    keys = _keys_by_topic(topics, match["first_key"], match["second_key"])
+
+    selected: dict[str, list[str]] = {left: [], right: []}
+    select_list = match["leading_fields"] or match["fields"] or ""
+    for field in re.split(r"\s*,\s*", select_list):
+        topic = _topic_of(topics, field)
+        if topic is None:
+            raise ValueError(f"a join must select fields, each with its topic, such as: select {left}.total, {right}.name")
+        selected[topic].append(_path(topics, field))
+
     window_ms = duration_ms(match["within"]) if match["within"] else ANY_TIME_MS
-    sources = [{"topic": topic, "partitions": "all", "limit": _MAX_RECORDS} for topic in topics]
     body: dict[str, Any] = {
-        "left": sources[0],
-        "right": sources[1],
-        "on": {"left_key": keys[0], "right_key": keys[1]},
+        "left": {"topic": left, "partitions": "all", "limit": _MAX_RECORDS},
+        "right": {"topic": right, "partitions": "all", "limit": _MAX_RECORDS},
+        "on": {"left_key": keys[left], "right_key": keys[right]},
         "join": {"type": (match["kind"] or "inner").lower()},
         "window": {"size_ms": window_ms},
-        "emit": {"left_fields": shown[0], "right_fields": shown[1], "max_rows": _MAX_RECORDS},
+        "emit": {"left_fields": selected[left], "right_fields": selected[right], "max_rows": _MAX_RECORDS},
         "max_bytes": _MAX_BYTES,
     }
-    return ParsedQuery(body, [], int(match["limit"]) if match["limit"] else None)
+    limit = int(match["limit"]) if match["limit"] else None
+    return ParsedQuery(body, order=[], limit=limit)
 
 
-def _keys(topics: tuple[str, str], first: str, second: str) -> dict[int, str]:
-    """Return the path of each side's join key, given the two fields after ``on``."""
-    first_side = _side(topics, first)
-    second_side = _side(topics, second)
-    if first_side is None:
-        first_side = 0 if second_side is None else 1 - second_side
-    if first_side == second_side:
-        raise ValueError(f"both fields after `on` belong to {topics[first_side]}; use one field from each topic")
-    return {first_side: _path(topics, first), 1 - first_side: _path(topics, second)}
+def _keys_by_topic(topics: tuple[str, str], first: str, second: str) -> dict[str, str]:
+    """Return the path of each topic's join key, given the two fields after ``on``."""
+    left, right = topics
+    first_topic = _topic_of(topics, first)
+    second_topic = _topic_of(topics, second)
+    if first_topic is not None and first_topic == second_topic:
+        raise ValueError(f"both fields after `on` belong to {first_topic}; use one field from each topic")
+    is_reversed = first_topic == right or second_topic == left
+    if is_reversed:
+        return {right: _path(topics, first), left: _path(topics, second)}
+    return {left: _path(topics, first), right: _path(topics, second)}
 
 
-def _side(topics: tuple[str, str], field: str) -> int | None:
-    """Return which of the two joined topics (0 or 1) prefixes ``field``, or ``None`` if neither does.
+def _topic_of(topics: tuple[str, str], field: str) -> str | None:
+    """Return the topic that ``field`` starts with, or ``None`` if it starts with neither.
 
-    The longer name wins if both match.
+    The longer name wins if both match, as ``orders`` and ``orders.eu`` do for ``orders.eu.total``.
     """
-    named = [side for side, topic in enumerate(topics) if field.startswith(f"{topic}.")]
-    return max(named, key=lambda side: len(topics[side]), default=None)
+    matching = [topic for topic in topics if field.startswith(f"{topic}.")]
+    return max(matching, key=len, default=None)
 
 
 def _path(topics: tuple[str, str], field: str) -> str:
     """Return a field without its topic. Raise ``ValueError`` if it is an expression."""
-    side = _side(topics, field)
-    path = field if side is None else field.removeprefix(f"{topics[side]}.")
-    if _EXPRESSION.search(path) or any(f"{sign}{topic}." in path for sign in "-/%" for topic in topics):
+    own_topic = _topic_of(topics, field)
+    path = field if own_topic is None else field.removeprefix(f"{own_topic}.")
+    # Names may contain these signs. Without spaces, they are operators only before a topic, as in orders.total-refunds.total.
+    has_second_field = any(f"{sign}{topic}." in path for sign in "-/%" for topic in topics)
+    if has_second_field or _EXPRESSION.search(path):
         raise ValueError(f"a one-line join supports only plain fields, not {field!r}; {USE_SQL}")
     return path

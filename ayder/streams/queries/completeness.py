@@ -35,7 +35,9 @@ def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | Non
     ``has_more`` is whether a limit stopped the query, and ``stopped_by`` names that limit. ``shortfall`` is a message about it,
     or ``None`` if the client can fetch the rest as pages. ``deleted`` counts, by source, the unread records lost to retention.
     """
-    fields: Completeness = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
+    fields: Completeness = {"truncated": has_more, "stopped_by": None}
+    if has_more:
+        fields["stopped_by"] = stopped_by or "limit"  # if nothing stopped the query, its input ended at ``source.limit``
     reasons = []
     if has_more and shortfall:
         reasons.append(shortfall)
@@ -47,43 +49,42 @@ def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | Non
     return fields
 
 
-def query_shortfall(request: QueryRequest, run: QueryMachine, records: int) -> str:
+def query_shortfall(request: QueryRequest, machine: QueryMachine, records: int) -> str:
     """Return a message that names the limit that stopped a query and says how to get the complete result.
 
     ``records`` is the number of records that the query should have read.
     """
-    limit, advice = {
-        "limit": ("source.limit", "name only the topic in source to cover all of it"),
-        "emit_rows": (
-            f"the limit of {request.transform.emit_rows:,} rows (emit_rows)",
-            "omit transform.emit_rows" if request.is_grouped else "add a filter or a limit",
-        ),
-        "max_bytes": (
-            f"the response size limit of {request.max_bytes:,} bytes (max_bytes)",
-            "raise max_bytes, add a filter or a limit",
-        ),
-        "max_ms": (
-            f"the time limit of {request.max_ms:,} ms (max_ms)",
-            "raise max_ms" if request.max_ms < MAX_SCAN_MS else "create a continuous query",
-        ),
-        "memory": (
-            f"the memory limit of {run.memory_limit >> 20} MiB",
-            "add a filter, use approximate measures such as approx_distinct and approx_p95",
-        ),
-    }[run.stopped_by or "limit"]
-    return f"the query reached {limit} after {run.scanned:,} of {records:,} records; {advice}, or use `ayder sql`"
+    match machine.stopped_by:
+        case "emit_rows":
+            limit = f"the limit of {request.transform.emit_rows:,} rows (emit_rows)"
+            advice = "omit transform.emit_rows" if request.is_grouped else "add a filter or a limit"
+        case "max_bytes":
+            limit = f"the response size limit of {request.max_bytes:,} bytes (max_bytes)"
+            advice = "raise max_bytes, add a filter or a limit"
+        case "max_ms":
+            limit = f"the time limit of {request.max_ms:,} ms (max_ms)"
+            advice = "raise max_ms" if request.max_ms < MAX_SCAN_MS else "create a continuous query"
+        case "memory":
+            limit = f"the memory limit of {machine.memory_limit >> 20} MiB"
+            advice = "add a filter, use approximate measures such as approx_distinct and approx_p95"
+        case _:
+            limit = "source.limit"
+            advice = "name only the topic in source to cover all of it"
+    return f"the query reached {limit} after {machine.scanned:,} of {records:,} records; {advice}, or use `ayder sql`"
 
 
 def join_shortfall(request: JoinRequest, stopped_by: str | None, memory_limit: int) -> str:
     """Return a message that names the limit that stopped a join and says how to get the complete result."""
     if stopped_by == "memory":
-        side = "left" if request.join.type == "right" else "right"
+        side_in_memory = "left" if request.join.type == "right" else "right"
         return (
             f"the records within one window exceed the join's memory limit of {memory_limit >> 20} MiB; use a smaller window, "
-            f"select fewer fields, put the smaller topic on the {side}, or use `ayder sql`"
+            f"select fewer fields, put the smaller topic on the {side_in_memory}, or use `ayder sql`"
         )
-    limit = {
-        "max_bytes": f"the response size limit of {request.max_bytes:,} bytes (max_bytes)",
-        "max_ms": f"the time limit of {request.max_ms:,} ms (max_ms)",
-    }.get(stopped_by or "", f"the limit of {MAX_ROWS:,} rows")
+    if stopped_by == "max_bytes":
+        limit = f"the response size limit of {request.max_bytes:,} bytes (max_bytes)"
+    elif stopped_by == "max_ms":
+        limit = f"the time limit of {request.max_ms:,} ms (max_ms)"
+    else:
+        limit = f"the limit of {MAX_ROWS:,} rows"
     return f"the join reached {limit}; `ayder query` prints all rows, and POST /broker/join returns them in pages"
