@@ -35,9 +35,7 @@ from ayder.schemas.topics.record_codecs import Period, RecordCodecs
 from ayder.schemas.topics.version_codecs import FirstFit
 from ayder.schemas.versions.subjects import Registered
 from ayder.streams.machine import Batch, FallbackCodec, SwitchingCodec
-from ayder.streams.sources.version_guard import OldRulesCodec, StopConditions, VersionGuard, accepted_id
-
-__all__ = ["StopConditions", "VersionedCodec", "accepted_id"]
+from ayder.streams.sources.version_guard import OldRulesCodec, StopConditions, VersionGuard
 
 _MAX_HEADERS: Final = 1024
 """Maximum number of headers in ``_ByHeader``. Values without a header start with arbitrary bytes, and could fill the memory."""
