@@ -1,14 +1,23 @@
 """Decodes binary or canonical JSON Protobuf payloads to plain (JSON-like) values.
 
-A *framed* payload starts with a Confluent header, whose *message indexes* locate a message type in the writer's schema. The
-payload is decoded with the reader's message type of the same name. See "ProtoJSON Format" and ``schemas/confluent.py``.
+Decoding has two steps. Google's library parses the payload into a message, and a *converter* (``values.py``) turns that into
+dicts, lists and scalars::
+
+    codec = ProtobufCodec(compiled)    # message Order { int64 user_id = 1; }
+    codec.decode(bytes([8, 42]))       # {"userId": 42}
+
+The codec's own schema is the *reader's*, and the one that a payload was encoded with is the *writer's*. A *framed* payload starts
+with a Confluent header, whose *message indexes* locate a message type in the writer's schema. The payload is decoded with the
+reader's message type of the same name. See "ProtoJSON Format" and ``schemas/confluent.py``.
+
+Payloads are untrusted, and the library spends time and memory on every field of a message's type, whether it is set or not. So
+the more fields a schema's messages have, the smaller the payloads that are accepted, or decoded *inline* on the event loop.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -28,6 +37,7 @@ from ayder.schemas.protobuf.descriptors import (
     pool_of,
     widest,
 )
+from ayder.schemas.protobuf.field_aliases import FieldAliases
 from ayder.schemas.protobuf.values import Converter, PlainMessages
 
 _MAX_JSON_MESSAGES: Final = 101
@@ -37,15 +47,18 @@ _MAX_PARSED_BYTES: Final = 64 << 20
 _INLINE_SHARE: Final = 32
 """A binary payload is slow if it may make the library allocate more than ``_MAX_PARSED_BYTES`` divided by this."""
 _FIELD_BYTES: Final = 8
+"""The memory that the library allocates for each field of a message."""
 _MAX_INLINE_FIELDS: Final = 50_000
 """Maximum work for decoding JSON on the event loop: the number of objects times the most fields that any message has.
 
 The library visits every field of each object. Payloads above the limit are decoded in a thread.
 """
 _MAX_JSON_VALUES: Final = 5_000
+"""Number of values that a JSON payload of any size may have."""
 _JSON_VALUE_BYTES: Final = LARGE_PAYLOAD_BYTES // _MAX_JSON_VALUES
 """A large JSON payload may have one value for this many bytes, as long as that stays within ``_MAX_JSON_FIELDS``."""
 _MAX_JSON_FIELDS: Final = 2_000_000
+"""Maximum work for a large JSON payload: the number of values times the most fields that any message has."""
 _SMALL_JSON_BYTES: Final = 10_000
 """JSON payloads up to this size are accepted without counting their values."""
 _MAX_FLOAT: Final = 3.4028235e38
@@ -86,48 +99,53 @@ class ProtobufCodec:
 
         ``descriptor_set`` is a serialized ``FileDescriptorSet`` whose last file is the schema itself. ``message_name`` is a
         full or short name. It is optional if the file has one message, or if payloads have a Confluent header, which then
-        selects the message (from ``writer_descriptor_set``, if given). ``field_aliases`` maps a field's ``.proto`` or JSON name
-        either to its name in the result, or to a list of alternative spellings in JSON payloads.
+        selects the message (from ``writer_descriptor_set``, if given). ``field_aliases.py`` describes ``field_aliases``.
         """
         files = files_of(descriptor_set)
-        pool = self._pool = pool_of(files)
-        self._file = pool.FindFileByName(files[-1].name)
-        self._writer_file = files[-1] if writer_descriptor_set is None else own_file_of(writer_descriptor_set)
-        max_fields = widest(files[-1].message_type)
+        own_file = files[-1]
+        self._pool = pool_of(files)
+        self._file = self._pool.FindFileByName(own_file.name)
+        self._writer_file = own_file if writer_descriptor_set is None else own_file_of(writer_descriptor_set)
+
+        max_fields = widest(own_file.message_type)
         self._max_inline_objects = _MAX_INLINE_FIELDS // max_fields
         self._max_large_json_values = _MAX_JSON_FIELDS // max_fields
         # Two bytes of payload can be an empty message, for which the library allocates all fields.
         self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // (_FIELD_BYTES * max_fields)
+
         self._framed = framing == "confluent"
         self._json = encoding == "json"
         self._ignore_unknown_fields = options.unknown_fields
         self._marks_unknown_fields = options.marks_unknown_fields and not self._json
-        self._by_indexes = self._framed and message_name is None
-        candidates = list(self._file.message_types_by_name.values()) if self._by_indexes else []
-        chosen = candidates or [self._message(message_name)]
+
+        self._header_selects_type = self._framed and message_name is None
+        if self._header_selects_type and self._file.message_types_by_name:
+            payload_types = list(self._file.message_types_by_name.values())
+        else:
+            payload_types = [self._message_type_named(message_name)]
         self._classes = message_classes(self._file)
-        self._class = self._classes[chosen[0].full_name]
-        self._indexed: dict[tuple[int, ...], type[message.Message]] = {}
+        self._class = self._classes[payload_types[0].full_name]
+        """The message class for payloads whose header does not select one."""
+        self._class_by_indexes: dict[tuple[int, ...], type[message.Message]] = {}
         """The message class for each list of message indexes that has occurred."""
-        aliases = dict(field_aliases or {})
-        self._new_names = {name: given if isinstance(given, str) else name for name, given in aliases.items()}
-        self._spellings = {name: given for name, given in aliases.items() if not isinstance(given, str)}
+
+        self._aliases = FieldAliases(field_aliases or {})
         # ``needs_default`` names the fields to fill in when proto3 omits them. It may use an alias, so add the real name too.
-        renamed = [name for name, new_name in self._new_names.items() if new_name in options.needs_default]
+        renamed = [name for name, new_name in self._aliases.new_names.items() if new_name in options.needs_default]
         options = attrs.evolve(options, needs_default=options.needs_default.union(renamed))
-        self._plain = PlainMessages(pool, options, apply_defaults=apply_defaults)
+        self._plain = PlainMessages(self._pool, options, apply_defaults=apply_defaults)
         self._top_level_converters: dict[str, Converter] = {}
-        """Top-level converters with ``field_aliases`` applied, keyed by full message name."""
-        self._check_aliases(chosen)
-        for kind in chosen:
-            self._top_level_converters[kind.full_name] = self._top_level_converter(kind)
+        """The converters for whole payloads, which also apply the aliases, keyed by full message name."""
+        self._aliases.check(payload_types)
+        for message_type in payload_types:
+            self._top_level_converters[message_type.full_name] = self._aliases.converter(message_type, self._plain)
 
     def decode(self, payload: bytes) -> Any:
         """Decode a payload to plain values, or raise ``Undecodable``."""
-        kind = self._class
+        message_class = self._class
         if self._framed:
-            payload, kind = self._unframed(payload)
-        value = kind()
+            payload, message_class = self._unframed(payload)
+        value = message_class()
         self._plain.begin_payload(len(payload))
         try:
             if self._json:
@@ -139,11 +157,15 @@ class ProtobufCodec:
                 )
             else:
                 value.ParseFromString(payload)
-            plain = self._top_level_converters[value.DESCRIPTOR.full_name](value)
-            return PartialMessage(plain) if self._marks_unknown_fields and _has_unknown_fields(value, payload) else plain
+            convert = self._top_level_converters[value.DESCRIPTOR.full_name]
+            plain = convert(value)
+            if self._marks_unknown_fields and _has_unknown_fields(value, payload):
+                return PartialMessage(plain)
+            return plain
         except LIBRARY_ERRORS as error:
-            reason = _describe_json_error(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
-            raise Undecodable(reason) from error
+            if self._json:
+                raise Undecodable(_describe_json_error(error)) from error
+            raise Undecodable(describe_binary_error(payload, error, is_framed=self._framed)) from error
 
     def to_binary(self, payload: bytes) -> bytes:
         """Convert a JSON payload without a Confluent header to the binary encoding, or raise ``Undecodable``."""
@@ -156,13 +178,13 @@ class ProtobufCodec:
 
     def message_indexes(self) -> list[int]:
         """Return the position of the codec's message in its file, as a Confluent header gives it."""
-        kind: Any = self._class.DESCRIPTOR
+        message_type: Any = self._class.DESCRIPTOR
         indexes: list[int] = []
-        while kind is not None:
-            parent = kind.containing_type
+        while message_type is not None:
+            parent = message_type.containing_type
             siblings = self._file.message_types_by_name if parent is None else parent.nested_types_by_name
-            indexes.insert(0, list(siblings).index(kind.name))
-            kind = parent
+            indexes.insert(0, list(siblings).index(message_type.name))
+            message_type = parent
         return indexes
 
     def is_slow(self, payload: bytes) -> bool:
@@ -171,25 +193,36 @@ class ProtobufCodec:
             return True
         if self._json:
             return payload.count(b"{") > self._max_inline_objects
-        return self._max_payload_bytes // _INLINE_SHARE < len(payload) <= self._max_payload_bytes
+        # A payload above the maximum is not slow, because it is rejected without being parsed.
+        max_inline_bytes = self._max_payload_bytes // _INLINE_SHARE
+        return max_inline_bytes < len(payload) <= self._max_payload_bytes
 
     def _parse_json(self, payload: bytes, value: message.Message) -> None:
+        """Check a JSON payload against the limits, and parse it into the empty message ``value``."""
         if not payload.lstrip().startswith(b"{"):
             raise Undecodable("a Protobuf message must be a JSON object")
         if nests_too_deeply(payload):
             raise Undecodable(TOO_DEEP)
-        max_values = max(_MAX_JSON_VALUES, min(len(payload) // _JSON_VALUE_BYTES, self._max_large_json_values))
-        if len(payload) > _SMALL_JSON_BYTES and _count_values(json_of(payload)) > max_values:
-            raise Undecodable(f"the payload has more than {max_values} values")
-        if self._spellings:
-            payload = json.dumps(self._respelled(json.loads(payload), value.DESCRIPTOR)).encode()
+        if len(payload) > _SMALL_JSON_BYTES:
+            allowed_by_size = min(len(payload) // _JSON_VALUE_BYTES, self._max_large_json_values)
+            max_values = max(_MAX_JSON_VALUES, allowed_by_size)
+            if _count_values(json_of(payload)) > max_values:
+                raise Undecodable(f"the payload has more than {max_values} values")
+
+        if self._aliases.spellings:
+            fields = json.loads(payload)
+            self._aliases.respell(fields, value.DESCRIPTOR)
+            payload = json.dumps(fields).encode()
+
         try:
             self._parse_with_library(payload, value)
         except json_format.ParseError:
             if _MAX_FLOAT_DIGITS not in payload:
                 raise
+            # The library rejects its own spelling of the largest ``float``, unless that is in quotes. Add them and try again.
             value.Clear()
-            self._parse_with_library(json.dumps(json.loads(payload, parse_float=_quote_max_float)).encode(), value)
+            fields = json.loads(payload, parse_float=_quote_max_float)
+            self._parse_with_library(json.dumps(fields).encode(), value)
 
     def _parse_with_library(self, payload: bytes, value: message.Message) -> None:
         json_format.Parse(
@@ -200,93 +233,56 @@ class ProtobufCodec:
             max_recursion_depth=_MAX_JSON_MESSAGES,
         )
 
-    def _message(self, name: str | None) -> descriptor.Descriptor:
+    def _message_type_named(self, name: str | None) -> descriptor.Descriptor:
+        """Return the named message type, or the schema's only one if ``name`` is ``None``. May raise ``SchemaRefused``."""
         messages = self._file.message_types_by_name
         if name is None:
             if len(messages) != 1:
                 raise SchemaRefused(f"the schema has {len(messages)} messages; set 'message' to choose one", "message")
             return next(iter(messages.values()))
-        kind = message_called(self._file, name)
-        if kind is None:
+        message_type = message_called(self._file, name)
+        if message_type is None:
             raise SchemaRefused(f"the schema has no message {name!r}", "message")
-        return kind
+        return message_type
 
     def _unframed(self, payload: bytes) -> tuple[bytes, type[message.Message]]:
         """Strip the header and return the payload and its message class. A message named in the request overrides the indexes."""
         indexes, payload = split_message_indexes(payload)
-        if not self._by_indexes:
+        if not self._header_selects_type:
             return payload, self._class
-        kind = self._indexed.get(indexes)
-        if kind is None:
-            kind = self._indexed[indexes] = self._classes[self._message_at(indexes).full_name]
-        return payload, kind
+        message_class = self._class_by_indexes.get(indexes)
+        if message_class is None:
+            message_class = self._classes[self._message_at(indexes).full_name]
+            self._class_by_indexes[indexes] = message_class
+        return payload, message_class
 
     def _message_at(self, indexes: tuple[int, ...]) -> descriptor.Descriptor:
         """Return the message type named like the one at this position in the writer's schema, or raise ``Undecodable``."""
         package, name = message_name_at(self._writer_file, indexes)
         full_name = f"{package}.{name}" if package else name
-        kind = message_called(self._file, full_name) or message_called(self._file, name)
-        if kind is None:
+        message_type = message_called(self._file, full_name) or message_called(self._file, name)
+        if message_type is None:
             raise Undecodable(f"the value has message type {full_name!r}, which the schema does not define")
-        if kind.full_name not in self._top_level_converters:
+        if message_type.full_name not in self._top_level_converters:  # a nested type gets its converter on first use
             try:
-                self._top_level_converters[kind.full_name] = self._top_level_converter(kind)
+                self._top_level_converters[message_type.full_name] = self._aliases.converter(message_type, self._plain)
             except SchemaRefused as error:
                 raise Undecodable(str(error)) from None
-        return kind
-
-    # -- field_aliases --------------------------------------------------------------------------------------------
-    def _check_aliases(self, kinds: list[descriptor.Descriptor]) -> None:
-        """Raise ``SchemaRefused`` if an alias refers to an unknown field or is itself the name of another field."""
-        known = {name for kind in kinds for name in _by_name(kind)}
-        for name in self._new_names:
-            if name not in known:
-                raise SchemaRefused(f"{' or '.join(kind.full_name for kind in kinds[:3])} has no field {name!r}", "field_aliases")
-        for kind in kinds:
-            by_name = _by_name(kind)
-            for name, spellings in self._spellings.items():
-                for spelling in spellings:
-                    if name in by_name and spelling in by_name and by_name[spelling] != by_name[name]:
-                        raise SchemaRefused(
-                            f"{spelling!r} cannot be an alias of {name!r}, because it is the name of another field",
-                            "field_aliases",
-                        )
-
-    def _respelled(self, fields: dict[str, Any], kind: Any) -> dict[str, Any]:
-        """Rename aliased fields in a JSON payload to their real names. A field present under its real name takes precedence."""
-        for name, spellings in self._spellings.items():
-            field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
-            if field is None or field.name in fields or field.json_name in fields:
-                continue
-            given = next((spelling for spelling in spellings if spelling in fields), None)
-            if given is not None:
-                fields[field.json_name] = fields.pop(given)
-        return fields
-
-    def _top_level_converter(self, kind: descriptor.Descriptor) -> Converter:
-        """Return the converter for a payload's own message type, which also applies the new names in ``field_aliases``."""
-        if not self._new_names:
-            return self._plain.of_type(kind)
-        by_name = _by_name(kind)
-        renamed = {by_name[name]: alias for name, alias in self._new_names.items() if name in by_name}
-        taken = Counter(renamed.get(field.json_name, field.json_name) for field in kind.fields)
-        for name, count in taken.items():
-            if count > 1:
-                raise SchemaRefused(
-                    f"{count} fields of {kind.full_name} would be called {name!r}; names must be unique", "field_aliases"
-                )
-        fields = [field for field in kind.fields if field.json_name in renamed]
-        names = {name: renamed[field.json_name] for field in fields for name in self._plain.names_of(field)}
-        convert = self._plain.of_type(kind)
-        return lambda value: {names.get(name, name): plain for name, plain in convert(value).items()}
+        return message_type
 
 
 def _describe_json_error(error: Exception) -> str:
-    return _NOT_A_STRING.sub(lambda match: f"expected a string, got {_JSON_KINDS.get(match[1], match[1])}", str(error))
+    """Return the library's message, with Python's names of types replaced by JSON's."""
+
+    def in_json_terms(match: re.Match[str]) -> str:
+        python_type = match[1]
+        return f"expected a string, got {_JSON_KINDS.get(python_type, python_type)}"
+
+    return _NOT_A_STRING.sub(in_json_terms, str(error))
 
 
 def _quote_max_float(text: str) -> float | str:
-    """Parse a JSON fraction. The library rejects its own spelling of the largest ``float``, unless that is in quotes."""
+    """Parse a JSON fraction, but keep the largest ``float`` as a string."""
     number = float(text)
     return text if abs(number) == _MAX_FLOAT else number
 
@@ -297,13 +293,10 @@ def _has_unknown_fields(value: message.Message, payload: bytes) -> bool:
     known = value.SerializePartialToString()
     if known == payload:
         return False
-    value.ParseFromString(payload)  # the payload may only have another order or another encoding of the same fields
+    # The payload may only have another order or another encoding of the same fields. To rule that out, let the library encode
+    # it again, this time with any unknown fields.
+    value.ParseFromString(payload)
     return len(value.SerializePartialToString()) > len(known)
-
-
-def _by_name(kind: descriptor.Descriptor) -> dict[str, str]:
-    """Map both names of each field (``.proto`` and JSON) to its JSON name."""
-    return {name: field.json_name for field in kind.fields for name in (field.name, field.json_name)}
 
 
 def _count_values(value: Any) -> int:
@@ -319,7 +312,11 @@ def _count_values(value: Any) -> int:
 
 
 def with_path(error: Undecodable) -> Undecodable:
-    """Return the error with the path extracted from the library's JSON error message, if that contains one."""
+    """Return the error with the path extracted from the library's JSON error message, if that contains one.
+
+    The library gives the location as a suffix (``... at Order.item.price``), as prefixes (``Failed to parse item field: Failed to
+    parse price field: ...``), or both. Either becomes the path ``$.item.price``.
+    """
     if error.path or not error.reason:
         return error
     text = error.reason.splitlines()[0]
@@ -327,7 +324,11 @@ def with_path(error: Undecodable) -> Undecodable:
     fields = _JSON_FIELD.findall(text)
     if at_end is None and not fields:
         return error
-    path = "$" if at_end is None else re.sub(r"^[^.\[]*", "$", at_end[1])
-    if path == "$":
+
+    path = "$"
+    if at_end is not None:
+        path = re.sub(r"^[^.\[]*", "$", at_end[1])  # replaces the name of the message type
+    if path == "$":  # the suffix names no field
         path = ".".join(("$", *fields))
-    return Undecodable(_JSON_FIELD.sub("", text).strip().rstrip("."), path)
+    reason = _JSON_FIELD.sub("", text).strip().rstrip(".")
+    return Undecodable(reason, path)

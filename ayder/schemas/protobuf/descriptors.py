@@ -1,7 +1,12 @@
 """Validates Protobuf descriptors and looks up messages in them by name or message index.
 
-The last file in a descriptor set is the schema itself, and the earlier files are its imports. See ``descriptor.proto`` in
-Protocol Buffers, and the Confluent wire format.
+protoc compiles a schema to a *descriptor set*, which is a list of files. The last is the schema itself (its *own file*), and the
+earlier ones are its imports. The library has two forms of a file:
+
+* A ``File`` is plain data, which can be checked before it is used. ``files_of`` returns these.
+* A ``FileDescriptor`` has its references resolved, and can be used to parse messages. It comes from a *pool* (``pool_of``).
+
+See ``descriptor.proto`` in Protocol Buffers, and the Confluent wire format.
 """
 
 from __future__ import annotations
@@ -14,6 +19,9 @@ from google.protobuf import descriptor, descriptor_pb2, descriptor_pool, message
 from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
 
 WELL_KNOWN: Final = "google.protobuf."
+"""The prefix of the *well-known types*, such as ``Timestamp``, which come with the library."""
+_MESSAGE_OVERHEAD_FIELDS: Final = 4
+"""The cost of a message itself, as a number of fields."""
 File = descriptor_pb2.FileDescriptorProto
 
 
@@ -26,12 +34,17 @@ def files_of(descriptor_set: bytes) -> list[File]:
     if not files:
         raise SchemaRefused("the file descriptor set is empty")
     own = files[-1]
-    if _nodes(own.message_type) + len(own.enum_type) > MAX_NODES:
+    if _count_nodes(own.message_type) + len(own.enum_type) > MAX_NODES:
         raise SchemaRefused(f"the schema has more than {MAX_NODES} types and fields")
-    for name in _names(f"{own.package}." if own.package else "", own):
+    for name in _full_names(package_prefix(own), own):
         if name.startswith(WELL_KNOWN):
             raise SchemaRefused(f"{name}: this package is reserved for the well-known types")
     return files
+
+
+def package_prefix(file: File | descriptor.FileDescriptor) -> str:
+    """Return the start of every full name in a file, such as ``"shop."``. It is empty if the file has no package."""
+    return f"{file.package}." if file.package else ""
 
 
 def own_file_of(descriptor_set: bytes) -> File:
@@ -45,7 +58,7 @@ def pool_of(files: Sequence[File]) -> descriptor_pool.DescriptorPool:
     try:
         for file in files:
             pool.Add(file)
-        pool.FindFileByName(files[-1].name)
+        pool.FindFileByName(files[-1].name)  # the pool may resolve references only on the first lookup
     except (TypeError, ValueError, KeyError) as error:
         raise SchemaRefused(f"the descriptors are inconsistent: {error}") from error
     return pool
@@ -56,29 +69,52 @@ def message_classes(file: descriptor.FileDescriptor) -> dict[str, type[message.M
 
     ``message_factory`` recurses through field types, and would exceed the recursion limit on a long chain of references.
     """
-    metaclass: Any = type(File)
+    metaclass: Any = type(File)  # the metaclass of all message classes, which builds one from its DESCRIPTOR
     classes: dict[str, type[message.Message]] = {}
-    kinds: list[Any] = list(file.message_types_by_name.values())
-    while kinds:
-        kind = kinds.pop()
-        kinds += kind.nested_types
-        classes[kind.full_name] = metaclass(kind.name, (message.Message,), {"DESCRIPTOR": kind, "__module__": None})
-        for field in kind.fields:
-            if field.message_type is not None and field.message_type.file.name != file.name:
+    pending: list[Any] = list(file.message_types_by_name.values())
+    while pending:
+        message_type = pending.pop()
+        pending += message_type.nested_types
+        classes[message_type.full_name] = metaclass(
+            message_type.name, (message.Message,), {"DESCRIPTOR": message_type, "__module__": None}
+        )
+        for field in message_type.fields:
+            is_imported = field.message_type is not None and field.message_type.file.name != file.name
+            if is_imported:
                 classes[field.message_type.full_name] = message_factory.GetMessageClass(field.message_type)
     return classes
 
 
 def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Descriptor | None:
     """Find a message in a file by its full name or its name within the package. Return ``None`` if there is none."""
-    for full in (name, f"{file.package}.{name}" if file.package else name):
+    for full_name in (name, package_prefix(file) + name):
         try:
-            kind = file.pool.FindMessageTypeByName(full)
+            message_type = file.pool.FindMessageTypeByName(full_name)
         except KeyError:
             continue
-        if kind.file.name == file.name:
-            return kind
+        if message_type.file.name == file.name:  # the pool also has the imported types
+            return message_type
     return None
+
+
+def root_message(descriptor_set: bytes, name: str | None) -> descriptor.Descriptor | None:
+    """Return the type of a schema's values: the message called ``name``, or without a name, the schema's only message.
+
+    Returns ``None`` if there is no such message. May raise ``SchemaRefused``.
+    """
+    files = files_of(descriptor_set)
+    own = files[-1]
+    file = pool_of(files).FindFileByName(own.name)
+    if name:
+        return message_called(file, name)
+    if len(own.message_type) == 1:
+        return message_called(file, own.message_type[0].name)
+    return None
+
+
+def is_map(field: Any) -> bool:
+    """Return whether a field is a map. protoc compiles one to a repeated *entry type*, with the fields ``key`` and ``value``."""
+    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
 
 
 def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
@@ -92,8 +128,9 @@ def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
     names: list[str] = []
     nested: Sequence[Any] = file.message_type
     for index in indexes:
-        if 0 <= index < len(nested) and nested[index].options.map_entry:
-            nested = [kind for kind in nested if not kind.options.map_entry]
+        selects_entry_type = 0 <= index < len(nested) and nested[index].options.map_entry
+        if selects_entry_type:
+            nested = [message_type for message_type in nested if not message_type.options.map_entry]
         if not 0 <= index < len(nested):
             within = f" in {'.'.join(names)}" if names else ""
             raise Undecodable(f"no message has the indexes {list(indexes)}: the number of messages{within} is {len(nested)}")
@@ -107,67 +144,43 @@ def _messages_in(scope: Any) -> Any:
     return scope.message_type if isinstance(scope, File) else scope.nested_type
 
 
-def _symbols(scope: Any) -> int:
+def _count_symbols(scope: Any) -> int:
     """Count the enum symbols in a file or message."""
-    return sum(len(enum.value) for enum in scope.enum_type) + sum(map(_symbols, _messages_in(scope)))
+    return sum(len(enum.value) for enum in scope.enum_type) + sum(map(_count_symbols, _messages_in(scope)))
 
 
 def size_of(file: File) -> int:
     """Count the types, fields and enum symbols in a file."""
-    return _nodes(file.message_type) + len(file.enum_type) + _symbols(file)
+    return _count_nodes(file.message_type) + len(file.enum_type) + _count_symbols(file)
 
 
 def message_levels(messages: Any) -> int:
     """Return the maximum nesting depth of message definitions."""
-    return max((1 + message_levels(kind.nested_type) for kind in messages if not kind.options.map_entry), default=0)
+    declared = [message_type for message_type in messages if not message_type.options.map_entry]
+    return max((1 + message_levels(message_type.nested_type) for message_type in declared), default=0)
 
 
 def widest(messages: Any) -> int:
-    """Return the largest number of fields in any of these messages or their nested ones, plus four for a message's overhead."""
-    return max((max(4 + len(kind.field), widest(kind.nested_type)) for kind in messages), default=4)
+    """Return the largest number of fields in any of these messages or their nested ones, plus a message's overhead."""
+    most = _MESSAGE_OVERHEAD_FIELDS
+    for message_type in messages:
+        own_fields = _MESSAGE_OVERHEAD_FIELDS + len(message_type.field)
+        most = max(most, own_fields, widest(message_type.nested_type))
+    return most
 
 
-def _names(prefix: str, scope: Any) -> Iterator[str]:
+def _full_names(prefix: str, scope: Any) -> Iterator[str]:
     """Yield the full names of the messages and enums in a file or message."""
     for enum in scope.enum_type:
         yield prefix + enum.name
-    for kind in _messages_in(scope):
-        yield prefix + kind.name
-        yield from _names(f"{prefix}{kind.name}.", kind)
+    for message_type in _messages_in(scope):
+        yield prefix + message_type.name
+        yield from _full_names(f"{prefix}{message_type.name}.", message_type)
 
 
-def _nodes(messages: Any) -> int:
+def _count_nodes(messages: Any) -> int:
     """Count the types, fields and enums in these messages."""
-    return sum(1 + len(kind.field) + len(kind.enum_type) + _nodes(kind.nested_type) for kind in messages)
-
-
-def with_old_names(old_set: bytes, new_set: bytes, *, restores_removed: bool) -> bytes:
-    """Return a compiled schema with the renames since an older one undone, and optionally its removed scalar fields restored."""
-    files = descriptor_pb2.FileDescriptorSet.FromString(new_set)
-    old = own_file_of(old_set)
-    new = files.file[-1]
-    _restore_names([*old.message_type, *old.enum_type], [*new.message_type, *new.enum_type], restores_removed=restores_removed)
-    return files.SerializeToString()
-
-
-def _restore_names(old_types: list[Any], new_types: list[Any], *, restores_removed: bool) -> None:
-    """Give the fields of messages and the values of enums their old names, matching them by number."""
-    olds = {(type(old), old.name): old for old in old_types}
-    for new in new_types:
-        if (old := olds.get((type(new), new.name))) is None:
-            continue
-        is_enum = isinstance(new, descriptor_pb2.EnumDescriptorProto)
-        new.ClearField("reserved_name")
-        new.ClearField("reserved_range")
-        by_number = {member.number: member for member in (new.value if is_enum else new.field)}
-        for before in old.value if is_enum else old.field:
-            if (member := by_number.get(before.number)) is not None:
-                member.name = before.name
-                if not is_enum:
-                    member.json_name = before.json_name
-            elif restores_removed and not is_enum and not before.type_name and not before.HasField("oneof_index"):
-                new.field.append(before)
-        if not is_enum:
-            _restore_names(
-                [*old.nested_type, *old.enum_type], [*new.nested_type, *new.enum_type], restores_removed=restores_removed
-            )
+    count = len(messages)
+    for message_type in messages:
+        count += len(message_type.field) + len(message_type.enum_type) + _count_nodes(message_type.nested_type)
+    return count

@@ -1,6 +1,16 @@
 """Describes the fields of a schema's decoded values in the same terms for Avro and Protobuf, so that versions can be compared.
 
-Unlike the types in ``field_types.py``, a tree says which field of another version each field reads, and what its default is.
+A ``Tree`` describes a type by the JSON that its values decode to. Its *forms* are labels for the sorts of JSON that can occur,
+and are only ever compared with each other. Lists and maps are not nodes of the tree, but *containers* around its values::
+
+    Avro type                  forms                               containers   fields
+    long                       "number"
+    ["null", "int", "string"]  "number", "string"
+    enum of A and B            ("symbol", "A"), ("symbol", "B")
+    array of record {id}       "record"                            "list"       id
+
+Trees answer two questions about reading a value with another version than it was written with: which written field does a
+field take its value from (``source_of``), and does that value stay the same (``holds``)? ``table_fields.py`` asks them.
 """
 
 from __future__ import annotations
@@ -19,7 +29,7 @@ from ayder.schemas.avro.resolution import Resolution
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES
 from ayder.schemas.json_numbers import with_json_numbers
-from ayder.schemas.protobuf.descriptors import WELL_KNOWN, files_of, message_called, pool_of
+from ayder.schemas.protobuf.descriptors import WELL_KNOWN, is_map, root_message
 from ayder.schemas.versions.subjects import SchemaContent
 
 _AVRO_NUMBERS: Final = ("int", "long", "float", "double")
@@ -28,7 +38,7 @@ _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 @attrs.frozen(eq=False)
 class Tree:
-    """A type."""
+    """The type of a schema's values, or of one field."""
 
     forms: frozenset[Hashable]
     """The kinds of JSON that its values can be, apart from null. Each symbol of an enum is a form."""
@@ -36,10 +46,18 @@ class Tree:
     """The fields of its record or message, by name."""
     containers: tuple[str, ...] = ()
     """The lists and maps around those values, outermost first."""
+    _by_identifier: dict[str | int, Field] = attrs.field(init=False)
+
+    @_by_identifier.default
+    def _index_fields(self) -> dict[str | int, Field]:
+        # Only the first identifier counts here, because Avro ignores the aliases of the writer's fields.
+        return {field.identifiers[0]: field for field in self.fields.values()}
 
     def holds(self, other: Tree) -> bool:
-        """Return whether another type's values are the same JSON in this type, leaving their fields aside."""
-        return not other.forms or (self.containers == other.containers and self.forms >= other.forms)
+        """Return whether this type can represent every value of ``other`` as the same JSON. Nested fields are not compared."""
+        if not other.forms:  # it has only nulls
+            return True
+        return self.containers == other.containers and self.forms.issuperset(other.forms)
 
     def source_of(self, field: Field) -> Field | None:
         """Return the field of this type that a reader's field takes its value from."""
@@ -48,24 +66,21 @@ class Tree:
                 return self._by_identifier[identifier]
         return None
 
-    _by_identifier: dict[str | int, Field] = attrs.field(init=False)
-
-    @_by_identifier.default
-    def _index(self) -> dict[str | int, Field]:
-        return {field.identifiers[0]: field for field in self.fields.values()}
-
     def inside(self, container: str) -> Tree:
+        """Return the type of a ``"list"`` or ``"map"`` whose items have this type."""
         return Tree(self.forms, self.fields, (container, *self.containers))
 
 
 @attrs.frozen(eq=False)
 class Field:
+    """A field of an Avro record or a Protobuf message."""
+
     name: str
     identifiers: tuple[str | int, ...]
     """The name and the aliases in Avro, or the number in Protobuf."""
     tree: Tree
     default: str | None
-    """The JSON that it has if the writer's schema lacks it."""
+    """The field's value, as JSON text, if the writer's schema lacks it. ``None`` means that it has no default."""
 
 
 def tree_of(content: SchemaContent) -> Tree:
@@ -74,15 +89,11 @@ def tree_of(content: SchemaContent) -> Tree:
         schema = checked_schema(content.text)
         return _AvroWalk(content, schema).tree(schema)
 
-    files = files_of(content.compiled)
-    file = pool_of(files).FindFileByName(files[-1].name)
-    messages = files[-1].message_type
-    name = content.message
-    if not name and len(messages) == 1:
-        name = messages[0].name
-    kind = message_called(file, name) if name else None
+    root = root_message(content.compiled, content.message)
     walk = _ProtobufWalk(content)
-    return walk.opaque if kind is None else walk.message(kind, ())
+    if root is None:  # each value may be a different message
+        return walk.opaque
+    return walk.message(root, enclosing=())
 
 
 def _leaf(*forms: Hashable) -> Tree:
@@ -94,14 +105,18 @@ def _record(fields: list[Field]) -> Tree:
 
 
 class _Walk:
-    """Replaces each reference to a named type with its definition. That can grow exponentially, so it has a limit."""
+    """The base of the two classes that build trees.
+
+    They replace each reference to a named type with its definition. That can grow exponentially, so the fields are limited.
+    """
 
     def __init__(self, content: SchemaContent) -> None:
         self.opaque = _leaf(content.digest)
-        """Stands for a type that is not described. It holds no type of another version."""
+        """The tree for a type that cannot be described. Its form is the schema's hash, so it matches no other version."""
         self._fields_left = MAX_NODES
 
-    def _has_capacity(self, fields: int) -> bool:
+    def _reserve_fields(self, fields: int) -> bool:
+        """Count this many fields towards the limit, and return whether they fit."""
         self._fields_left -= fields
         return self._fields_left >= 0
 
@@ -109,21 +124,25 @@ class _Walk:
 class _AvroWalk(_Walk):
     def __init__(self, content: SchemaContent, schema: Any) -> None:
         super().__init__(content)
-        self._known = definitions(schema)
+        self._named_types = definitions(schema)
+
+        # Get the defaults from the codec, by reading the schema with itself, so that they are exactly what a decoded value has.
         resolution = Resolution(schema, schema, {})
         self._defaults = plain_defaults(resolution, JsonReader(schema, resolution.tag, apply_defaults=True))
+        """The default of each field that has one, by the ``id`` of the field's definition."""
 
     def tree(self, schema: Any) -> Tree:
-        schema = resolved(schema, self._known)
-        match kind := kind_of(schema):
+        schema = resolved(schema, self._named_types)
+        kind = kind_of(schema)
+        match kind:
             case "null":
                 return _leaf()
             case "union":
                 return self._union([self.tree(branch) for branch in schema])
-            case "record" if self._has_capacity(len(schema["fields"])):
-                return _record([self._field(field) for field in schema["fields"]])
             case "record":
-                return self.opaque
+                if not self._reserve_fields(len(schema["fields"])):
+                    return self.opaque
+                return _record([self._field(field) for field in schema["fields"]])
             case "array":
                 return self.tree(schema["items"]).inside("list")
             case "map":
@@ -136,8 +155,12 @@ class _AvroWalk(_Walk):
 
     def _union(self, branches: list[Tree]) -> Tree:
         structured = [branch for branch in branches if branch.fields or branch.containers]
-        if len(structured) > 1:  # a row does not show which of them it has
-            return _leaf(*map(_layout, branches))
+        if len(structured) > 1:
+            # JSON does not show which branch a value has, so their fields cannot be matched one by one. Each whole branch
+            # becomes a form instead, which matches only a branch with the same layout.
+            return _leaf(*[_layout(branch) for branch in branches])
+
+        # Otherwise the union has the forms of all its branches, and the structure of the only one that has any.
         forms = frozenset(form for branch in branches for form in branch.forms)
         if structured:
             return Tree(forms, structured[0].fields, structured[0].containers)
@@ -147,25 +170,36 @@ class _AvroWalk(_Walk):
         default = None
         if id(field) in self._defaults:
             default = _encode(with_json_numbers(self._defaults[id(field)])).decode()
-        return Field(field["name"], (field["name"], *field.get("aliases", ())), self.tree(field["type"]), default)
+        identifiers = (field["name"], *field.get("aliases", ()))
+        return Field(field["name"], identifiers, self.tree(field["type"]), default)
 
 
 def _layout(tree: Tree) -> Hashable:
     """Return a value that is equal for two types whose values are the same JSON."""
-    return tree.forms, tree.containers, frozenset((name, _layout(field.tree)) for name, field in tree.fields.items())
+    field_layouts = frozenset((name, _layout(field.tree)) for name, field in tree.fields.items())
+    return tree.forms, tree.containers, field_layouts
 
 
 class _ProtobufWalk(_Walk):
-    def message(self, kind: Any, enclosing: tuple[str, ...]) -> Tree:
-        if kind.full_name.startswith(WELL_KNOWN):
-            return _leaf(kind.full_name)
-        if kind.full_name in enclosing or len(enclosing) >= MAX_DEPTH or not self._has_capacity(len(kind.fields)):
+    def message(self, message_type: Any, enclosing: tuple[str, ...]) -> Tree:
+        """Describe a message type. ``enclosing`` has the names of the messages through which it was reached."""
+        name = message_type.full_name
+        if name.startswith(WELL_KNOWN):  # such as Timestamp, which is the same in every version
+            return _leaf(name)
+        is_recursive = name in enclosing
+        if is_recursive or len(enclosing) >= MAX_DEPTH:
             return self.opaque
-        path = (*enclosing, kind.full_name)
-        return _record([Field(field.name, (field.number,), self._tree(field, path), _default(field)) for field in kind.fields])
+        if not self._reserve_fields(len(message_type.fields)):
+            return self.opaque
+
+        fields = []
+        for field in message_type.fields:
+            tree = self._tree(field, (*enclosing, name))
+            fields.append(Field(field.name, identifiers=(field.number,), tree=tree, default=_default(field)))
+        return _record(fields)
 
     def _tree(self, field: Any, enclosing: tuple[str, ...]) -> Tree:
-        if _is_map(field):
+        if is_map(field):
             return self._tree(field.message_type.fields_by_name["value"], enclosing).inside("map")
         if field.message_type is not None:
             item = self.message(field.message_type, enclosing)
@@ -178,16 +212,12 @@ class _ProtobufWalk(_Walk):
         return item.inside("list") if field.is_repeated else item
 
 
-def _is_map(field: Any) -> bool:
-    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
-
-
 def _default(field: Any) -> str | None:
     """Return the JSON of a Protobuf field that a message omits, or ``None`` if it is then absent."""
     if field.has_presence:
         return None
     if field.is_repeated:
-        return "{}" if _is_map(field) else "[]"
+        return "{}" if is_map(field) else "[]"
     if field.enum_type is not None:
         return _encode(field.enum_type.values_by_number[field.default_value].name).decode()
     return _encode(field.default_value).decode()

@@ -1,5 +1,8 @@
 """The schema settings and versions that a topic has had, by log time.
 
+A topic's *setting* (``TopicSchema``) names a registered schema, its encoding, and its *framing*: whether values start with a
+Confluent header. It either pins a version, or has version 0 to follow the latest. *Log time* is the timestamp of a log entry.
+
 A stored value does not say how it is encoded, and Avro's bytes often parse under a wrong version. The registry therefore stores
 when each version was registered, and when each schema setting of a topic ended. These times divide the log into *periods*,
 within which all records are decoded alike::
@@ -70,28 +73,47 @@ class SchemaHistory:
 
     def setting_at(self, log_time_ms: int) -> TopicSchema | None:
         """Return the setting for the records of a log time, or ``None`` if there is none or its schema has been deleted."""
-        setting = next((schema for until_ms, schema in self.ended if log_time_ms < until_ms), self.current)
+        setting = self.current
+        for ended in self.ended:
+            if log_time_ms < ended.until_ms:
+                setting = ended.schema
+                break
         if setting is None or setting.name not in self.registered_ms:
             return None
         return setting
 
     def newest_version(self, name: str, log_time_ms: int) -> int | None:
         """Return the newest version of a schema that existed at a log time, or ``None`` if none did."""
+        # The running maximum gives an undated version the time of its predecessor.
         existing_since_ms = list(accumulate(self.registered_ms.get(name, ()), max))
-        return bisect_right(existing_since_ms, log_time_ms) or None
+        count = bisect_right(existing_since_ms, log_time_ms)
+        if count == 0:
+            return None
+        return count  # versions are numbered from 1
 
     def required_version(self, setting: TopicSchema, log_time_ms: int) -> int:
         """Return the version that ``setting`` stands for, for the records of a log time."""
+        is_pinned = setting.version != 0
         newest = self.newest_version(setting.name, log_time_ms)
         if log_time_ms < self.first_set_ms:
             # The schema was chosen for records that already existed, so it may be newer than they are.
-            return setting.version or newest or self.newest_version(setting.name, self.first_set_ms) or 1
-        if newest is None:
+            if is_pinned:
+                return setting.version
+            if newest is None:
+                newest = self.newest_version(setting.name, self.first_set_ms)
+
+        if newest is None:  # the records are older than every version, so the first is the closest
             return 1
-        return min(newest, setting.version or newest)
+        if is_pinned:
+            return min(setting.version, newest)
+        return newest
 
     def writers(self, reader: Registered, log_time_ms: int) -> list[tuple[str, int]]:
-        """Return the name and version of each schema that a record may have been written with, the most likely first."""
+        """Return the name and version of each schema that a record may have been written with, the most likely first.
+
+        These are the required version and the older ones, which producers may still have used. ``reader`` is the version to
+        which the record will be decoded.
+        """
         setting = self.setting_at(log_time_ms)
         if setting is None:
             return []
@@ -122,4 +144,4 @@ class SchemaHistory:
         return SchemaHistory(self.current, unframed, self.registered_ms)
 
 
-NO_HISTORY: Final = SchemaHistory(None, (), {})
+NO_HISTORY: Final = SchemaHistory(current=None, ended=(), registered_ms={})

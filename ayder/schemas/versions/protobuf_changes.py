@@ -1,5 +1,9 @@
 """Compares how sample values of one Protobuf schema read before and after a new version (see ``value_changes.py``).
 
+Each *sample* is a message of the old version, the *writer*. It is encoded, and then decoded both with that version and with the
+new one, the *reader*. Any field that differs is a ``Change``. For example, if an ``int64`` field becomes an ``int32``, the sample
+with 2**63 - 1 reads as -1.
+
 Types can be recursive, so each message type is tried on its own, with empty nested messages. Its samples are the empty message,
 one with all fields set, which shows the effect of a ``oneof``, and one for each boundary value of each field.
 """
@@ -16,7 +20,7 @@ from ayder.schemas.changed_value import Change, changed, is_same, unreadable
 from ayder.schemas.decoding import ReadOptions
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.protobuf.codec import LIBRARY_ERRORS
-from ayder.schemas.protobuf.descriptors import WELL_KNOWN, files_of, message_called, message_classes, pool_of
+from ayder.schemas.protobuf.descriptors import WELL_KNOWN, files_of, is_map, message_called, message_classes, pool_of
 from ayder.schemas.protobuf.values import PlainMessages
 from ayder.schemas.versions.subjects import SchemaContent
 
@@ -29,7 +33,7 @@ _BOUNDARIES: Final[dict[int, list[Any]]] = {
     FieldDescriptor.CPPTYPE_FLOAT: [0.0, 1.5],
     FieldDescriptor.CPPTYPE_DOUBLE: [0.0, 0.1],
     FieldDescriptor.CPPTYPE_STRING: ["", "é"],
-    FieldDescriptor.CPPTYPE_MESSAGE: [None],
+    FieldDescriptor.CPPTYPE_MESSAGE: [None],  # a placeholder, because ``_set`` leaves a nested message empty
 }
 _VALUES_PER_SAMPLE: Final = 10
 """Number of fields that take as long to compare as one sample takes to write and read."""
@@ -43,14 +47,17 @@ class _Version:
         pool = pool_of(files)
         file = pool.FindFileByName(files[-1].name)
         self._classes = message_classes(file)
-        self.types: dict[str, Any] = {name: kind.DESCRIPTOR for name, kind in self._classes.items()}
-        self.root: Any = message_called(file, content.message or next(iter(file.message_types_by_name)))
+        self.types: dict[str, Any] = {name: message_class.DESCRIPTOR for name, message_class in self._classes.items()}
+        root_name = content.message or next(iter(file.message_types_by_name))
+        self.root: Any = message_called(file, root_name)
+        """The type of whole values: the message that was named when the schema was registered, or else its first."""
         self._plain = PlainMessages(pool, ReadOptions(), apply_defaults=True)
 
     def fields_of(self, message: Any) -> dict[str, Any]:
         """Return a message as a query sees it, by the fields' JSON names."""
-        self._plain.begin_payload(0)
-        fields: dict[str, Any] = self._plain.of_type(message.DESCRIPTOR)(message)
+        self._plain.begin_payload(size_bytes=0)
+        convert = self._plain.of_type(message.DESCRIPTOR)
+        fields: dict[str, Any] = convert(message)
         return fields
 
 
@@ -60,14 +67,16 @@ def protobuf_changes(
     """Yield the differences between the writer's values and what the reader makes of them.
 
     ``earlier`` has the versions before the reader, newest first. They tell a renamed field from one that reuses a number.
+    The search stops after about ``max_values`` field values. ``tries_json`` tries the JSON encoding as well as the binary one.
     """
     new = _Version(reader)
     old = _Version(writer)
     comparison = _Comparison(old, new, earlier)
+    values_left = max_values
     for old_type, new_type in _type_pairs(old, new):
         for sample, fields in _samples(old_type):
-            max_values -= _VALUES_PER_SAMPLE + len(fields)
-            if max_values < 0:
+            values_left -= _VALUES_PER_SAMPLE + len(fields)
+            if values_left < 0:
                 return
             yield from comparison.changes(sample, fields, new_type, as_json=False)
             if tries_json:
@@ -75,9 +84,12 @@ def protobuf_changes(
 
 
 def _type_pairs(old: _Version, new: _Version) -> Iterator[tuple[Any, Any]]:
-    """Yield each of the writer's message types together with each type that reads it."""
+    """Yield each of the writer's message types together with each type that reads it.
+
+    Two types are a pair if both are roots, if they have the same name, or if a pair has them as fields with the same number.
+    """
     pairs = [(old.root, new.root)]
-    pairs += [(kind, new.types[name]) for name, kind in old.types.items() if name in new.types]
+    pairs += [(message_type, new.types[name]) for name, message_type in old.types.items() if name in new.types]
     seen = set()
     for old_type, new_type in pairs:  # the list grows during the iteration
         names = (old_type.full_name, new_type.full_name)
@@ -88,16 +100,21 @@ def _type_pairs(old: _Version, new: _Version) -> Iterator[tuple[Any, Any]]:
 
         for field in old_type.fields:
             new_field = new_type.fields_by_number.get(field.number)
-            if new_field is not None and field.message_type is not None and new_field.message_type is not None:
+            if new_field is None:
+                continue
+            if field.message_type is not None and new_field.message_type is not None:
                 pairs.append((field.message_type, new_field.message_type))
 
 
 class _Comparison:
+    """Reads samples with an old and a new version. ``earlier`` has all versions before the new one, newest first."""
+
     def __init__(self, old: _Version, new: _Version, earlier: Sequence[SchemaContent]) -> None:
         self._old = old
         self._new = new
         self._earlier = earlier
         self._loaded: dict[int, _Version] = {}
+        """The versions in ``earlier`` that have been needed so far, by position."""
 
     def changes(self, sample: Any, fields: Sequence[Any], new_type: Any, *, as_json: bool) -> Iterator[Change]:
         """Read a sample with the new type, and compare ``fields``."""
@@ -112,11 +129,12 @@ class _Comparison:
             return
 
         for field in fields:
+            # Users expect the value under the same name. If that name is gone, the field may have been renamed.
             successor = new_type.fields_by_name.get(field.name) or new_type.fields_by_number.get(field.number)
-            if successor is None:
+            if successor is None:  # removing a field is not a change
                 continue
-            written = _outline(field, before.get(field.json_name))
-            result = _outline(successor, after.get(successor.json_name))
+            written = _without_nested_content(field, before.get(field.json_name))
+            result = _without_nested_content(successor, after.get(successor.json_name))
             if not is_same(written, result):
                 yield changed(successor.full_name, written, result)
             elif successor.name != field.name and self._reuses_number(successor):
@@ -127,15 +145,20 @@ class _Comparison:
         for age, content in enumerate(self._earlier):
             if age not in self._loaded:
                 self._loaded[age] = _Version(content)
-            kind = self._loaded[age].types.get(field.containing_type.full_name)
-            if kind is not None and field.number in kind.fields_by_number:
-                return age > 0 and kind.fields_by_number[field.number].name != field.name
-        return True
+            message_type = self._loaded[age].types.get(field.containing_type.full_name)
+            if message_type is None or field.number not in message_type.fields_by_number:
+                continue
+
+            # If the newest earlier version still has the number, the field is only being renamed.
+            was_removed = age > 0
+            previous_name = message_type.fields_by_number[field.number].name
+            return was_removed and previous_name != field.name
+        return True  # no earlier type of this name has the number, so nothing shows that this is a rename
 
 
-def _read_back(message: Any, kind: Any, *, as_json: bool) -> Any:
+def _read_back(message: Any, message_type: Any, *, as_json: bool) -> Any:
     """Encode a message, and parse it as the given type."""
-    parsed = _new_message(kind)
+    parsed = _new_message(message_type)
     if as_json:
         json_format.ParseDict(json_format.MessageToDict(message, preserving_proto_field_name=True), parsed)
     else:
@@ -143,36 +166,39 @@ def _read_back(message: Any, kind: Any, *, as_json: bool) -> Any:
     return parsed
 
 
-def _outline(field: Any, value: Any) -> Any:
+def _without_nested_content(field: Any, value: Any) -> Any:
     """Return a field's value without the content of nested messages and maps, whose types are compared separately."""
     if value is None or field.message_type is None or _is_well_known(field.message_type):
         return value
-    return [{}] * len(value) if field.is_repeated else {}
+    if field.is_repeated:
+        return [{}] * len(value)  # only the number of items is compared
+    return {}
 
 
-def _samples(kind: Any) -> Iterator[tuple[Any, Sequence[Any]]]:
+def _samples(message_type: Any) -> Iterator[tuple[Any, Sequence[Any]]]:
     """Yield messages of a type, each with the fields that it is a test for."""
-    all_fields = list(kind.fields)
-    yield _new_message(kind), all_fields
+    all_fields = list(message_type.fields)
+    yield _new_message(message_type), all_fields
 
-    full = _new_message(kind)
+    full = _new_message(message_type)
     for field in all_fields:
-        _set(full, field, _values(field)[-1])
+        _set(full, field, _sample_values(field)[-1])
     yield full, all_fields
 
     for field in all_fields:
-        for value in _values(field):
-            sample = _new_message(kind)
+        for value in _sample_values(field):
+            sample = _new_message(message_type)
             _set(sample, field, value)
             yield sample, [field]
 
-    for oneof in kind.oneofs:
+    # Only one field of a ``oneof`` can be set at a time, so try the full message with each of them.
+    for oneof in message_type.oneofs:
         for field in list(oneof.fields)[:-1]:  # the last one is already set
-            _set(full, field, _values(field)[-1])
+            _set(full, field, _sample_values(field)[-1])
             yield full, all_fields
 
 
-def _values(field: Any) -> list[Any]:
+def _sample_values(field: Any) -> list[Any]:
     """Return the values to try for a field. The last one is not the default, if there is another."""
     if field.enum_type is not None:
         return [symbol.number for symbol in field.enum_type.values]
@@ -189,17 +215,18 @@ def _set(message: Any, field: Any, value: Any) -> None:
     container = getattr(message, field.name)
     if field.message_type is None:
         container.append(value)
-    elif field.message_type.GetOptions().map_entry:
-        container[field.message_type.fields_by_name["key"].default_value]  # looking up a key adds it
+    elif is_map(field):
+        key = field.message_type.fields_by_name["key"].default_value
+        container[key]  # looking up a key adds it
     elif field.is_repeated:
         container.add()
     else:
-        container.SetInParent()
+        container.SetInParent()  # marks the empty message as present
 
 
-def _new_message(kind: Any) -> Any:
-    return message_factory.GetMessageClass(kind)()
+def _new_message(message_type: Any) -> Any:
+    return message_factory.GetMessageClass(message_type)()
 
 
-def _is_well_known(kind: Any) -> bool:
-    return bool(kind.full_name.startswith(WELL_KNOWN))
+def _is_well_known(message_type: Any) -> bool:
+    return bool(message_type.full_name.startswith(WELL_KNOWN))

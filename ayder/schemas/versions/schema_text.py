@@ -1,4 +1,12 @@
-"""Normalises schema text from editors, shells and older clients: strips byte-order marks and undoes extra JSON encoding."""
+r"""Normalises schema text from editors, shells and older clients: strips byte-order marks and undoes extra JSON encoding.
+
+A schema is usually sent as a string within a JSON request, and it is easy to encode it once too often. All of these therefore
+mean the same::
+
+    {"type": "int"}
+    "{\"type\": \"int\"}"
+    {\"type\": \"int\"}
+"""
 
 from __future__ import annotations
 
@@ -16,15 +24,20 @@ _MARK_AS_LATIN_1: Final = "\u00ef\u00bb\u00bf"
 _REPLACEMENT: Final = "\ufffd"
 """The character that programs substitute for bytes that are not valid UTF-8."""
 _MAX_ENCODINGS: Final = 3
-_ESCAPED: Final = re.compile(r'\s*(?:\\[nrt]|\s)*(?:[{\[](?:\\[nrt]|\s)*|syntax\s*=\s*)\\"')
+"""Maximum number of levels of JSON encoding to undo."""
+_SPACE: Final = r"(?:\\[nrt]|\s)*"  # white space, which may be escaped
+_AVRO_START: Final = r"[{\[]" + _SPACE
+_PROTOBUF_START: Final = r"syntax\s*=\s*"
+_ESCAPED_QUOTE: Final = r'\\"'
+_ESCAPED: Final = re.compile(rf"\s*{_SPACE}(?:{_AVRO_START}|{_PROTOBUF_START}){_ESCAPED_QUOTE}")
 """Matches the start of an Avro or Protobuf schema that was escaped as a JSON string and then lost its quotes."""
 _decode_string: Final = msgspec.json.Decoder(str).decode
 
 
 def plain_schema_text(text: str, kind: str) -> str:
     """Return the normalised text of an ``avro`` or ``proto`` schema, or raise ``SchemaRefused`` with the cause and position."""
-    if not text.isascii() or "\0" in text:
-        text = _without_mark(text)
+    if not text.isascii() or "\0" in text:  # zero bytes are a sign of UTF-16
+        text = _without_byte_order_mark(text)
     for _ in range(_MAX_ENCODINGS):
         inner = _decoded_once(text, kind)
         if inner is None:
@@ -35,7 +48,8 @@ def plain_schema_text(text: str, kind: str) -> str:
     return text
 
 
-def _without_mark(text: str) -> str:
+def _without_byte_order_mark(text: str) -> str:
+    """Remove a byte-order mark. Raises ``SchemaRefused`` if the text was damaged by being read in the wrong encoding."""
     if text.startswith(_MARK_AS_LATIN_1):
         raise SchemaRefused("the schema starts with a byte-order mark that was read as Latin-1; read the file as UTF-8")
     try:
@@ -60,4 +74,7 @@ def _decoded_once(text: str, kind: str) -> str | None:
         inner = _decode_string(text)
     except (msgspec.MsgspecError, UnicodeError):
         return None
-    return inner if kind == "proto" or inner.lstrip()[:1] in ("{", "[", '"') else None
+    if kind == "proto":
+        return inner
+    is_still_json = inner.lstrip().startswith(("{", "[", '"'))
+    return inner if is_still_json else None

@@ -16,6 +16,9 @@ import msgspec
 
 from ayder.schemas.versions.compatibility import Compatibility
 
+_FORMAT = 1
+"""The first byte of an encoded ``Directory``. MessagePack follows."""
+
 
 class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
     """The schema of one version."""
@@ -42,6 +45,8 @@ class StoredContent(SchemaContent, array_like=True, frozen=True):
 
 @attrs.frozen
 class Registered:
+    """A version together with its schema. ``version`` counts within the subject ``name``, and ``id`` across all subjects."""
+
     name: str
     version: int
     id: int
@@ -86,18 +91,27 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
     def with_version(self, name: str, compatibility: Compatibility, digest: bytes, key: bytes) -> Directory:
         """Add a version under the next id."""
         subject = self.subjects.get(name)
-        before = () if subject is None else subject.versions
-        entry = VersionEntry(before[-1].version + 1 if before else 1, self.next_id, digest, key)
-        return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, entry))})
+        earlier: tuple[VersionEntry, ...] = ()
+        version = 1
+        if subject is not None:
+            earlier = subject.versions
+            version = subject.latest.version + 1
+        entry = VersionEntry(version=version, id=self.next_id, digest=digest, key=key)
+        extended = Subject(compatibility, (*earlier, entry))
+        return Directory(self.next_id + 1, {**self.subjects, name: extended})
 
     def with_compatibility(self, name: str, compatibility: Compatibility) -> Directory:
-        return Directory(self.next_id, {**self.subjects, name: Subject(compatibility, self.subjects[name].versions)})
+        changed = Subject(compatibility, self.subjects[name].versions)
+        return Directory(self.next_id, {**self.subjects, name: changed})
 
     def without(self, name: str) -> Directory:
         """Remove a subject. Its ids are not reused."""
-        return Directory(self.next_id, {each: subject for each, subject in self.subjects.items() if each != name})
+        remaining = dict(self.subjects)
+        remaining.pop(name, None)
+        return Directory(self.next_id, remaining)
 
     def by_id(self) -> Iterator[tuple[int, tuple[str, VersionEntry]]]:
+        """Yield the items of a mapping from each version's id to its subject's name and its entry."""
         for name, subject in self.subjects.items():
             for entry in subject.versions:
                 yield entry.id, (name, entry)
@@ -111,12 +125,11 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         """Decode a directory, or raise ``ValueError`` if its format is not supported."""
         if data[:1] != bytes((_FORMAT,)):
             raise ValueError(f"the schema registry has format {data[:1]!r}, which this release cannot read")
-        return _directory(memoryview(data)[1:])
+        return _decode_directory(memoryview(data)[1:])
 
 
-_FORMAT = 1
 _encoder = msgspec.msgpack.Encoder()
-_directory = msgspec.msgpack.Decoder(Directory).decode
+_decode_directory = msgspec.msgpack.Decoder(Directory).decode
 encode_content = _encoder.encode
 decode_stored = msgspec.msgpack.Decoder(StoredContent).decode
 decode_content = msgspec.msgpack.Decoder(SchemaContent).decode

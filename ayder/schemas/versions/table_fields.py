@@ -1,21 +1,29 @@
 """Tells a reader of a decoded table how to find the fields of the topic's current version in the table's rows.
 
-The continuous query that fills the table keeps the version that it was created with, and writes every row under that version's
-names (``newer_versions.py``). A row does not say which version its record had. A *rule* therefore lists the names that a field
-has in the rows of any version, newest first, and the reader takes the first that a row has, or else the default::
+A *decoded table* is a KV namespace that a continuous query fills from a topic: it decodes each *record* of the topic, and stores
+it as a JSON *row*. The query keeps the schema version that it was created with, and writes every row under that version's
+names (``newer_versions.py``). Readers of the table, however, expect the fields of the current version.
+
+A row does not say which version its record had. A *rule* therefore lists the names that a field has in the rows of any version,
+newest first. The reader takes the first that a row has, or else the default::
 
     query's version    price: long
     current version    unit_price: long (alias price)                 vat: int = 20
     rules              unit_price: from price or unit_price           vat: from vat, or else 20
 
-That is not always what the topic gives. If a default has changed, for example, a row may hold the old default or a real value.
-So each rule is tried on the rows of each version, and a field that can come out wrong is reported as *uncertain*.
+That is not always the value that reading the record from the topic would give. If a default has changed, for example, a row may
+hold the old default or a real value. So each rule is tried on every *layout* that rows can have, by comparing two routes:
+
+* from the topic: the current field takes its value from a field of the record (``in_record``);
+* from the table: the rule selects a field of the row (``in_row``), which took its value from a field of the record.
+
+If they can differ, the field is reported as *uncertain*. Types are described by a ``Tree``, and ``tree.source_of(field)`` is the
+field of ``tree`` from which another version's ``field`` takes its value, or ``None``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from ayder.schemas.errors import SchemaRefused
@@ -29,34 +37,40 @@ _MAX_CHARACTERS: Final = 1 << 20
 
 class TableFields(NamedTuple):
     rules: dict[str, Any]
-    """The rule of each field that needs one, as the API describes it."""
+    """The rule of each field that needs one: its ``names``, and optionally its ``default``.
+
+    If nested fields need rules, ``fields`` has those, and ``containers`` has the lists and maps around them.
+    """
     uncertain: list[str]
     """The dotted paths of the fields whose values may differ from the topic's."""
 
 
-class _Rows(NamedTuple):
-    """One form of the rows, or of an object in them."""
+class _RowLayout(NamedTuple):
+    """The rows that result from decoding records of one version with one schema. It also describes an object within such rows."""
 
-    written: Tree
-    """The type of their records."""
-    stored: Tree
-    """The type that the records were decoded to."""
+    record: Tree
+    """The type with which the records were written."""
+    row: Tree
+    """The type to which they were decoded."""
     is_from_query: bool
-    """Whether the query writes this form. Otherwise it was left by an earlier query, or the query could not convert it."""
+    """Whether the query writes this layout. Otherwise it was left by an earlier query, or the query could not convert it."""
 
-    def field(self, name: str) -> Field | None:
-        """Return a field if the rows can have it."""
-        field = self.stored.fields.get(name)
-        if field is None or (field.default is None and self.written.source_of(field) is None):
-            return None
-        return field
+    def first_present(self, names: list[str]) -> Field | None:
+        """Return the field that a rule with these names selects: the first that gets a value from a default or the record."""
+        for name in names:
+            field = self.row.fields.get(name)
+            if field is None:
+                continue
+            if field.default is not None or self.record.source_of(field) is not None:
+                return field
+        return None
 
 
-def table_fields(current: Registered, of_query: Registered, versions: Sequence[Registered]) -> TableFields:
+def table_fields(current: Registered, query_version: Registered, versions: Sequence[Registered]) -> TableFields:
     """Return how to read a table's rows as ``current``. ``versions`` are those that its records may have, newest first."""
     target = tree_of(current.content)
-    query_tree = tree_of(of_query.content)
-    forms = []
+    query_tree = tree_of(query_version.content)
+    layouts = []
     uncertain = set[str]()
     characters = 0
     for version in versions:
@@ -64,78 +78,103 @@ def table_fields(current: Registered, of_query: Registered, versions: Sequence[R
         if characters > _MAX_CHARACTERS:
             uncertain.update(target.fields)
             break
-        written = tree_of(version.content)
-        if version.name == of_query.name and version.content.type == of_query.content.type:
-            forms.append(_Rows(written, _stored_tree(version, of_query, written, query_tree), is_from_query=True))
-        elif version.content.type == of_query.content.type == "avro":
-            forms.append(_Rows(written, query_tree, is_from_query=True))
-        forms.append(_Rows(written, written, is_from_query=False))
 
-    rules = _rules(target, forms, "", uncertain)
+        record = tree_of(version.content)
+        is_same_schema = version.name == query_version.name and version.content.type == query_version.content.type
+        both_are_avro = version.content.type == "avro" and query_version.content.type == "avro"
+        if is_same_schema and version.version > query_version.version:
+            layouts.append(_RowLayout(record, row=_row_type_of_newer(version, query_version), is_from_query=True))
+        elif is_same_schema or both_are_avro:  # Avro can also convert the records of a schema with another name
+            layouts.append(_RowLayout(record, row=query_tree, is_from_query=True))
+        # The table may also have rows that were never converted.
+        layouts.append(_RowLayout(record, row=record, is_from_query=False))
+
+    rules = _rules(target, layouts, prefix="", uncertain=uncertain)
     return TableFields(rules, sorted(uncertain))
 
 
-def _stored_tree(version: Registered, of_query: Registered, written: Tree, query_tree: Tree) -> Tree:
-    if version.version <= of_query.version:
-        return query_tree
-    with suppress(SchemaRefused):  # the restored names collide, so the query uses the version's own
-        return tree_of(with_names_of(of_query.content, version.content))
-    return written
+def _row_type_of_newer(newer: Registered, query_version: Registered) -> Tree:
+    """Return the type to which the query decodes the records of a version that is newer than its own."""
+    try:
+        return tree_of(with_names_of(query_version.content, newer.content))
+    except SchemaRefused:  # the restored names collide, so the query uses the version's own
+        return tree_of(newer.content)
 
 
-def _rules(target: Tree, forms: list[_Rows], prefix: str, uncertain: set[str]) -> dict[str, Any]:
-    """Return the rules for the fields of one record type, and add those that may come out wrong to ``uncertain``."""
+def _rules(target: Tree, layouts: list[_RowLayout], prefix: str, uncertain: set[str]) -> dict[str, Any]:
+    """Return the rules for the fields of one record type, and add those that may come out wrong to ``uncertain``.
+
+    ``target`` is that type in the current version, and ``prefix`` is its path, such as ``"address."``.
+    """
     rules = {}
     for field in target.fields.values():
-        names = list(dict.fromkeys([*_stored_names(field, forms), field.name]))
-        inner_forms = []
-        may_be_absent = False
-        for form in forms:
-            source = form.written.source_of(field)
-            found = next(filter(None, map(form.field, names)), None)
-            if not _is_right(field, form, source, found):
-                uncertain.add(prefix + field.name)
-            if source is not None and found is not None:
-                inner_forms.append(_Rows(source.tree, found.tree, form.is_from_query))
-            may_be_absent = may_be_absent or source is None or found is None or source.default != field.default
-        uncertain.update(prefix + name for name in _abandoned_names(field, forms) if name not in target.fields)
+        rule = _rule(field, layouts, prefix + field.name, uncertain)
+        is_plain_lookup = rule == {"names": [field.name]}  # a reader does that without a rule
+        if not is_plain_lookup:
+            rules[field.name] = rule
 
-        rule: dict[str, Any] = {}
-        if may_be_absent and field.default not in (None, "null"):
-            rule["default"] = field.default
-        if inner_rules := _rules(field.tree, inner_forms, f"{prefix}{field.name}.", uncertain):
-            rule["fields"] = inner_rules
-            rule["containers"] = field.tree.containers
-        if rule or names != [field.name]:
-            rules[field.name] = {"names": names, **rule}
+        # If the query has written the field under several names, a reader that still uses an old one misses some rows' values.
+        query_layouts = [layout for layout in layouts if layout.is_from_query]
+        written_names = set(_names_in_rows(field, query_layouts))
+        if len(written_names) > 1:
+            uncertain.update(prefix + name for name in written_names if name not in target.fields)
     return rules
 
 
-def _stored_names(field: Field, forms: list[_Rows]) -> Iterator[str]:
-    """Yield the name under which each form has the value of a field, if it has that value."""
-    for form in forms:
-        source = form.written.source_of(field)
-        if source is None:
+def _rule(field: Field, layouts: list[_RowLayout], path: str, uncertain: set[str]) -> dict[str, Any]:
+    """Return the rule for one field of the current version, and add its ``path`` to ``uncertain`` if the rule can be wrong."""
+    candidates = [*_names_in_rows(field, layouts), field.name]
+    names = list(dict.fromkeys(candidates))  # drops duplicates, and keeps the order
+
+    nested_layouts = []
+    needs_default = False
+    for layout in layouts:
+        in_record = layout.record.source_of(field)
+        in_row = layout.first_present(names)
+        if not _row_agrees_with_topic(field, layout, in_record=in_record, in_row=in_row):
+            uncertain.add(path)
+        if in_record is None or in_row is None:
+            needs_default = True
             continue
-        same_name = form.stored.fields.get(source.name)
-        if same_name is not None and form.written.source_of(same_name) is source:
-            yield source.name
-        else:
-            yield from (name for name, stored in form.stored.fields.items() if form.written.source_of(stored) is source)
+        if in_record.default != field.default:  # such as a Protobuf field that was optional, which a row may omit
+            needs_default = True
+        nested_layouts.append(_RowLayout(record=in_record.tree, row=in_row.tree, is_from_query=layout.is_from_query))
+
+    rule: dict[str, Any] = {"names": names}
+    if needs_default and field.default not in (None, "null"):  # an absent field reads as null anyway
+        rule["default"] = field.default
+    nested_rules = _rules(field.tree, nested_layouts, f"{path}.", uncertain)
+    if nested_rules:
+        rule["fields"] = nested_rules
+        rule["containers"] = field.tree.containers
+    return rule
 
 
-def _abandoned_names(field: Field, forms: list[_Rows]) -> set[str]:
-    """Return the names under which the query has written a field, if it has used several. Each misses the values of some rows."""
-    names = set(_stored_names(field, [form for form in forms if form.is_from_query]))
-    return names if len(names) > 1 else set()
+def _names_in_rows(field: Field, layouts: list[_RowLayout]) -> Iterator[str]:
+    """Yield the name under which each layout has the value of a field, if it has that value."""
+    for layout in layouts:
+        in_record = layout.record.source_of(field)
+        if in_record is None:
+            continue
+
+        # The row usually has the value under the record's name for it, which saves a search through all its fields.
+        same_name = layout.row.fields.get(in_record.name)
+        if same_name is not None and layout.record.source_of(same_name) is in_record:
+            yield in_record.name
+            continue
+        for name, in_row in layout.row.fields.items():
+            if layout.record.source_of(in_row) is in_record:
+                yield name
 
 
-def _is_right(field: Field, form: _Rows, source: Field | None, found: Field | None) -> bool:
-    """Return whether a field gets the same value from ``found`` in a row as from ``source`` in the row's record."""
-    if found is None:
-        return source is None
-    if form.written.source_of(found) is not source:
+def _row_agrees_with_topic(field: Field, layout: _RowLayout, *, in_record: Field | None, in_row: Field | None) -> bool:
+    """Return whether ``field`` gets the same value from ``in_row`` as it would from ``in_record``."""
+    if in_row is None:  # the rule gives the default, which is right only if the record has no value either
+        return in_record is None
+    if layout.record.source_of(in_row) is not in_record:  # the row's value came from somewhere else
         return False
-    if source is None:
-        return found.default == (field.default or "null")
-    return found.tree.holds(source.tree) and field.tree.holds(found.tree)
+    if in_record is None:  # the row has the default that the query filled in, which must be the current one
+        return in_row.default == (field.default or "null")
+
+    # The value must survive both steps: from the record to the row, and from the row to the current version.
+    return in_row.tree.holds(in_record.tree) and field.tree.holds(in_row.tree)

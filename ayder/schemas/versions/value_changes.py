@@ -1,7 +1,10 @@
 """Finds out whether a schema version changes stored values, by writing samples with earlier versions and reading them with it.
 
-A field that is added, removed or renamed is not a change. A value that differs or cannot be read is one. What is found is real,
-but the work is limited, so the samples may not cover all of a very large schema.
+A version can pass the compatibility check and still change values. For example, Protobuf lets an ``int64`` field become an
+``int32``, which truncates large numbers. Here the new version is the *reader*, and each earlier one is a *writer*.
+
+A field that is added, removed or renamed is not a change. A value that differs or cannot be read is one. The number of samples
+is limited, so changes in a very large schema may be missed.
 """
 
 from __future__ import annotations
@@ -40,13 +43,17 @@ def field_keys(content: SchemaContent, *, with_aliases: bool) -> set[str]:
 
 
 async def value_changes(reader: SchemaContent, earlier: Sequence[Registered], *, tries_json: bool = False) -> list[str]:
-    """Describe one change for each field that has any. ``earlier`` has the versions to write with, newest first.
+    """Return a message for each field whose values change. ``earlier`` has the versions to write with, newest first.
 
     ``tries_json`` also tries Protobuf's JSON encoding, which identifies fields by name instead of by number.
     """
     writers = [writer for writer in earlier if writer.content.type == reader.type]
+    if not writers:
+        return []
     contents = [writer.content for writer in writers]
-    by_path: dict[str, str] = {}
+    newest = contents[0]
+    max_values = _MAX_VALUES // len(writers)
+    by_path: dict[str, str] = {}  # only the first change found for each field
 
     def collect(changes: Iterator[Change], version: int) -> None:
         for path, description in changes:
@@ -55,10 +62,10 @@ async def value_changes(reader: SchemaContent, earlier: Sequence[Registered], *,
             by_path.setdefault(path, f"{path}: in a value of version {version}, {description}")
 
     for writer in writers:
-        max_values = _MAX_VALUES // len(writers)
         if reader.type == "avro":
-            changes = avro_changes(reader.text, writer.content.text, contents[0].text, max_values)
+            changes = avro_changes(reader.text, writer.content.text, newest.text, max_values)
         else:
             changes = protobuf_changes(reader, writer.content, contents, max_values, tries_json=tries_json)
+        # ``changes`` is a generator, so the samples are tried in the worker thread that consumes it.
         await in_worker(partial(collect, changes, writer.version))
     return list(by_path.values())
