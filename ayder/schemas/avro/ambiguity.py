@@ -1,6 +1,10 @@
 """Searches for binary values of one Avro schema that also parse under another, with a different meaning.
 
-What it finds is real, but it can miss a value that is rare.
+Binary Avro has no field names. If a new version swaps the integer fields ``price`` and ``quantity``, a value from a producer that
+still uses the old version passes validation, but its two numbers are exchanged. Registering such a version gets a warning.
+
+The search decodes sample values of the old version twice: as if the new version had written them, and correctly. Every
+difference that it reports is real, but it can miss one that needs a rare value.
 """
 
 from __future__ import annotations
@@ -19,14 +23,14 @@ _MAX_SAMPLES: Final = 300
 _MAX_PARTS: Final = 30_000
 """Maximum number of nested values and fixed-size bytes in all samples together."""
 _CACHED_VERSIONS: Final = 20
-"""Each registration tries nearly the same versions as the one before."""
+"""Number of versions whose samples are cached. Each registration tries nearly the same versions as the one before."""
 _MAX_NAMED_FIELDS: Final = 50
 
 
 def ambiguity_warning(new_text: str, old_texts: Mapping[int, str]) -> str | None:
     """Return a warning if the new schema misreads values of these versions, which are keyed by their numbers."""
     versions = []
-    fields: dict[str, None] = {}
+    fields: dict[str, None] = {}  # an ordered set
     for version, old_text in sorted(old_texts.items()):
         if misread := misread_fields(new_text, old_text):
             versions.append(f"version {version}")
@@ -46,24 +50,31 @@ def misread_fields(new_text: str, old_text: str) -> list[str]:
     """Return the top-level fields that were found to be wrong when the new schema accepts a value of the old one."""
     try:
         as_new = AvroCodec(new_text)
-        accepted = {value: decoded for value in _samples(old_text) if (decoded := _fields(as_new, value)) is not None}
+        accepted = {}
+        for value in _samples(old_text):
+            decoded = _fields(as_new, value)
+            if decoded is not None:
+                accepted[value] = decoded
         if not accepted:
             return []
         as_old = AvroCodec(new_text, writer_schema_text=old_text)
     except SchemaRefused:
         return []
 
-    wrong: dict[str, None] = {}
+    wrong: dict[str, None] = {}  # an ordered set
     for value, misread in accepted.items():
         meant = _fields(as_old, value) or {}
-        # The values are compared as text, because one may be NaN.
-        wrong.update({name: None for name in misread if name not in meant or repr(misread[name]) != repr(meant[name])})
+        for name in misread:
+            # The values are compared as text, because one may be NaN.
+            if name not in meant or repr(misread[name]) != repr(meant[name]):
+                wrong[name] = None
     return list(wrong)
 
 
 @lru_cache(_CACHED_VERSIONS)
 def _samples(text: str) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys(islice(small_samples(checked_schema(text), _MAX_PARTS), _MAX_SAMPLES)))
+    samples = islice(small_samples(checked_schema(text), _MAX_PARTS), _MAX_SAMPLES)
+    return tuple(dict.fromkeys(samples))  # without duplicates
 
 
 def _fields(codec: AvroCodec, value: bytes) -> dict[str, Any] | None:

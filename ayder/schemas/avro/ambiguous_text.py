@@ -13,8 +13,9 @@ any other printable ASCII, such as ``"09"``   bytes, with a warning      bytes, 
 anything else                                 bytes                      bytes
 ============================================  =========================  =========================
 
-Text is then converted like any other, which fails unless it is a number. Avro JSON is always expected inside a union value that
-names its branch, such as ``{"bytes": "12"}``.
+*Bytes* means that the string is kept as Avro JSON. *Text* means that the caller parses it as a number, and rejects it if it is
+none. The caller also says whether it expects Avro JSON. That encoding is always expected inside a union value that names its
+branch, such as ``{"bytes": "12"}``.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from ayder.schemas.avro.from_json import BranchName, JsonReader, Path, path_text
-from ayder.schemas.avro.logical_types import converter_for, logical_type
+from ayder.schemas.avro.logical_types import converter_for, is_decimal
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.errors import json_of
 
 _CERTAINLY_TEXT: Final = re.compile(r"[0-9][.,][0-9]|\A[-+]?[0-9]{3,}\Z|\A-[0-9]{2}\Z")
+"""The table's first row: digits around a point or comma, an integer of three or more digits, or a negative one of two."""
 _MAY_HAVE_TEXT: Final = re.compile(rb'[0-9][.,][0-9]|"[-+]?[0-9]{2,}"')
-"""Matches any JSON with a string that is certainly text, unless its writer escaped the digits, as one that means bytes might."""
+"""A quick search of a whole payload for such strings. It misses escaped digits, but those were probably meant as bytes."""
 _SHORT_NUMBER: Final = re.compile(r"[-1-9]?[0-9]")
+"""The table's second row: an integer from -9 to 99."""
 _SPELLS_NUMBER: Final = re.compile(r"[-+.,]?[0-9]+[.,]?")
 _PRINTABLE: Final = re.compile(r"[ -~]*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
@@ -72,6 +75,7 @@ class Reading(NamedTuple):
     has_decimal_text: bool
     """Whether a decimal is written as text, in which case the value is not Avro JSON after all."""
     has_decimal_bytes: bool
+    """Whether the value has decimals, and all of them are written as bytes."""
     doubts: list[Doubt]
 
 
@@ -80,17 +84,19 @@ class AmbiguousText:
 
     def __init__(self, schema_text: str, *, expects_avro_json: bool) -> None:
         self._expects_avro_json = expects_avro_json
-        self._reader = JsonReader(checked_schema(schema_text), lambda *_: None, apply_defaults=True, wrap_bytes=_wrapped)
+        # The reader returns each of those strings as a ``_String``, which ``_strings_in`` can then find in the result.
+        self._reader = JsonReader(checked_schema(schema_text), tag=_no_tag, apply_defaults=True, wrap_bytes=_wrapped)
 
     def read(self, payload: bytes) -> Reading:
-        """Raises ``Undecodable`` unless the payload is valid Avro JSON."""
+        """Apply the module's table to a payload. Raises ``Undecodable`` unless it is valid Avro JSON."""
         strings = list(self._strings(payload))
         decimals = [string for string in strings if string.is_decimal]
 
         texts = [string for string in decimals if self._is_text(string)]
         if texts:
-            is_certain = not all(_SHORT_NUMBER.fullmatch(string.text) for string in texts)
-            doubts = [] if is_certain else [Doubt(path_text(texts[0].path), _TAKEN_AS_NUMBER)]
+            doubts = []
+            if all(_SHORT_NUMBER.fullmatch(string.text) for string in texts):  # one longer text would remove the doubt
+                doubts.append(Doubt(path_text(texts[0].path), _TAKEN_AS_NUMBER))
             return Reading(has_decimal_text=True, has_decimal_bytes=False, doubts=doubts)
 
         doubts = []
@@ -120,14 +126,20 @@ class AmbiguousText:
         return bool(_PRINTABLE.fullmatch(string.text))
 
     def _doubt_about_bytes(self, string: _String) -> Doubt | None:
+        """Return the warning for a string that is kept as bytes, if it looks like something else."""
         if _names_its_branch(string):
             return None
         if string.is_decimal:
-            is_printable = _PRINTABLE.fullmatch(string.text)
-            return Doubt(path_text(string.path), _TAKEN_AS_BYTES, _stored_as(string)) if is_printable else None
+            if _PRINTABLE.fullmatch(string.text):
+                return Doubt(path_text(string.path), _TAKEN_AS_BYTES, example=_stored_as(string))
+            return None
+
+        # Ordinary bytes have a similar problem: Base64 is valid Avro JSON too, and would be stored without being decoded.
         may_be_base64 = len(string.text) % 4 == 0 and _BASE64.fullmatch(string.text)
         looks_encoded = may_be_base64 or _ESCAPED_BYTE.search(string.text)
-        return Doubt(path_text(string.path), _TAKEN_AS_LATIN_1) if looks_encoded and not self._expects_avro_json else None
+        if looks_encoded and not self._expects_avro_json:
+            return Doubt(path_text(string.path), _TAKEN_AS_LATIN_1)
+        return None
 
 
 def text_default_warnings(schema_text: str) -> list[str]:
@@ -137,7 +149,8 @@ def text_default_warnings(schema_text: str) -> list[str]:
     def collect(schema: Any, text: str, path: Path) -> None:
         strings.append(_wrapped(schema, text, path))
 
-    JsonReader(checked_schema(schema_text), lambda *_: None, apply_defaults=True, wrap_bytes=collect)  # reads each default
+    # Building a reader validates every default, which passes their strings to ``collect``.
+    JsonReader(checked_schema(schema_text), tag=_no_tag, apply_defaults=True, wrap_bytes=collect)
     texts = [string for string in strings if string.is_decimal and _looks_like_text(string.text)]
     return [
         f"{path_text(string.path)}: the default {_meaning_of(string)}, because Avro reads a string as the bytes of a decimal. "
@@ -147,16 +160,18 @@ def text_default_warnings(schema_text: str) -> list[str]:
 
 
 def _looks_like_text(text: str) -> bool:
-    return bool(_PRINTABLE.fullmatch(text) if len(text) > 2 else _SPELLS_NUMBER.fullmatch(text))
+    if len(text) <= 2:  # one or two bytes are often printable by chance
+        return bool(_SPELLS_NUMBER.fullmatch(text))
+    return bool(_PRINTABLE.fullmatch(text))
 
 
 def _meaning_of(string: _String) -> str:
     if len(string.text) > _MAX_SHOWN_CHARACTERS:
         return "is not the number that it spells"
-    return f"{json.dumps(string.text)} means {_as_bytes(string)}"
+    return f"{json.dumps(string.text)} means {_number_in_avro_json(string)}"
 
 
-def _as_bytes(string: _String) -> object:
+def _number_in_avro_json(string: _String) -> object:
     """Return the number that a decimal's string stands for in Avro JSON."""
     to_decimal = converter_for(string.schema)
     assert to_decimal is not None
@@ -167,21 +182,30 @@ def _stored_as(string: _String) -> str:
     """Say which number a decimal's string stands for in Avro JSON."""
     if len(string.text) > _MAX_SHOWN_CHARACTERS:
         return f"a string of {len(string.text)} characters was stored as a number"
-    return f"{json.dumps(string.text)} was stored as {_as_bytes(string)}"
+    return f"{json.dumps(string.text)} was stored as {_number_in_avro_json(string)}"
+
+
+def _no_tag(_union: list[Any], _branch: int) -> None:
+    """Tell a ``JsonReader`` not to mark union values with their branch."""
 
 
 def _wrapped(schema: Any, text: str, path: Path) -> _String:
-    logical = logical_type(schema)
-    return _String(text, path, is_decimal=logical is not None and logical.kind == "decimal", schema=schema)
+    return _String(text, path, is_decimal=is_decimal(schema), schema=schema)
 
 
 def _names_its_branch(string: _String) -> bool:
-    return not isinstance(string.path, str) and isinstance(string.path[1], BranchName)
+    if isinstance(string.path, str):  # the string is the whole payload
+        return False
+    _parent, last_step = string.path
+    return isinstance(last_step, BranchName)
 
 
 def _strings_in(value: Any) -> Iterator[_String]:
     if isinstance(value, _String):
         yield value
-    elif isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
+    elif isinstance(value, dict):
+        for item in value.values():
+            yield from _strings_in(item)
+    elif isinstance(value, list):
+        for item in value:
             yield from _strings_in(item)

@@ -3,6 +3,9 @@
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
 value, in which case the branches are tried in order. See the Avro specification 1.12, "JSON Encoding".
 
+A ``JsonReader`` compiles its schema once, into a ``Read`` function for each type. The function for a record calls those for its
+fields, and so on. They run on the event loop, so they count their work and fail at a limit.
+
 Sometimes the caller must know which branch matched. Its ``tag`` function then gives the branch a name, and the value is returned
 as ``(name, {"v": value})``. That is what fastavro returns for a branch that is wrapped in a record (``resolution.py``).
 """
@@ -13,7 +16,7 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from ayder.schemas.avro.logical_types import logical_type
+from ayder.schemas.avro.logical_types import is_decimal
 from ayder.schemas.avro.names import branch_name, unqualified
 from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, scaled_limit
 
@@ -56,6 +59,7 @@ class BranchName(str):
 
 
 def path_text(path: Path) -> str:
+    """Format a path, for example as ``$.items[0].price``."""
     steps = []
     while not isinstance(path, str):
         path, step = path
@@ -68,7 +72,7 @@ class _WorkLimitExceeded(_Mismatch):
 
 
 class _NoBranch(NamedTuple):
-    """No branch of a union fits a value."""
+    """The result if no branch of a union fits a value. ``advice`` is the first that any branch's ``_Mismatch`` had."""
 
     advice: str
 
@@ -90,20 +94,28 @@ class JsonReader:
 
         With ``apply_defaults``, missing fields take their defaults, and an invalid default raises ``SchemaRefused``. If
         ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
+
+        ``wrap_bytes`` is for callers that inspect a payload's strings instead of decoding it. Defaults are then read as ``None``.
         """
         self._named: dict[str, Read] = {}
+        """The read function of each named type so far, by full name."""
         self._tag = tag
         self._wrap_bytes = wrap_bytes
         self._apply_defaults = apply_defaults
-        self._strict = strict
+        self._is_strict = strict
+
+        # ``_read_whole`` resets these counters for each value.
         self._max_work = _MAX_WORK
-        self._defaults_used = self._work = self._fields_left = 0
-        """Work counters for the value being read."""
+        self._work = 0
+        """Number of array items, map entries and failed union branches."""
+        self._defaults_used = 0
+        self._fields_left = 0
+
         self._defaults: dict[int, tuple[Read, Any]] = {}
         """The read function and JSON value of each default, keyed by ``id(field)``. Empty without ``apply_defaults``."""
         self._default_costs: dict[int, _Cost] = {}
         """The cost of each default that has been validated, keyed by ``id(field)``. Cleared once the reader is built."""
-        self._read = self._of(schema)
+        self._read = self._compile(schema)
         self._default_costs.clear()
 
     def read(self, value: Any, payload_bytes: int) -> Any:
@@ -123,12 +135,14 @@ class JsonReader:
             raise SchemaRefused(f"invalid default: {error.reason}") from None
 
     def _read_whole(self, read: Read, value: Any, root: str, size: int) -> Any:
-        self._defaults_used = self._work = 0
+        """Read a top-level value, with limits that suit its ``size`` in bytes. ``root`` starts the paths in errors."""
+        self._defaults_used = 0
+        self._work = 0
         self._fields_left = _SPARE_FIELDS + size
         self._max_work = scaled_limit(_MAX_WORK, size)
         return read(value, root)
 
-    def _of(self, schema: Any) -> Read:
+    def _compile(self, schema: Any) -> Read:
         if schema == "bytes":
             return self._bytes(schema, _binary)
         if isinstance(schema, str):
@@ -145,25 +159,25 @@ class JsonReader:
             case "bytes":
                 return self._bytes(schema, _binary)
             case "array":
-                return self._array(self._of(schema["items"]))
+                return self._array(self._compile(schema["items"]))
             case "map":
-                return self._map(self._of(schema["values"]))
-            case inner:
-                return self._of(inner)
+                return self._map(self._compile(schema["values"]))
+            case inner:  # a type in an extra object, such as {"type": "int"}
+                return self._compile(inner)
 
     def _define(self, schema: dict[str, Any], read: Read) -> Read:
         self._named[schema["name"]] = read
         return read
 
     def _bytes(self, schema: Any, read: Read) -> Read:
+        """Extend the read function of a ``bytes`` or ``fixed`` type with ``wrap_bytes``, and with advice about decimals."""
         wrap = self._wrap_bytes
-        logical = logical_type(schema)
-        is_decimal = logical is not None and logical.kind == "decimal"
-        if wrap is None and not is_decimal:
+        holds_decimal = is_decimal(schema)
+        if wrap is None and not holds_decimal:
             return read
 
         def read_string(value: Any, path: Path) -> Any:
-            if is_decimal and type(value) in (int, float):
+            if holds_decimal and type(value) in (int, float):
                 raise _Mismatch("expected a string, got a number", path, _NUMBER_FOR_DECIMAL)
             data = read(value, path)
             return data if wrap is None else wrap(schema, value, path)
@@ -171,15 +185,15 @@ class JsonReader:
         return read_string
 
     def _record(self, schema: dict[str, Any]) -> Read:
-        fields = [(field["name"], self._of(field["type"]), field) for field in schema["fields"]]
+        fields = [(field["name"], self._compile(field["type"]), field) for field in schema["fields"]]
         names = {name for name, _, _ in fields}
         if self._apply_defaults:
             self._validate_defaults(fields, unqualified(schema["name"]))
 
         def read(value: Any, path: Path) -> dict[str, Any]:
             if not isinstance(value, dict):
-                raise _Mismatch(f"expected a record, got {_kind(value)}", path)
-            if self._strict and not value.keys() <= names:
+                raise _Mismatch(f"expected a record, got {_described_type(value)}", path)
+            if self._is_strict and not value.keys() <= names:
                 unknown = next(name for name in value if name not in names)
                 raise _Mismatch(f"unknown field {unknown[:_MAX_SHOWN_CHARACTERS]!r}", path)
             return {name: self._field(value, name, read_field, field, path) for name, read_field, field in fields}
@@ -187,36 +201,41 @@ class JsonReader:
         return self._define(schema, read)
 
     def _field(self, record: dict[str, Any], name: str, read: Read, field: dict[str, Any], path: Path) -> Any:
+        """Read one field of a record: by its name, or else by an alias, or else from its default."""
         self._fields_left -= 1
         if self._fields_left < 0:
             raise _WorkLimitExceeded("too many fields were read while trying union branches that do not match", path)
         if name in record:
             return read(record[name], (path, name))
-        if not self._strict:
+        if not self._is_strict:
             for alias in field.get("aliases", ()):
                 if alias in record:
                     return read(record[alias], (path, alias))
-        if self._apply_defaults and "default" in field:
-            cost = self._default_costs.get(id(field))
-            self._defaults_used += 1 if cost is None else 1 + cost.defaults_used
-            if self._defaults_used > MAX_NODES:
-                raise _WorkLimitExceeded(
-                    f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults", path
-                )
-            if cost is None:
-                default = read(field["default"], (path, f"{name} (its default)"))
-                return None if self._wrap_bytes else default  # only the payload's own strings are wrapped
-            # A known cost means that the schema's defaults are being validated, and that this one has already passed. Reading it
-            # again inside each enclosing default would take quadratic time, and validation needs no result.
-            self._count(cost.work)
+        if not self._apply_defaults or "default" not in field:
+            raise _Mismatch("the field is missing", (path, name))
+
+        # While the reader is being built, this default may be part of an enclosing one that is being validated. It has already
+        # passed, and reading it again at each level would take quadratic time. Only its known cost is then counted.
+        known_cost = self._default_costs.get(id(field))
+        self._defaults_used += 1
+        if known_cost is not None:
+            self._defaults_used += known_cost.defaults_used
+        if self._defaults_used > MAX_NODES:
+            raise _WorkLimitExceeded(f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults", path)
+        if known_cost is not None:
+            self._add_work(known_cost.work)
+            return None  # validation does not use the result
+
+        default = read(field["default"], (path, f"{name} (its default)"))
+        if self._wrap_bytes is not None:  # the caller wants only the payload's own strings
             return None
-        raise _Mismatch("the field is missing", (path, name))
+        return default
 
     def _array(self, item: Read) -> Read:
         def read(value: Any, path: Path) -> list[Any]:
             if not isinstance(value, list):
-                raise _Mismatch(f"expected an array, got {_kind(value)}", path)
-            self._count(len(value))
+                raise _Mismatch(f"expected an array, got {_described_type(value)}", path)
+            self._add_work(len(value))
             return [item(element, (path, number)) for number, element in enumerate(value)]
 
         return read
@@ -224,13 +243,13 @@ class JsonReader:
     def _map(self, entry: Read) -> Read:
         def read(value: Any, path: Path) -> dict[str, Any]:
             if not isinstance(value, dict):
-                raise _Mismatch(f"expected a map, got {_kind(value)}", path)
-            self._count(len(value))
+                raise _Mismatch(f"expected a map, got {_described_type(value)}", path)
+            self._add_work(len(value))
             return {key: entry(element, (path, key)) for key, element in value.items()}
 
         return read
 
-    def _count(self, more: int) -> None:
+    def _add_work(self, more: int) -> None:
         self._work += more
         if self._work > self._max_work:
             raise _WorkLimitExceeded(f"the value has more than {self._max_work} items or union branches to try")
@@ -256,7 +275,7 @@ class JsonReader:
         def first_fitting(value: Any, path: Path) -> Any:
             advice = ""
             for read in reads:
-                if read is _null and value is not None:
+                if read is _null and value is not None:  # optional fields are common, so avoid the cost of an exception
                     continue
                 try:
                     return read(value, path)
@@ -264,38 +283,38 @@ class JsonReader:
                     raise
                 except _Mismatch as error:
                     advice = advice or error.advice
-                    self._count(1)
+                    self._add_work(1)
             return _NoBranch(advice)
 
         def read_branch(value: Any, path: Path) -> Any:
             if isinstance(value, dict) and len(value) == 1:
-                (name, inner), *_ = value.items()
+                ((name, inner),) = value.items()
                 if name in by_name:
                     return by_name[name](inner, (path, BranchName(name)))
             # Try the branches strictly first, so that an exact match wins over a branch that would drop unknown fields.
-            strict = self._strict
-            self._strict = True
+            was_strict = self._is_strict
+            self._is_strict = True
             try:
                 result = first_fitting(value, path)
             finally:
-                self._strict = strict
-            if type(result) is _NoBranch and not strict:
+                self._is_strict = was_strict
+            if type(result) is _NoBranch and not was_strict:
                 result = first_fitting(value, path)
             if type(result) is _NoBranch:
-                raise _Mismatch(f"{_kind(value)} matches no branch of the union", path, result.advice)
+                raise _Mismatch(f"{_described_type(value)} matches no branch of the union", path, result.advice)
             return result
 
         return read_branch
 
     def _branch(self, branches: list[Any], index: int) -> Read:
-        read = self._of(branches[index])
+        read = self._compile(branches[index])
         tag = self._tag(branches, index)
         if tag is None:
             return read
         return lambda value, path: (tag, {"v": read(value, path)})
 
 
-def _kind(value: Any) -> str:
+def _described_type(value: Any) -> str:
     """Describe the type of a JSON value for an error message."""
     names = {dict: "an object", list: "an array", str: "a string", bool: "a boolean", type(None): "null"}
     return names.get(type(value), "a number")
@@ -303,19 +322,19 @@ def _kind(value: Any) -> str:
 
 def _null(value: Any, path: Path) -> None:
     if value is not None:
-        raise _Mismatch(f"expected null, got {_kind(value)}", path)
+        raise _Mismatch(f"expected null, got {_described_type(value)}", path)
 
 
 def _boolean(value: Any, path: Path) -> bool:
     if type(value) is not bool:
-        raise _Mismatch(f"expected a boolean, got {_kind(value)}", path)
+        raise _Mismatch(f"expected a boolean, got {_described_type(value)}", path)
     return value
 
 
 def _integer(allowed: range) -> Read:
     def read(value: Any, path: Path) -> int:
         if type(value) is not int or value not in allowed:
-            raise _Mismatch(f"expected an integer from {allowed.start} to {allowed.stop - 1}, got {_kind(value)}", path)
+            raise _Mismatch(f"expected an integer from {allowed.start} to {allowed.stop - 1}, got {_described_type(value)}", path)
         return value
 
     return read
@@ -325,7 +344,7 @@ def _floating(value: Any, path: Path) -> float:
     if isinstance(value, str) and value in _NOT_FINITE:
         return _NOT_FINITE[value]
     if type(value) not in (int, float):
-        raise _Mismatch(f"expected a number, got {_kind(value)}", path)
+        raise _Mismatch(f"expected a number, got {_described_type(value)}", path)
     try:
         return float(value)
     except OverflowError as error:
@@ -334,7 +353,7 @@ def _floating(value: Any, path: Path) -> float:
 
 def _string(value: Any, path: Path) -> str:
     if not isinstance(value, str):
-        raise _Mismatch(f"expected a string, got {_kind(value)}", path)
+        raise _Mismatch(f"expected a string, got {_described_type(value)}", path)
     return value
 
 

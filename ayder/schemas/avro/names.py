@@ -1,8 +1,16 @@
 """Helpers for walking Avro schemas: full names, references, aliases and type promotions.
 
-``with_full_names`` resolves all names once. The functions in the second half of this module take its result, in which every
-definition, alias and reference is fully qualified. See the Avro specification 1.12, "Names", "Aliases" and "Schema
-Resolution".
+A schema is parsed JSON, in which a type has one of three forms:
+
+* A string is a primitive such as ``"int"``, or a *reference* to a named type.
+* A list is a union of its branches.
+* A dict is an array, a map, or the *definition* of a named type: a record, enum or fixed type. It can also just wrap another
+  type, as in ``{"type": "int"}``.
+
+Inside the namespace ``shop``, the name ``Order`` stands for the *full name* ``shop.Order``. ``with_full_names`` expands all names
+once, so that the functions in the second half of this module need not track namespaces.
+
+See the Avro specification 1.12, "Names", "Aliases" and "Schema Resolution".
 """
 
 from __future__ import annotations
@@ -22,7 +30,8 @@ PROMOTIONS: Final = {
 Definitions = dict[str, Any]
 """Maps full names to type definitions."""
 _NAMED: Final = frozenset({"record", "error", "enum", "fixed"})
-_PARTS: Final = {"array": "items", "map": "values"}
+ITEMS_KEY: Final = {"array": "items", "map": "values"}
+"""The key under which an array or a map declares the type of its items."""
 
 
 # -- schemas as they are written ----------------------------------------------------------------------------------
@@ -41,7 +50,9 @@ def referenced(name: str, namespace: str, known: Container[str]) -> str:
 
 
 def _qualified(name: str, namespace: str) -> str:
-    return name if "." in name or not namespace else f"{namespace}.{name}"
+    if "." in name or not namespace:
+        return name
+    return f"{namespace}.{name}"
 
 
 def with_full_names(schema: Any) -> Any:
@@ -56,18 +67,19 @@ def with_full_names(schema: Any) -> Any:
         kind = node["type"]
         if is_named(node):
             return named(node, full_name(node, namespace))
-        if isinstance(kind, str) and kind in _PARTS:
-            return {**node, _PARTS[kind]: walk(node[_PARTS[kind]], namespace)}
+        if isinstance(kind, str) and kind in ITEMS_KEY:
+            return {**node, ITEMS_KEY[kind]: walk(node[ITEMS_KEY[kind]], namespace)}
         return {**node, "type": walk(kind, namespace)}
 
     def named(definition: dict[str, Any], name: str) -> dict[str, Any]:
         known.add(name)
-        inner = name.rpartition(".")[0]
-        qualified = {**definition, "name": name, "aliases": [_qualified(alias, inner) for alias in definition.get("aliases", ())]}
+        namespace, _, _ = name.rpartition(".")  # the aliases and the types inside the definition inherit it
+        aliases = [_qualified(alias, namespace) for alias in definition.get("aliases", ())]
+        qualified = {**definition, "name": name, "aliases": aliases}
         qualified.pop("namespace", None)
         qualified.pop("fields", None)  # in an enum or a fixed type, this is metadata that has not been validated
         if kind_of(definition) == "record":
-            qualified["fields"] = [{**field, "type": walk(field["type"], inner)} for field in definition["fields"]]
+            qualified["fields"] = [{**field, "type": walk(field["type"], namespace)} for field in definition["fields"]]
         return qualified
 
     return walk(schema, "")
@@ -82,7 +94,9 @@ def branch_name(branch: Any) -> str:
     """Return the name of a union branch: the full name of a named type, otherwise the type name."""
     if isinstance(branch, str):
         return branch
-    return str(branch["name"]) if is_named(branch) else branch_name(branch["type"])
+    if is_named(branch):
+        return str(branch["name"])
+    return branch_name(branch["type"])
 
 
 def unqualified(name: str) -> str:
@@ -91,7 +105,10 @@ def unqualified(name: str) -> str:
 
 def source_field(field: dict[str, Any], written: Mapping[str, dict[str, Any]]) -> dict[str, Any] | None:
     """Return the field in ``written``, the writer's fields by name, that matches the reader's ``field`` by name or alias."""
-    return next((written[name] for name in (field["name"], *field.get("aliases", ())) if name in written), None)
+    for name in (field["name"], *field.get("aliases", ())):
+        if name in written:
+            return written[name]
+    return None
 
 
 def kind_of(schema: Any) -> str:
@@ -99,7 +116,9 @@ def kind_of(schema: Any) -> str:
     if isinstance(schema, list):
         return "union"
     kind = schema if isinstance(schema, str) else str(schema["type"])
-    return "record" if kind == "error" else kind
+    if kind == "error":  # Avro's protocols use this word for a record that describes an error
+        return "record"
+    return kind
 
 
 def definitions(schema: Any) -> Definitions:
@@ -116,7 +135,10 @@ def _defined_in(schema: Any) -> Iterator[dict[str, Any]]:
             yield from _defined_in(field["type"])
     elif isinstance(schema, dict):
         kind = schema["type"]
-        yield from _defined_in(schema[_PARTS[kind]] if isinstance(kind, str) and kind in _PARTS else kind)
+        if isinstance(kind, str) and kind in ITEMS_KEY:
+            yield from _defined_in(schema[ITEMS_KEY[kind]])
+        else:
+            yield from _defined_in(kind)
 
 
 def resolved(schema: Any, known: Definitions) -> Any:
@@ -125,7 +147,7 @@ def resolved(schema: Any, known: Definitions) -> Any:
         if isinstance(schema, str):
             return schema if schema in PRIMITIVES else known[schema]
         kind = schema["type"]
-        if isinstance(kind, str) and (kind in PRIMITIVES or kind in _PARTS or kind in _NAMED):
+        if isinstance(kind, str) and (kind in PRIMITIVES or kind in ITEMS_KEY or kind in _NAMED):
             return schema
         schema = kind
     return schema

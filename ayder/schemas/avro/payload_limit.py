@@ -1,26 +1,35 @@
 """Limits the number of values in a binary Avro payload, so that decoding cannot block the event loop for long.
 
-The payload's size is no guide, because a single byte can decode to many nested records. Instead, the schema determines the most
-values that one read from the payload can produce, and the number of reads that fastavro may make is limited accordingly.
+The payload's size is no guide, because a single byte can decode to many nested records. fastavro does not count its values
+either, but we can count its *reads*: each number, length or string that it takes from the payload.
+
+``max_reads`` therefore finds the most values that one read can produce under a schema. In an array of records with one ``int``,
+each read produces that number and a record, which counts as three values. A limit of 50,000 values then allows 12,500 reads, and
+``LimitedReader`` enforces that.
 """
 
 from __future__ import annotations
 
 import io
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ayder.schemas.errors import Undecodable
 
 _MAX_VALUES: Final = 50_000
 MAX_SCALE: Final = 8
-"""How far the limit grows for large payloads. The count assumes the costliest branch of every union, which is rare."""
+"""The largest factor by which callers raise the limit for a large payload, which is decoded in a thread.
+
+It is generous, because the limit assumes the costliest branch of every union, and few payloads are like that.
+"""
 _CONTAINER_VALUES: Final = 3
 """Number of scalar values that take as long to decode as one array, map or record."""
-Cost = tuple[int, int]
-"""The decoding work of an Avro type, as ``(reads from the payload, values produced)``.
 
-For a union, this describes the branch that produces the most values per read.
-"""
+
+class Cost(NamedTuple):
+    """The work of decoding one value of an Avro type."""
+
+    reads: int
+    values: int
 
 
 class LimitedReader:
@@ -36,7 +45,8 @@ class LimitedReader:
 
     def read(self, size: int = -1, /) -> bytes:
         data = self._read(size)
-        if size != 1 or data < b"\x80":  # a varint is read byte by byte, so count only its last byte
+        # A varint is read byte by byte. Count only its last byte, in which the high bit is clear.
+        if size != 1 or data < b"\x80":
             self._reads_left -= 1
             if self._reads_left < 0:
                 raise Undecodable("the payload has too many values to decode")
@@ -62,21 +72,36 @@ class _Costs:
         self._named: dict[str, Cost] = {}
 
     def of(self, layout: Any) -> Cost:
-        if isinstance(layout, str):
-            return self._named.get(layout, (int(layout != "null"), 1))
+        """Return a type's cost, and update ``max_values_per_read`` for the arrays and maps in it."""
+        if layout == "null":
+            return Cost(reads=0, values=1)
+        if isinstance(layout, str):  # a reference, or else a primitive
+            return self._named.get(layout, Cost(reads=1, values=1))
         if isinstance(layout, list):
-            branches = [(reads + 1, values + 1) for reads, values in map(self.of, layout)]  # one more for the branch index
-            return max(branches, key=lambda cost: cost[1] / cost[0])
-        kind = layout["type"]
-        if kind in ("array", "map"):
-            reads, values = self.of(layout["items" if kind == "array" else "values"])
-            if kind == "map":
-                reads += 2  # the key's length and its text
-            self.max_values_per_read = max(self.max_values_per_read, values / max(reads, 1))
-            return 1, _CONTAINER_VALUES
-        cost = 1, 1
-        if kind == "record":
+            return self._of_union(layout)
+        if layout["type"] == "array":
+            return self._of_collection(layout["items"], reads_per_key=0)
+        if layout["type"] == "map":
+            return self._of_collection(layout["values"], reads_per_key=2)  # the key's length and its text
+
+        if layout["type"] == "record":
             fields = [self.of(field["type"]) for field in layout["fields"]]
-            cost = sum(reads for reads, _ in fields), _CONTAINER_VALUES + sum(values for _, values in fields)
+            reads = sum(field.reads for field in fields)
+            values = _CONTAINER_VALUES + sum(field.values for field in fields)
+            cost = Cost(reads, values)
+        else:  # an enum or a fixed type
+            cost = Cost(reads=1, values=1)
         self._named[layout["name"]] = cost
         return cost
+
+    def _of_union(self, branches: list[Any]) -> Cost:
+        """Return the cost of the branch with the most values per read, including one of each for the branch's index."""
+        costs = [Cost(branch.reads + 1, branch.values + 1) for branch in map(self.of, branches)]
+        return max(costs, key=lambda cost: cost.values / cost.reads)
+
+    def _of_collection(self, item_layout: Any, *, reads_per_key: int) -> Cost:
+        """Return the cost of an empty array or map. Its items count towards ``max_values_per_read`` instead."""
+        item = self.of(item_layout)
+        reads = max(item.reads + reads_per_key, 1)
+        self.max_values_per_read = max(self.max_values_per_read, item.values / reads)
+        return Cost(reads=1, values=_CONTAINER_VALUES)

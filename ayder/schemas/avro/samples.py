@@ -1,7 +1,16 @@
 """Generates binary sample values of an Avro schema, which must come from ``checked_schema``.
 
-There are two fixed series. ``boundary_samples`` is systematic, and shows what schema resolution does to each type.
-``small_samples`` mixes small numbers, because those are the ones that a wrong schema takes for lengths and union branches.
+Registering a schema version tries it on samples of the earlier versions, to warn of values that it would misread. There are two
+series, both deterministic:
+
+* ``boundary_samples`` has the extremes of each type, which show whether the new version rounds or rejects a value.
+* ``small_samples`` mixes small numbers, because those are the ones that a wrong schema takes for lengths and union branches.
+
+References between types can make a single value exponentially large. A sample is therefore generated lazily, as a sequence of
+*parts*: short byte strings that are counted against a limit, and then joined. A record also yields empty parts,
+so that its work is counted even if it has no bytes.
+
+Binary Avro writes integers, lengths, item counts and the indexes of symbols and branches as ``zigzag`` varints.
 """
 
 from __future__ import annotations
@@ -13,16 +22,18 @@ from itertools import count, cycle, islice
 from typing import Any, Final
 
 from ayder.schemas.avro.logical_types import logical_type
-from ayder.schemas.avro.names import Definitions, definitions, kind_of, resolved
+from ayder.schemas.avro.names import ITEMS_KEY, Definitions, definitions, kind_of, resolved
 from ayder.schemas.confluent import zigzag
 
 _SIZES: Final = {"null": 0, "boolean": 1, "float": 4, "double": 8}
-_ONE_ITEM: Final = {"array": b"\2", "map": b"\2\2*"}
-"""The start of an array or map with one item. A map's key is ``*``."""
-_END: Final = b"\0"
-_ITEMS: Final = {"array": "items", "map": "values"}
+"""The size in bytes of the primitives whose size never varies."""
+_ONE_ITEM: Final = zigzag(1)
+_END_OF_ITEMS: Final = zigzag(0)
+_WILDCARD_KEY: Final = zigzag(1) + b"*"
+"""The map key ``*``, which reads as "any key" in the path of a warning."""
+_EMPTY_KEY: Final = zigzag(0)
 _SMALL_LIMITS: Final = (1, 2, 3, 4, 9, 18)
-"""The limits of ``small_samples``. The last two allow a string to be as long as one or two doubles."""
+"""Bounds on the numbers in successive small samples. The last two allow a string to be as long as one or two doubles."""
 
 
 def _with_lengths(*values: bytes) -> list[bytes]:
@@ -32,14 +43,14 @@ def _with_lengths(*values: bytes) -> list[bytes]:
 _BOUNDARIES: Final = {
     "null": [b""],
     "boolean": [b"\0", b"\1"],
-    # 0, 1, -1, the maximum and the minimum
-    "int": [zigzag(0), zigzag(1), b"\1", zigzag(2**31 - 1), b"\xff" * 4 + b"\x0f"],
-    "long": [zigzag(0), zigzag(1), b"\1", zigzag(2**63 - 1), b"\xff" * 9 + b"\1"],
+    "int": [zigzag(number) for number in (0, 1, -1, 2**31 - 1, -(2**31))],
+    "long": [zigzag(number) for number in (0, 1, -1, 2**63 - 1, -(2**63))],
     "float": [struct.pack("<f", number) for number in (0, 19.99, -1)],
     "double": [struct.pack("<d", number) for number in (0, 0.1, -1e308)],
     "string": _with_lengths(b"", "é".encode()),
     "bytes": _with_lengths(b"", b"a", b"\xff"),
 }
+# Logical types get milder values. The largest integer is not a valid date, and would make the whole sample undecodable.
 _VALID_IN_LOGICAL_TYPES: Final = {
     "int": [zigzag(0), zigzag(1)],
     "long": [zigzag(0), zigzag(1)],
@@ -51,28 +62,43 @@ _VALID_IN_LOGICAL_TYPES: Final = {
 def boundary_samples(schema: Any, max_parts: int) -> Iterator[bytes]:
     """Yield values that together have each field's zero and extremes, every enum symbol and every union branch."""
     series = _BoundarySeries(definitions(schema))
-    return _within(max_parts, (series.sample(schema, number) for number in range(series.length(schema))))
+    return _joined_within(max_parts, (series.sample(schema, number) for number in range(series.length(schema))))
 
 
 def small_samples(schema: Any, max_parts: int) -> Iterator[bytes]:
-    """Yield arbitrary values whose numbers and lengths are small."""
+    """Yield arbitrary values whose numbers and lengths are small.
+
+    The caller must limit their number: a schema such as ``"null"`` has no parts, and so never reaches ``max_parts``.
+    """
     known = definitions(schema)
-    choices = (int.from_bytes(blake2b(b"%d" % number, digest_size=2).digest()) for number in count())
-    return _within(max_parts, (_small_sample(schema, known, choices, limit) for limit in cycle(_SMALL_LIMITS)))
+    random_numbers = _pseudo_random_numbers()
+    return _joined_within(max_parts, (_small_sample(schema, known, random_numbers, limit) for limit in cycle(_SMALL_LIMITS)))
 
 
-def _within(max_parts: int, samples: Iterable[Iterator[bytes]]) -> Iterator[bytes]:
-    """Join the parts of each sample, until ``max_parts`` are used up. References can make one value exponentially large."""
+def _pseudo_random_numbers() -> Iterator[int]:
+    """Yield the same 16-bit numbers each time, so that a schema always gets the same warnings."""
+    for number in count():
+        digest = blake2b(b"%d" % number, digest_size=2).digest()
+        yield int.from_bytes(digest)
+
+
+def _joined_within(max_parts: int, samples: Iterable[Iterator[bytes]]) -> Iterator[bytes]:
+    """Join the parts of each sample, until ``max_parts`` are used up."""
     for sample in samples:
         parts = list(islice(sample, max_parts))
         max_parts -= len(parts)
-        if not max_parts:
+        if max_parts == 0:  # this sample may be incomplete
             return
         yield b"".join(parts)
 
 
 class _BoundarySeries:
-    """Each type has a series of values. A union chains those of its branches, and a record advances all its fields at once."""
+    """Numbers the boundary values of each type, from 0 to ``length(type) - 1``.
+
+    * A union has the values of its first branch, followed by those of the next: null, false, true.
+    * Value ``n`` of a record has value ``n`` of each field. This covers every field without trying all combinations.
+    * An array or a map is empty at first, and then has each value of its item type as its only item.
+    """
 
     def __init__(self, known: Definitions) -> None:
         self._known = known
@@ -83,21 +109,21 @@ class _BoundarySeries:
         if isinstance(schema, str):
             return len(_scalars(schema))
         if id(schema) not in self._lengths:
-            self._lengths[id(schema)] = max(1, self._count(schema))
+            self._lengths[id(schema)] = max(1, self._compute_length(schema))
         return self._lengths[id(schema)]
 
-    def _count(self, schema: Any) -> int:
+    def _compute_length(self, schema: Any) -> int:
         match kind := kind_of(schema):
             case "record":
                 return max((self.length(field["type"]) for field in schema["fields"]), default=1)
             case "union":
                 return sum(map(self.length, schema))
             case "array" | "map":
-                return 1 + self.length(schema[_ITEMS[kind]])
+                return 1 + self.length(schema[ITEMS_KEY[kind]])
             case "enum":
                 return len(schema["symbols"])
             case "fixed":
-                return 2
+                return 2  # all zeros, and zeros followed by a one
         return len(_scalars(schema))
 
     def sample(self, schema: Any, number: int) -> Iterator[bytes]:
@@ -112,10 +138,11 @@ class _BoundarySeries:
             case "union":
                 yield from self._branch(schema, number)
             case "array" | "map":
-                if number:
-                    yield _ONE_ITEM[kind]
-                    yield from self.sample(schema[_ITEMS[kind]], number - 1)
-                yield _END
+                if number > 0:
+                    key = _WILDCARD_KEY if kind == "map" else b""
+                    yield _ONE_ITEM + key
+                    yield from self.sample(schema[ITEMS_KEY[kind]], number - 1)
+                yield _END_OF_ITEMS
             case "enum":
                 yield zigzag(number)
             case "fixed" if schema["size"]:
@@ -127,6 +154,7 @@ class _BoundarySeries:
                 yield _scalars(schema)[number]
 
     def _branch(self, union: list[Any], number: int) -> Iterator[bytes]:
+        """Yield the parts of a union's value with this number, by skipping the values of the earlier branches."""
         for index, branch in enumerate(union):
             if number < self.length(branch):
                 yield zigzag(index)
@@ -141,27 +169,32 @@ def _scalars(schema: Any) -> list[bytes]:
     return table[kind_of(schema)]
 
 
-def _small_sample(schema: Any, known: Definitions, choices: Iterator[int], limit: int) -> Iterator[bytes]:
+def _small_sample(schema: Any, known: Definitions, random_numbers: Iterator[int], limit: int) -> Iterator[bytes]:
     """Yield the parts of an arbitrary value whose numbers and lengths are below ``limit``."""
     schema = resolved(schema, known)
-    small = next(choices) % limit
+    small = next(random_numbers) % limit
     match kind := kind_of(schema):
         case "record":
             for field in schema["fields"]:
                 yield b""  # counts towards the limit even if the field has no bytes
-                yield from _small_sample(field["type"], known, choices, limit)
-        case "union" | "enum":
-            yield zigzag(index := next(choices) % (len(schema if kind == "union" else schema["symbols"]) or 1))
-            if kind == "union" and schema:
-                yield from _small_sample(schema[index], known, choices, limit)
+                yield from _small_sample(field["type"], known, random_numbers, limit)
+        case "union":
+            index = next(random_numbers) % len(schema)
+            yield zigzag(index)
+            yield from _small_sample(schema[index], known, random_numbers, limit)
+        case "enum":
+            yield zigzag(next(random_numbers) % len(schema["symbols"]))
         case "array" | "map":
-            if small:
-                yield b"\2" if kind == "array" else b"\2\0"  # one item, with an empty key in a map
-                yield from _small_sample(schema["items" if kind == "array" else "values"], known, choices, limit)
-            yield b"\0"
+            if small > 0:
+                key = _EMPTY_KEY if kind == "map" else b""
+                yield _ONE_ITEM + key
+                yield from _small_sample(schema[ITEMS_KEY[kind]], known, random_numbers, limit)
+            yield _END_OF_ITEMS
         case "int" | "long":
             yield zigzag(small)
         case "string" | "bytes":
             yield zigzag(small) + b"a" * small
         case _:
-            yield from [bytes([small % 2])] * (schema["size"] if kind == "fixed" else _SIZES[kind])
+            size = schema["size"] if kind == "fixed" else _SIZES[kind]
+            byte = bytes([small % 2])  # 0 and 1 are valid in all of these types, including boolean
+            yield from [byte] * size

@@ -1,18 +1,33 @@
 """Selects the branch of a reader's union that reads a writer's type, for schema resolution and compatibility checks.
 
-A branch of the same type is preferred to a promotion. Among named types, a full name is preferred to an alias, and both are
-preferred to an unqualified match. See the Avro specification 1.12, "Aliases" and "Schema Resolution".
+A branch of the same type is preferred to a promotion: ``["double", "int"]`` reads an ``int`` with its second branch, and a
+``long`` with its first. For a record, enum or fixed type called ``shop.Order``, the order of preference is:
+
+1. a branch with the name ``shop.Order``, and then one with that alias;
+2. a branch with the name ``Order`` in any namespace, and then one with such an alias.
+
+Among equal matches, the first branch wins. Unions can be large, so the branches are indexed instead of searched. Types are dicts
+and lists, which are not hashable, so the indexes refer to them by ``id``.
+
+See the Avro specification 1.12, "Aliases" and "Schema Resolution".
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ayder.schemas.avro.names import PROMOTIONS, Definitions, is_named, kind_of, resolved, unqualified
 
+_BY_NAME: Final = 0
+_BY_ALIAS: Final = 1
+_Ranks = dict[int, int]
+"""The reader's types that match a name, as ``{id(type): _BY_NAME or _BY_ALIAS}``. The lower rank is preferred."""
+
 
 class _Branch(NamedTuple):
+    """A branch of a union. Branches compare by their position."""
+
     position: int
     schema: Any
 
@@ -24,36 +39,42 @@ class ReaderUnions:
         self._readers = readers
         self._indexes: dict[int, dict[str | int, _Branch]] = {}
         """Results of ``_index``, keyed by ``id(union)``."""
-        self._by_name: defaultdict[tuple[str, ...], dict[int, int]] = defaultdict(dict)
-        """Maps (kind, "in full", full name) and (kind, unqualified name) to the reader's types that match.
-
-        Each value is ``{id(type): rank}``, where rank 0 is a match by name and 1 a match by alias.
-        """
+        # Both are keyed by kind and name, such as ("record", "Order"), because a record never matches an enum.
+        self._by_full_name: defaultdict[tuple[str, str], _Ranks] = defaultdict(dict)
+        self._by_short_name: defaultdict[tuple[str, str], _Ranks] = defaultdict(dict)
         for definition in readers.values():
-            for rank, names in enumerate(([definition["name"]], definition["aliases"])):
-                for name in names:
-                    self._by_name[kind_of(definition), "in full", name].setdefault(id(definition), rank)
-                    self._by_name[kind_of(definition), unqualified(name)].setdefault(id(definition), rank)
+            self._add_name(definition, definition["name"], _BY_NAME)
+            for alias in definition["aliases"]:
+                self._add_name(definition, alias, _BY_ALIAS)
+
+    def _add_name(self, definition: Any, name: str, rank: int) -> None:
+        kind = kind_of(definition)
+        self._by_full_name[kind, name].setdefault(id(definition), rank)
+        self._by_short_name[kind, unqualified(name)].setdefault(id(definition), rank)
 
     def reads_name(self, reader: Any, writer: Any) -> bool:
         """Return whether the reader's named type matches the writer's in kind and in name or alias, ignoring namespaces."""
-        return id(reader) in self._by_name.get((kind_of(writer), unqualified(writer["name"])), ())
+        return id(reader) in self._by_short_name.get((kind_of(writer), unqualified(writer["name"])), ())
 
     def branch_for(self, union: list[Any], writer: Any) -> Any:
-        """Return the branch that reads ``writer``, or ``None``. ``writer`` must be resolved and must not be a union."""
+        """Return the branch that reads ``writer``, or ``None``. ``writer`` must be neither a reference nor a union."""
         index = self._indexes.get(id(union))
         if index is None:
             index = self._indexes[id(union)] = self._index(union)
         kind = kind_of(writer)
         if not is_named(writer):
-            readable_as = [kind] if kind in index else PROMOTIONS.get(kind, ())
-            branches = [index[name] for name in readable_as if name in index]
-            return min(branches).schema if branches else None
-        for key in ((kind, "in full", writer["name"]), (kind, unqualified(writer["name"]))):
-            ranks = self._by_name.get(key, {})
-            if ranked := [(ranks[type_id], index[type_id]) for type_id in ranks.keys() & index.keys()]:
-                _, branch = min(ranked)
-                return branch.schema
+            if kind in index:
+                return index[kind].schema
+            promotions = [index[promoted] for promoted in PROMOTIONS.get(kind, ()) if promoted in index]
+            return min(promotions).schema if promotions else None
+
+        with_full_name = self._by_full_name.get((kind, writer["name"]), {})
+        with_short_name = self._by_short_name.get((kind, unqualified(writer["name"])), {})
+        for ranks in (with_full_name, with_short_name):
+            in_this_union = ranks.keys() & index.keys()
+            if in_this_union:
+                _, best = min((ranks[type_id], index[type_id]) for type_id in in_this_union)
+                return best.schema
         return None
 
     def _index(self, union: list[Any]) -> dict[str | int, _Branch]:
@@ -61,5 +82,6 @@ class ReaderUnions:
         index: dict[str | int, _Branch] = {}
         for position, branch in enumerate(union):
             schema = resolved(branch, self._readers)
-            index.setdefault(id(schema) if is_named(schema) else kind_of(schema), _Branch(position, schema))
+            key = id(schema) if is_named(schema) else kind_of(schema)
+            index.setdefault(key, _Branch(position, schema))
         return index

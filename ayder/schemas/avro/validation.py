@@ -20,12 +20,13 @@ from typing import Any, Final
 
 import attrs
 
-from ayder.schemas.avro.names import PRIMITIVES, full_name, is_named, referenced, with_full_names
+from ayder.schemas.avro.names import ITEMS_KEY, PRIMITIVES, full_name, is_named, referenced, with_full_names
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, json_of
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 _MAX_FIXED_BYTES: Final = 64 << 10
 _MAX_HEIGHT: Final = 64
+"""Maximum nesting of types with their references expanded. ``MAX_DEPTH`` limits only the nesting in the schema's text."""
 _MAX_NAME_CHARACTERS: Final = 4 << 20
 """Maximum total length of all full names. Each name repeats its namespace, so a 64 KiB schema could otherwise need 240 MB."""
 _UNFINISHED: Final = object()
@@ -53,7 +54,7 @@ def checked_schema(text: str) -> Any:
         schema = text.strip()  # it may be a primitive without quotes, as some tools write it
         if not _NAME.match(schema):
             raise SchemaRefused(error.reason) from error
-    _Validator().bounds(schema, "$", "", 0)
+    _Validator().bounds(schema, path="$", namespace="", depth=0)
     return with_full_names(schema)
 
 
@@ -72,11 +73,14 @@ class _Validator:
 
     def __init__(self) -> None:
         self._named: dict[str, Any] = {}
-        self._nodes = self._name_characters = 0
+        """The ``_Bounds`` of each named type so far, or ``_UNFINISHED``, by full name."""
+        self._nodes = 0
+        self._name_characters = 0
         self._valid_namespaces = {""}
 
     def bounds(self, schema: Any, path: str, namespace: str, depth: int) -> _Bounds:
-        self._count(path)
+        """Validate the type at ``path``, inside the enclosing ``namespace``, and return its bounds."""
+        self._count_nodes(path)
         if depth > MAX_DEPTH:
             raise SchemaRefused(f"types are nested more than {MAX_DEPTH} deep", path)
         if isinstance(schema, str):
@@ -94,34 +98,37 @@ class _Validator:
             case "fixed":
                 return self._fixed(schema, path, namespace)
             case "array" | "map":
-                items = "items" if kind == "array" else "values"
+                items = ITEMS_KEY[kind]
                 if items not in schema:
                     raise SchemaRefused(f"the {kind} type requires {items!r}", path)
-                return self._items(self.bounds(schema[items], f"{path}.{items}", namespace, depth + 1), kind, path)
+                item = self.bounds(schema[items], f"{path}.{items}", namespace, depth + 1)
+                return self._collection(item, kind, path)
             case str():
                 return self._reference(kind, f"{path}.type", namespace)
             case _:
                 return self.bounds(kind, f"{path}.type", namespace, depth + 1)
 
-    def _items(self, each: _Bounds, kind: str, path: str) -> _Bounds:
-        if each.min_bytes == 0 and kind == "array":
+    def _collection(self, item: _Bounds, kind: str, path: str) -> _Bounds:
+        if item.min_bytes == 0 and kind == "array":  # in a map, each key takes at least a byte
             raise SchemaRefused(
                 "array items that take no bytes are not supported, because a tiny payload could hold any number of them",
                 f"{path}.items",
             )
-        if each.max_empty_parts > max(1, each.min_bytes):
+        if item.max_empty_parts > max(1, item.min_bytes):
             raise SchemaRefused(
                 "items with more zero-byte parts (such as null fields) than encoded bytes are not supported", path
             )
-        return _Bounds(1, 0, self._higher(each.height, path))  # an empty array or map takes one byte
+        # An empty array or map takes one byte.
+        return _Bounds(min_bytes=1, max_empty_parts=0, height=self._height_above(item.height, path))
 
     @staticmethod
-    def _higher(height: int, path: str) -> int:
+    def _height_above(height: int, path: str) -> int:
+        """Return the height of a type whose highest part has ``height``, unless that exceeds the limit."""
         if height >= _MAX_HEIGHT:
             raise SchemaRefused(f"types are nested more than {_MAX_HEIGHT} deep through references", path)
         return height + 1
 
-    def _count(self, path: str, more: int = 1) -> None:
+    def _count_nodes(self, path: str, more: int = 1) -> None:
         self._nodes += more
         if self._nodes > MAX_NODES:
             raise SchemaRefused(f"the schema has more than {MAX_NODES} types, fields and symbols", path)
@@ -134,8 +141,11 @@ class _Validator:
             )
 
     def _reference(self, name: str, path: str, namespace: str) -> _Bounds:
+        if name == "null":
+            return _Bounds(min_bytes=0, max_empty_parts=1, height=0)
         if name in PRIMITIVES:
-            return _Bounds({"null": 0, "float": 4, "double": 8}.get(name, 1), int(name == "null"), 0)
+            min_bytes = {"float": 4, "double": 8}.get(name, 1)
+            return _Bounds(min_bytes, max_empty_parts=0, height=0)
         self._count_names(1, namespace, path)
         full = referenced(name, namespace, self._named)
         if full not in self._named:
@@ -150,7 +160,8 @@ class _Validator:
         if not branches:
             raise SchemaRefused("a union must have at least one branch", path)
         seen: set[str] = set()
-        empty = height = 0
+        empty = 0
+        height = 0
         for number, branch in enumerate(branches):
             at = f"{path}[{number}]"
             if _is_union(branch):
@@ -162,7 +173,8 @@ class _Validator:
             if kind in seen:
                 raise SchemaRefused(f"the union has two branches of type {kind}", at)
             seen.add(kind)
-        return _Bounds(1, empty, self._higher(height, path))
+        # The branch's index takes one byte.
+        return _Bounds(min_bytes=1, max_empty_parts=empty, height=self._height_above(height, path))
 
     def _branch_name(self, branch: Any, namespace: str) -> str:
         """Return the name that must be unique among a union's branches. The branch must already be validated."""
@@ -170,29 +182,36 @@ class _Validator:
             return full_name(branch, namespace)
         if isinstance(branch, dict):
             kind = branch["type"]
-            return str(kind) if kind in ("array", "map") else self._branch_name(kind, namespace)
-        return str(branch) if branch in PRIMITIVES else referenced(branch, namespace, self._named)
+            if kind in ("array", "map"):
+                return str(kind)
+            return self._branch_name(kind, namespace)
+        if branch in PRIMITIVES:
+            return str(branch)
+        return referenced(branch, namespace, self._named)
 
-    def _name(self, schema: dict[str, Any], path: str, namespace: str) -> tuple[str, str]:
+    def _define_name(self, schema: dict[str, Any], path: str, namespace: str) -> tuple[str, str]:
         """Validate and register a definition's name. Return its full name, and the namespace for the types inside it."""
         if not isinstance(schema.get("name"), str) or not isinstance(schema.get("namespace", namespace), str):
             raise SchemaRefused("a named type requires a 'name', and its name and namespace must be strings", path)
         full = full_name(schema, namespace)
-        inner, _, own = full.rpartition(".")
+        inner_namespace, _, short_name = full.rpartition(".")
         # A namespace can be long and is shared by many names, so it is validated only once.
-        parts = [own] if inner in self._valid_namespaces and not full.startswith(".") else full.split(".")
+        # The invalid name ".a" must not pass as "a" in the empty namespace.
+        has_valid_namespace = inner_namespace in self._valid_namespaces and not full.startswith(".")
+        parts = [short_name] if has_valid_namespace else full.split(".")
         if not all(map(_NAME.match, parts)) or full in PRIMITIVES:
             raise SchemaRefused(f"{full!r} is not a valid name", path)
-        self._valid_namespaces.add(inner)
+        self._valid_namespaces.add(inner_namespace)
         aliases = schema.get("aliases")
-        self._count_names(1 + (len(aliases) if isinstance(aliases, list) else 0), inner, path)
+        alias_count = len(aliases) if isinstance(aliases, list) else 0  # ``_check_aliases`` rejects other values later
+        self._count_names(1 + alias_count, inner_namespace, path)
         if full in self._named:
             raise SchemaRefused(f"{full} is defined twice", path)
         self._named[full] = _UNFINISHED
-        return full, inner
+        return full, inner_namespace
 
     def _record(self, schema: dict[str, Any], path: str, namespace: str, depth: int) -> _Bounds:
-        full, inner = self._name(schema, path, namespace)
+        full, inner_namespace = self._define_name(schema, path, namespace)
         fields = schema.get("fields")
         if not isinstance(fields, list):
             raise SchemaRefused("a record requires a 'fields' array", path)
@@ -205,44 +224,49 @@ class _Validator:
             if not _NAME.match(field["name"]) or field["name"] in seen:
                 raise SchemaRefused(f"the field name {field['name']!r} is invalid or already in use", at)
             seen.add(field["name"])
-            self._aliases(field, at)
-            self._count(at)
-            parts.append(self.bounds(field["type"], f"{at}.type", inner, depth + 1))
-        self._aliases(schema, path)
+            self._check_aliases(field, at)
+            self._count_nodes(at)
+            parts.append(self.bounds(field["type"], f"{at}.type", inner_namespace, depth + 1))
+        self._check_aliases(schema, path)
         min_bytes = sum(part.min_bytes for part in parts)
         empty = sum(part.max_empty_parts for part in parts)
         if empty > MAX_NODES:
             raise SchemaRefused(f"the record expands to more than {MAX_NODES} values that take no bytes", path)
-        height = self._higher(max((part.height for part in parts), default=0), path)
-        # A record without fields is itself one value that takes no bytes.
-        self._named[full] = bounds = _Bounds(min_bytes, empty or int(min_bytes == 0), height)
+        height = self._height_above(max((part.height for part in parts), default=0), path)
+        if not fields:  # such a record is itself one value that takes no bytes
+            empty = 1
+        bounds = _Bounds(min_bytes, max_empty_parts=empty, height=height)
+        self._named[full] = bounds
         return bounds
 
     def _enum(self, schema: dict[str, Any], path: str, namespace: str) -> _Bounds:
-        full, _ = self._name(schema, path, namespace)
+        full, _ = self._define_name(schema, path, namespace)
         symbols = schema.get("symbols")
         if not isinstance(symbols, list) or not symbols or not all(map(_is_name, symbols)):
             raise SchemaRefused("an enum requires a non-empty 'symbols' array of valid names", path)
-        self._count(path, len(symbols))
+        self._count_nodes(path, len(symbols))
         if len(set(symbols)) != len(symbols):
             raise SchemaRefused("a symbol is listed twice", f"{path}.symbols")
         if "default" in schema and schema["default"] not in symbols:
             raise SchemaRefused("the default is not one of the symbols", f"{path}.default")
-        self._aliases(schema, path)
-        self._named[full] = bounds = _Bounds(1, 0, 0)
+        self._check_aliases(schema, path)
+        bounds = _Bounds(min_bytes=1, max_empty_parts=0, height=0)
+        self._named[full] = bounds
         return bounds
 
     def _fixed(self, schema: dict[str, Any], path: str, namespace: str) -> _Bounds:
-        full, _ = self._name(schema, path, namespace)
+        full, _ = self._define_name(schema, path, namespace)
         size = schema.get("size")
         if type(size) is not int or not 0 <= size <= _MAX_FIXED_BYTES:
             raise SchemaRefused(f"a fixed type requires a 'size' of 0 to {_MAX_FIXED_BYTES} bytes", path)
-        self._aliases(schema, path)
-        self._named[full] = bounds = _Bounds(size, int(size == 0), 0)
+        self._check_aliases(schema, path)
+        empty = 1 if size == 0 else 0
+        bounds = _Bounds(min_bytes=size, max_empty_parts=empty, height=0)
+        self._named[full] = bounds
         return bounds
 
     @staticmethod
-    def _aliases(schema: dict[str, Any], path: str) -> None:
+    def _check_aliases(schema: dict[str, Any], path: str) -> None:
         aliases = schema.get("aliases", [])
         if not isinstance(aliases, list) or not all(isinstance(alias, str) for alias in aliases):
             raise SchemaRefused("aliases must be an array of names", f"{path}.aliases")
