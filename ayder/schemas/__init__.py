@@ -1,7 +1,7 @@
 """Payload codecs (JSON, Avro, Protobuf), the schema registry, and schema validation of produced records.
 
 Read ``decoding.py`` first, which defines the codec interface. ``codecs.py`` builds the codec that a request asks for, and
-``registry.py`` stores versioned schemas in the KV store.
+``registry.py`` stores versioned schemas in the KV store. ``change_warnings.py`` warns of versions that would misread records.
 
 * ``avro/`` and ``protobuf/`` each implement one format. The other modules are what both share.
 * ``versions/`` compares the versions of a schema.

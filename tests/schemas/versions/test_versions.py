@@ -281,7 +281,7 @@ LATE_CHANGES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("change", LATE_CHANGES)
 async def test_a_change_to_the_values_of_a_very_old_version_gets_a_warning(change, monkeypatch):
-    monkeypatch.setattr("ayder.schemas.registry.MAX_WRITERS", 1)
+    monkeypatch.setattr("ayder.schemas.change_warnings.MAX_WRITERS", 1)
     kind, (*earlier, last), expected = LATE_CHANGES[change]
     async with running() as client:
         for schema in earlier:
