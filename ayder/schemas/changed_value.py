@@ -1,4 +1,8 @@
-"""Describes a sample value that reads differently with another schema version."""
+"""Describes a sample value that reads differently with another schema version.
+
+Registering a version tries it on sample values of the earlier ones (``versions/value_changes.py``). Each ``Change`` becomes a
+warning. An example is ``Change("$.price", "19.99 is read as 19.989999771118164")``.
+"""
 
 from __future__ import annotations
 

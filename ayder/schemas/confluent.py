@@ -25,11 +25,17 @@ def header_for(schema_id: int) -> bytes:
 
 
 def encode_message_indexes(indexes: list[int]) -> bytes:
-    return b"\0" if indexes == [0] else b"".join(map(zigzag, (len(indexes), *indexes)))
+    if indexes == [0]:  # the first message is written as an empty list
+        return b"\0"
+    return zigzag(len(indexes)) + b"".join(map(zigzag, indexes))
 
 
 def zigzag(number: int) -> bytes:
-    """Encode a signed 64-bit integer as a zigzag varint."""
+    """Encode a signed 64-bit integer as a zigzag varint.
+
+    The numbers 0, -1, 1, -2 and so on become 0, 1, 2, 3. The result is written seven bits at a time, lowest first, and the high
+    bit of a byte says that another follows.
+    """
     rest = (number << 1) ^ (number >> 63)
     encoded = bytearray()
     while rest > 0x7F:
@@ -40,7 +46,7 @@ def zigzag(number: int) -> bytes:
 
 def schema_id_of(value: bytes) -> int:
     """Return the schema id in a value's Confluent header, or raise ``Undecodable``."""
-    if len(value) < _HEADER.size or value[0]:
+    if len(value) < _HEADER.size or value[0] != 0:
         raise Undecodable("no Confluent header: expected a zero byte and a four-byte schema id")
     number: int = _HEADER.unpack_from(value)[1]
     return number
@@ -49,18 +55,19 @@ def schema_id_of(value: bytes) -> int:
 def have_headers(values: Sequence[bytes]) -> bool:
     """Return whether every value is long enough for a Confluent header, and starts with its zero byte."""
     shortest = min(map(len, values), default=HEADER_BYTES)
-    return shortest >= HEADER_BYTES and not any(map(itemgetter(0), values))
+    first_bytes = map(itemgetter(0), values)
+    return shortest >= HEADER_BYTES and not any(first_bytes)
 
 
 def without_header(value: bytes) -> bytes:
     """Return a value without its Confluent header, or raise ``Undecodable``."""
-    schema_id_of(value)
+    schema_id_of(value)  # checks the header
     return value[_HEADER.size :]
 
 
 def split_message_indexes(value: bytes) -> tuple[tuple[int, ...], bytes]:
     """Split a Protobuf value into its Confluent header's message indexes (at least one) and payload, or raise ``Undecodable``."""
-    if len(value) <= _HEADER.size or value[0]:
+    if len(value) <= _HEADER.size or value[0] != 0:
         raise Undecodable("no Confluent header: expected a zero byte, a four-byte schema id and message indexes")
     count, position = _read_zigzag(value, _HEADER.size)
     if not 0 <= count <= _MAX_INDEXES:
@@ -69,7 +76,9 @@ def split_message_indexes(value: bytes) -> tuple[tuple[int, ...], bytes]:
     for _ in range(count):
         index, position = _read_zigzag(value, position)
         indexes.append(index)
-    return tuple(indexes) or (0,), value[position:]
+    if not indexes:  # an empty list means the first message
+        indexes.append(0)
+    return tuple(indexes), value[position:]
 
 
 def _read_zigzag(data: bytes, position: int) -> tuple[int, int]:

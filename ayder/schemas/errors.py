@@ -24,6 +24,7 @@ MAX_NODES: Final = 2_000
 LARGE_PAYLOAD_BYTES: Final = 40_000
 """Size above which an Avro or Protobuf payload may have more values (``scaled_limit``), and must be decoded in a thread."""
 _MAX_JSON_PARTS: Final = 50_000
+"""Maximum number of *parts* in a JSON payload: commas, opening brackets and decimal points. They approximate its values."""
 _MAX_SPARSE_JSON_PARTS: Final = 80_000
 _SPARSE_PART_BYTES: Final = 6
 """JSON with at least this many bytes per part has the higher limit. Denser JSON is mostly containers, which cost the most."""
@@ -74,7 +75,8 @@ def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool =
     if payload.startswith(b"Obj\x01"):
         return "the value is an Avro file (.avro) containing many values; produce each of them as a separate record"
     reason = str(error)
-    if " " not in reason:
+    is_sentence = " " in reason
+    if not is_sentence:
         cause = f"{type(error).__name__}: {reason}" if reason else type(error).__name__
         reason = f"the bytes do not match the schema ({cause})"
     if payload.startswith(b"\0\0") and len(payload) > _FRAME_BYTES and not is_framed:
@@ -92,15 +94,23 @@ def check_json_complexity(value: bytes) -> None:
     """
     if len(value) <= ALWAYS_READ_BYTES:
         return
-    limit = max(_MAX_JSON_PARTS, min(len(value) // _SPARSE_PART_BYTES, _MAX_SPARSE_JSON_PARTS))
-    if len(value.translate(None, _OTHER_BYTES)) <= limit:
+    sparse_limit = min(len(value) // _SPARSE_PART_BYTES, _MAX_SPARSE_JSON_PARTS)
+    limit = max(_MAX_JSON_PARTS, sparse_limit)
+    if _count_parts(value) <= limit:
         return
-    if value.count(b'"') <= 2 * limit:
-        # With the escapes removed, every second piece between quotes lies outside the strings.
-        outside = value.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2]
-        if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside]) <= limit:
+
+    has_few_strings = value.count(b'"') <= 2 * limit
+    if has_few_strings:
+        without_escapes = value.replace(rb"\\", b"").replace(rb"\"", b"")
+        outside_strings = without_escapes.split(b'"')[::2]  # every second piece between quotes
+        # There can be 80,000 pieces, so ``_count_parts`` is inlined.
+        if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside_strings]) <= limit:
             return
     raise Undecodable(f"too many values: the JSON has more than {limit} strings, or commas, brackets and decimal points")
+
+
+def _count_parts(text: bytes) -> int:
+    return len(text.translate(None, _OTHER_BYTES))  # deleting the other bytes counts all four kinds in one pass
 
 
 def json_of(text: str | bytes) -> Any:

@@ -18,6 +18,7 @@ def may_have_lost_numbers(value: object, text: bytes) -> bool:
     """Return whether msgspec may have written NaN or an infinity as ``null`` when it encoded ``value`` as ``text``."""
     if b"null" not in text:
         return False
+    # A string such as "banana" matches too, which only costs the caller a second encoding.
     shown = repr(value)  # faster than visiting each item in Python
     return "nan" in shown or "inf" in shown
 

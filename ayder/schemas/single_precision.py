@@ -41,6 +41,7 @@ def nearest_single(number: int) -> float:
         return float(number)
     kept, dropped = divmod(number, 1 << excess_bits)
     half = 1 << (excess_bits - 1)
-    if dropped > half or (dropped == half and kept % 2):
+    is_odd = kept % 2 == 1
+    if dropped > half or (dropped == half and is_odd):
         kept += 1
     return float(kept << excess_bits)

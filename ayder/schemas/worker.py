@@ -1,7 +1,8 @@
 """Runs slow decoding in worker threads, and releases its memory afterwards.
 
-A small Protobuf value with wide messages can take over 100 MiB to parse. glibc keeps freed memory for the threads that use the
-same arena, and the next value may run in a thread of another arena, so without care the peaks of two values add up.
+A small Protobuf value whose messages have many fields can take over 100 MiB to parse. glibc keeps that memory after it is freed,
+in an *arena* that only some threads allocate from. If the next value is parsed in another thread, the process would grow by as
+much again. Free memory is therefore returned to the system after any call that has used a lot.
 """
 
 from __future__ import annotations
@@ -16,21 +17,22 @@ from ayder.schemas.errors import Undecodable
 
 _MAX_RETAINED_BYTES: Final = 8 << 20
 Made = TypeVar("Made")
-_worker: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("ayder_schema_worker")
+_limiter: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("ayder_schema_worker")
 
 
 async def in_worker(work: Callable[[], Made]) -> Made:
     """Run ``work`` in a thread. Only one runs at a time, because more would only compete with the event loop for the GIL."""
     try:
-        limiter = _worker.get()
+        limiter = _limiter.get()
     except LookupError:
-        _worker.set(limiter := trio.CapacityLimiter(1))
+        limiter = trio.CapacityLimiter(1)
+        _limiter.set(limiter)
     return await trio.to_thread.run_sync(call_and_release_memory, work, limiter=limiter)
 
 
 def call_and_release_memory(work: Callable[[], Made]) -> Made:
     """Call ``work``, and return free memory to the system if the process has grown much meanwhile."""
-    resident = platform.resident_bytes()
+    resident_before = platform.resident_bytes()
     try:
         return work()
     except Undecodable as error:
@@ -38,5 +40,5 @@ def call_and_release_memory(work: Callable[[], Made]) -> Made:
         error.__traceback__ = error.__cause__ = error.__context__ = None
         raise
     finally:
-        if platform.resident_bytes() > resident + _MAX_RETAINED_BYTES:
+        if platform.resident_bytes() > resident_before + _MAX_RETAINED_BYTES:
             platform.release_free_memory()

@@ -1,7 +1,14 @@
-"""Converts a topic's stored values to single-line JSON, using the topic's schema if it has one.
+"""Converts a topic's stored values to single-line JSON, for exports and ``/decode``.
 
-A value is tried as it was written (``record_codecs.py``), then with the schema that its Confluent header names, and finally as
-plain JSON.
+``TopicValues.to_json`` tries three ways to read a value, and reports the first error if all fail:
+
+1. With the schema versions that the topic had when the value was written. ``record_codecs.py`` supplies a *candidate* codec for
+   each. All records of a *period*, the time between two changes of the schema, have the same candidates.
+2. With the schema whose id is in the value's Confluent header, if it has one. Such a value is called *framed*.
+3. As plain JSON.
+
+The decoded value is then encoded as JSON. Two kinds of schema need slower encoders, which are used once such a schema has been
+seen. With floats, NaN must not become ``null``. With very long field names, the size of the JSON must be checked first.
 """
 
 from __future__ import annotations
@@ -10,7 +17,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -35,13 +42,16 @@ from ayder.schemas.worker import in_worker
 
 _CACHED_PERIODS: Final = 8
 _MAX_CHARACTERS: Final = 16 << 20
+"""Maximum total length of the names and strings in a decoded value."""
 _MAX_INLINE_CHARACTERS: Final = 1 << 20
+"""A value with more characters is encoded in a worker thread."""
 _LONG_NAME_CHARACTERS: Final = 250
 """With shorter names, the codecs' limits on the number of values keep a small payload below ``_MAX_CHARACTERS``."""
 _NAME_DELIMITERS: Final = re.compile('[";]')
+"""Splits Avro or Protobuf schema text into pieces. No name is longer than the longest piece."""
 _OPTIONS: Final = ReadOptions(unknown_fields=False, proto_names=True, marks_unknown_fields=True)
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
-_validate = msgspec.json.Decoder(msgspec.Raw).decode
+_validate_json = msgspec.json.Decoder(msgspec.Raw).decode
 _encode_plain = msgspec.json.Encoder(decimal_format="number").encode
 
 
@@ -60,7 +70,7 @@ def is_single_line_json(values: list[bytes]) -> bool:
         return False
     try:
         joined.decode()  # msgspec does not check the encoding of strings that it skips
-        list(map(_validate, values))
+        list(map(_validate_json, values))
     except _NOT_JSON:
         return False
     return True
@@ -73,27 +83,35 @@ class PartialJson(bytes):
     """The name of that schema."""
 
 
+class _FramedCodec(NamedTuple):
+    """The codec for the values whose Confluent header has one schema id."""
+
+    codec: Codec
+    schema_name: str
+
+
 class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
     def __init__(self, registry: SchemaRegistry, topic: Topic, usable: Schemas | None = None) -> None:
         """``usable`` has the schemas that the client may use, by default all. Raises ``AyderError`` (schema_not_found)."""
-        self._registry = usable or registry
+        self._usable_schemas = usable or registry
         reader = None
         decode = Decode()
         if topic.schema is not None:
-            reader = registered_for(self._registry, topic.schema)
+            reader = registered_for(self._usable_schemas, topic.schema)
             decode = topic_decode(topic.schema, reader)
-        self._records = RecordCodecs(registry, VersionCodecs(self._registry), topic.topic_id, reader, decode, _OPTIONS)
+        self._records = RecordCodecs(registry, VersionCodecs(self._usable_schemas), topic.topic_id, reader, decode, _OPTIONS)
         self._by_period: dict[Period | None, FirstFit | None] = {}
-        self._by_id: CodecCache[int, tuple[Codec, str] | None] = CodecCache()
+        self._framed_codecs: CodecCache[int, _FramedCodec | None] = CodecCache()
         self._seen_headers: set[bytes] = set()
-        """The Confluent headers of registered schemas that ``_encode`` is suitable for."""
-        self._encode: Callable[[object], bytes] = _to_json
+        """The Confluent headers of registered schemas that the encoder has already been adapted to."""
+        self._encoder: Callable[[object], bytes] = _encode_finite
         self._longest_name = 0
+        """An upper bound on the length of the names in the schemas seen so far."""
 
     async def has_schema_since(self, log_time_ms: int) -> bool:
-        """Return whether a schema applies to any original record from this time on, so that even JSON must be decoded."""
+        """Return whether the topic has had a schema at any point since this time, so that even its JSON must be decoded."""
         history = await self._records.history(self._records.topic_id)
         return self._records.reader is not None or any(log_time_ms < setting.until_ms for setting in history.ended)
 
@@ -102,14 +120,20 @@ class TopicValues:
 
         ``origin`` is the one in the record's headers, if it has one. Callers must skip erased records.
         """
-        written = origin or (self._records.topic_id, log_time_ms)
-        period = self._records.period(*written)
-        codec = self._by_period[period] if period in self._by_period else await self._codec_for(Origin(*written))
+        topic_id = self._records.topic_id
+        if origin is not None:  # a dead letter is decoded like the record that it was copied from
+            topic_id, log_time_ms = origin
+        period = self._records.period(topic_id, log_time_ms)
+        if period in self._by_period:
+            codec = self._by_period[period]
+        else:
+            codec = await self._codec_for(Origin(topic_id, log_time_ms))
 
         reason = ""
-        if codec is not None and not codec.leaves(value):
-            if value.startswith(b"\0\0") and value[:HEADER_BYTES] not in self._seen_headers:
-                self._choose_encoder_by_header(value)
+        if codec is not None and not codec.is_left_to_plain_json(value):
+            may_be_framed = value.startswith(b"\0\0")  # the header's zero byte, and the high byte of a schema id
+            if may_be_framed and value[:HEADER_BYTES] not in self._seen_headers:
+                self._adapt_encoder_to_header(value)
             for candidate in codec.candidates:  # one at a time, because each decides whether it needs a thread
                 try:
                     return await self._convert(candidate.codec, value, candidate.writer.name)
@@ -122,10 +146,10 @@ class TopicValues:
         return await self._with_fallbacks(value, reason)
 
     async def _with_fallbacks(self, value: bytes, reason: str) -> bytes:
+        """Try the schema in the value's header, and then plain JSON. ``reason`` is the first error so far, or empty."""
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
-            codec, schema_name = framed
             try:
-                return await self._convert(codec, value, schema_name)
+                return await self._convert(framed.codec, value, framed.schema_name)
             except Undecodable as error:
                 reason = reason or str(error)
         if len(value) > LARGE_VALUE_BYTES:
@@ -133,9 +157,12 @@ class TopicValues:
         return _plain_json(value, reason)
 
     async def _convert(self, codec: Codec, value: bytes, schema_name: str) -> bytes:
+        """Decode a value with one codec, and encode the result as JSON. Raises ``Undecodable``."""
         text: bytes | None
-        if scaled_limit(self._longest_name, len(value)) <= _LONG_NAME_CHARACTERS:
-            text = await decode_any_size(codec, value, self._encode)
+        # A large payload may have proportionally more items, each of which repeats the names.
+        has_short_names = scaled_limit(self._longest_name, len(value)) <= _LONG_NAME_CHARACTERS
+        if has_short_names:
+            text = await decode_any_size(codec, value, self._encoder)
         else:
             text = await decode_any_size(codec, value, _encode_if_small)
         if text is None:  # a large value is decoded again, so that it takes no memory while it waits for the thread
@@ -146,58 +173,64 @@ class TopicValues:
         return text
 
     async def _codec_for(self, origin: Origin) -> FirstFit | None:
+        """Build and cache the codec for an origin's period. Return ``None`` if it has no usable schema."""
         try:
             codec = await self._records.codec_for(origin)
         except SpecRefused:
             codec = None
         if codec is not None:
-            contents = [content for one in codec.candidates for content in (one.result, one.writer.content)]
-            for text in {content.text for content in contents}:
-                self._choose_encoder(text)
+            result_texts = {candidate.result.text for candidate in codec.candidates}
+            writer_texts = {candidate.writer.content.text for candidate in codec.candidates}
+            for text in result_texts | writer_texts:
+                self._adapt_encoder(text)
 
         if len(self._by_period) >= _CACHED_PERIODS:
             self._by_period.clear()
         self._by_period[self._records.period(*origin)] = codec
         return codec
 
-    async def _framed_codec(self, value: bytes) -> tuple[Codec, str] | None:
+    async def _framed_codec(self, value: bytes) -> _FramedCodec | None:
         """Return the codec and the schema's name for a value with a Confluent header, or ``None`` if its id is not registered."""
         try:
-            number = schema_id_of(value)
+            schema_id = schema_id_of(value)
         except Undecodable:
             return None
-        if number not in self._by_id and (registered := self._registry.with_id(number)):
+        if schema_id not in self._framed_codecs and (registered := self._usable_schemas.with_id(schema_id)):
             decode = topic_decode(TopicSchema(registered.name, encoding="binary", framing="confluent"), registered)
-            self._choose_encoder(registered.content.text)
+            self._adapt_encoder(registered.content.text)
             framed = None
             with suppress(SpecRefused):
-                framed = await build_codec(decode, "schema", self._registry, _OPTIONS), registered.name
-            self._by_id.add(number, framed, registered.content.text)
-        return self._by_id.get(number)
+                codec = await build_codec(decode, "schema", self._usable_schemas, _OPTIONS)
+                framed = _FramedCodec(codec, registered.name)
+            self._framed_codecs.add(schema_id, framed, registered.content.text)
+        return self._framed_codecs.get(schema_id)
 
-    def _choose_encoder_by_header(self, value: bytes) -> None:
-        """Allow for the schema in a value's header, whose fields the result has if the reader's schema cannot read it."""
+    def _adapt_encoder_to_header(self, value: bytes) -> None:
+        """Adapt the encoder to the schema in a value's header. The result has that schema if the topic's cannot read it."""
         with suppress(Undecodable):
-            if registered := self._registry.with_id(schema_id_of(value)):
-                self._choose_encoder(registered.content.text)
+            if registered := self._usable_schemas.with_id(schema_id_of(value)):
+                self._adapt_encoder(registered.content.text)
                 self._seen_headers.add(value[:HEADER_BYTES])
 
-    def _choose_encoder(self, schema_text: str) -> None:
+    def _adapt_encoder(self, schema_text: str) -> None:
         """Switch to a slower JSON encoder if the values of this schema need it."""
         self._longest_name = max(self._longest_name, *map(len, _NAME_DELIMITERS.split(schema_text)))
         if '"float"' in schema_text or '"double"' in schema_text:
-            self._encode = _encode
+            self._encoder = _encode
 
 
-def _to_json(value: object) -> bytes:
+def _encode_finite(value: object) -> bytes:
+    """Encode a decoded value that has no NaN or infinity. This is the fastest encoder."""
     text = _encode_plain(value)
     return PartialJson(text) if isinstance(value, PartialMessage) else text
 
 
 def _encode(value: object) -> bytes:
     """Encode a decoded value. NaN and the infinities become strings, where msgspec would write ``null``."""
-    text = _to_json(value)
-    return _to_json(with_json_numbers(value)) if may_have_lost_numbers(value, text) else text
+    text = _encode_finite(value)
+    if may_have_lost_numbers(value, text):
+        return _encode_finite(with_json_numbers(value))
+    return text
 
 
 def _encode_if_small(value: object) -> bytes | None:
@@ -211,11 +244,16 @@ def _encode_if_small(value: object) -> bytes | None:
         item = pending.pop()
         if isinstance(item, str):
             characters += len(item)
-        elif isinstance(item, dict | list):
-            pending += [*item, *item.values()] if isinstance(item, dict) else item
+        elif isinstance(item, dict):
+            pending += item.keys()
+            pending += item.values()
+        elif isinstance(item, list):
+            pending += item
     if characters > _MAX_CHARACTERS:
         raise Undecodable(f"the decoded value has more than {_MAX_CHARACTERS} characters")
-    return _encode(value) if characters <= _MAX_INLINE_CHARACTERS else None
+    if characters > _MAX_INLINE_CHARACTERS:
+        return None
+    return _encode(value)
 
 
 def _plain_json(value: bytes, reason: str) -> bytes:
@@ -226,7 +264,9 @@ def _plain_json(value: bytes, reason: str) -> bytes:
             return _single_line(value)
     except _NOT_JSON as error:
         if not reason:
-            reason = f"not JSON: {describe_value_error(value, error)}" if len(value) <= MAX_VALUE_BYTES else "not JSON"
+            reason = "not JSON"
+            if len(value) <= MAX_VALUE_BYTES:
+                reason += f": {describe_value_error(value, error)}"
     raise Undecodable(reason)
 
 
@@ -234,11 +274,13 @@ def _single_line(value: bytes) -> bytes:
     """Return a JSON value without line breaks, after the repairs that queries also make. Numbers keep their digits."""
     try:
         value.decode()
-        _validate(value)
+        _validate_json(value)
     except _NOT_JSON:
         if len(value) > MAX_VALUE_BYTES:  # repairing it would take too long
             raise
         value = readable(value)
         value.decode()
-        _validate(value)
-    return msgspec.json.format(value, indent=-1) if b"\n" in value or b"\r" in value else value
+        _validate_json(value)
+    if b"\n" in value or b"\r" in value:
+        return msgspec.json.format(value, indent=-1)  # a negative indent removes the whitespace
+    return value

@@ -1,19 +1,25 @@
 """Builds the codecs with which one schema version, the *reader*, reads values that were written with others, the *writers*.
 
-Results have the reader's fields wherever that is possible. If the reader is version 2 of ``order``:
+A stored value rarely says which version wrote it. ``record_codecs.py`` therefore lists the possible writers of a record,
+``VersionCodecs`` builds a ``Candidate`` for each, and ``FirstFit`` tries the candidates in order.
 
-=====================================  ============================================================
-Writer                                 Schema of the result
-=====================================  ============================================================
-``order`` 1 or 2                       the reader
-``order`` 1, if the reader fails       version 1, unless the request chose its schema itself
-``order`` 3, if the reader can read it the reader, except in a continuous query
-``order`` 3, otherwise                 version 3 under the reader's names (``schemas/versions/newer_versions.py``)
-another Avro schema that it can read   the reader
-any other schema                       the writer, or none if the request chose its schema itself
-=====================================  ============================================================
+Results have the reader's fields wherever that is possible. Where it is not, a request that *follows the topic* gets the writer's
+fields. Such a request has left the choice of schema to the topic. If the reader is version 2 of ``order``, the first row that
+applies decides:
 
-``record_codecs.py`` chooses the writers for a record.
+===  ================================================================  ============================================
+Row  Writer                                                            Schema of the result
+===  ================================================================  ============================================
+1    ``order`` 2                                                       the reader
+2    ``order`` 3, if the query is continuous or 2 cannot read 3        version 3, with the field names of version 2
+3    ``order`` 1 in Protobuf's JSON, when following the topic          the writer
+4    any ``order``, or another Avro schema that the reader can read    the reader
+5    any other schema, when following the topic                        the writer
+6    any other schema                                                  none: the writer is not tried
+===  ================================================================  ============================================
+
+In row 4, the reader may still fail on an Avro value, for example on an enum symbol that it lacks. With the option
+``falls_back_to_writer``, that value gets the writer's fields too.
 """
 
 from __future__ import annotations
@@ -48,7 +54,11 @@ class Candidate(NamedTuple):
     result: SchemaContent
 
     def rules_out_others(self, error: Undecodable) -> bool:
-        """Return whether the value has this version in spite of the codec's error, so that another one would misread it."""
+        """Return whether this codec's error shows that no further candidate may be tried.
+
+        ``Unresolvable`` means that the bytes fit this writer, and only their conversion to the reader failed. Another candidate
+        would misread them. But if the writer's registration time is unknown, it may be newer than the record, and fit by chance.
+        """
         return isinstance(error, Unresolvable) and self.writer.registered_ms != UNDATED
 
 
@@ -60,8 +70,8 @@ class FirstFit:
     prefers_plain_json: bool = False
     """Whether a JSON object is left to the caller's plain JSON fallback, even if its bytes also fit a candidate."""
 
-    def leaves(self, value: bytes) -> bool:
-        """Return whether a value is to be read as plain JSON instead."""
+    def is_left_to_plain_json(self, value: bytes) -> bool:
+        """Return whether the candidates are skipped for this value, because of ``prefers_plain_json``."""
         if not (self.prefers_plain_json and value.startswith(b"{")):
             return False
         try:
@@ -71,7 +81,7 @@ class FirstFit:
         return True
 
     def decode(self, value: bytes, /) -> object:
-        if self.leaves(value):
+        if self.is_left_to_plain_json(value):
             raise Undecodable("the value is plain JSON")
         failures = []  # not the exceptions, whose tracebacks would form a reference cycle with this frame
         for candidate in self.candidates:
@@ -82,35 +92,41 @@ class FirstFit:
                     raise
                 failures.append((error.reason, error.path))
         if failures:
-            raise Undecodable(*failures[0])
+            reason, path = failures[0]  # from the most likely writer
+            raise Undecodable(reason, path)
         raise Undecodable(NO_CANDIDATE)
+
+
+class _Attempt(NamedTuple):
+    """A writer to build a candidate for, and the options for its codec."""
+
+    writer: Registered
+    options: ReadOptions
 
 
 @attrs.define(eq=False)
 class VersionCodecs:
-    """Builds and caches the codecs for one source of a request."""
+    """Builds and caches the codecs for one source (input topic) of a request."""
 
     schemas: Schemas
     path: str = "schema"
     """The source's place in the request, for ``SpecRefused`` errors."""
     is_continuous: bool = False
     falls_back_to_writer: bool = True
-    """False for a continuous query whose rules drop the Avro values that its reader cannot read."""
+    """Whether that option may be used. Continuous queries from older releases keep dropping such values instead."""
     _built: CodecCache[object, Candidate | None] = attrs.field(factory=CodecCache)
 
     async def candidates(
         self, reader: Registered, writers: Sequence[Registered], decode: Decode, options: ReadOptions
     ) -> list[Candidate]:
         """Return a candidate for each writer that can be read, in the encoding and framing of ``decode``."""
-        attempts = [(writer, options) for writer in writers]
-        if self.falls_back_to_writer and decode.follow == "topic" and decode.type == "avro":
-            falling_back = attrs.evolve(options, falls_back_to_writer=True)
-            # An undated version may be newer than the record, so its own fields are only the last resort.
-            undated = [writer for writer in writers if writer.registered_ms == UNDATED and writer.id != reader.id]
-            attempts = [(writer, options if writer in undated else falling_back) for writer in writers]
-            attempts += [(writer, falling_back) for writer in undated]
+        may_fall_back = self.falls_back_to_writer and decode.follow == "topic" and decode.type == "avro"
+        if may_fall_back:
+            attempts = _attempts_with_fallback(reader, writers, options)
+        else:
+            attempts = [_Attempt(writer, options) for writer in writers]
 
-        candidates = [await self._cached(reader, writer, decode, its_options) for writer, its_options in attempts]
+        candidates = [await self._cached(reader, attempt.writer, decode, attempt.options) for attempt in attempts]
         return [candidate for candidate in candidates if candidate is not None]
 
     async def _cached(self, reader: Registered, writer: Registered, decode: Decode, options: ReadOptions) -> Candidate | None:
@@ -123,34 +139,53 @@ class VersionCodecs:
     async def _candidate(self, reader: Registered, writer: Registered, decode: Decode, options: ReadOptions) -> Candidate | None:
         """Apply the table in the module's docstring."""
         build = partial(self._build, writer, decode, options)
+        follows_topic = decode.follow == "topic"
+
         if writer.id == reader.id:
             # Unlike ``build``, this leaves ``decode`` as it is, so that its mistakes are reported.
             codec = await build_codec(decode, self.path, _WithReader(self.schemas, reader), options)
-            return Candidate(reader, codec, reader.content)
+            return Candidate(writer=reader, codec=codec, result=reader.content)  # row 1
 
-        if is_newer(writer, reader) and (self.is_continuous or not await _can_read(reader, writer)):
-            with suppress(SpecRefused):  # the restored names collide, or the schema has become too large
-                return await build(await _under_readers_names(reader, writer, decode))
-            return await build(writer.content)
+        if is_newer(writer, than=reader) and (self.is_continuous or not await _can_read(reader, writer)):
+            with suppress(SpecRefused):  # the reader's names collide with new ones, or the schema has become too large
+                return await build(result=await _under_readers_names(reader, writer, decode))  # row 2
+            return await build(result=writer.content)  # row 2, without the renaming
 
-        with suppress(SpecRefused):  # the two schemas cannot be resolved
-            if is_newer(reader, writer) and has_names_in_values(decode) and decode.follow == "topic":
-                return await build(writer.content)
+        with suppress(SpecRefused):  # no codec can be built for this pair of schemas
+            if follows_topic and is_newer(reader, than=writer) and has_names_in_values(decode):
+                return await build(result=writer.content)  # row 3: the reader would not recognise a field that it has renamed
             if await _resolves(reader, writer, decode):
-                return await build(reader.content)
-            if decode.follow == "topic":
-                return await build(writer.content)
+                return await build(result=reader.content)  # row 4
+            if follows_topic:
+                return await build(result=writer.content)  # row 5
+
         if options.falls_back_to_writer:
             with suppress(SpecRefused):
-                return await build(writer.content)
-        return None
+                return await build(result=writer.content)  # row 4 has failed for all values
+        return None  # row 6
 
     async def _build(self, writer: Registered, decode: Decode, options: ReadOptions, result: SchemaContent) -> Candidate:
+        """Build the candidate that decodes the writer's values to the schema ``result``. Raises ``SpecRefused``."""
         decode = structs.replace(decode, type=result.type, writer_schema_text=None)
         if needs_writer(decode) and result != writer.content:
             decode = structs.replace(decode, writer_schema_text=writer.content.text)
         schemas = _WithReader(self.schemas, attrs.evolve(writer, content=result))
         return Candidate(writer, await build_codec(decode, self.path, schemas, options), result)
+
+
+def _attempts_with_fallback(reader: Registered, writers: Sequence[Registered], options: ReadOptions) -> list[_Attempt]:
+    """Return the attempts for a request in which a value that the reader cannot read gets its writer's fields."""
+    with_fallback = attrs.evolve(options, falls_back_to_writer=True)
+    attempts = []
+    last_resorts = []
+    for writer in writers:
+        if writer.registered_ms == UNDATED and writer.id != reader.id:
+            # This version may be newer than the record, so its own fields are used only after all other writers have failed.
+            attempts.append(_Attempt(writer, options))
+            last_resorts.append(_Attempt(writer, with_fallback))
+        else:
+            attempts.append(_Attempt(writer, with_fallback))
+    return attempts + last_resorts
 
 
 def needs_writer(decode: Decode) -> bool:
@@ -163,8 +198,9 @@ def has_names_in_values(decode: Decode) -> bool:
     return decode.type == "proto" and decode.encoding == "json"
 
 
-def is_newer(writer: Registered, reader: Registered) -> bool:
-    return writer.name == reader.name and writer.version > reader.version
+def is_newer(schema: Registered, *, than: Registered) -> bool:
+    """Return whether both are versions of one schema, and the first is the later one."""
+    return schema.name == than.name and schema.version > than.version
 
 
 def is_same_schema(writer: Registered, reader: Registered) -> bool:
@@ -186,15 +222,16 @@ async def _can_read(reader: Registered, writer: Registered) -> bool:
 
 
 async def _under_readers_names(reader: Registered, newer: Registered, decode: Decode) -> SchemaContent:
-    has_names_in_values = newer.content.type == "proto" and decode.encoding == "json"
-    if has_names_in_values or not is_same_schema(newer, reader):
+    """Return the newer version with its renames undone, if possible, so that a query's field paths keep their meaning."""
+    is_protobuf_json = newer.content.type == "proto" and decode.encoding == "json"  # its values contain the new names
+    if is_protobuf_json or not is_same_schema(newer, reader):
         return newer.content
     return await run_schema_work(partial(with_names_of, reader.content, newer.content), reader.content.text, newer.content.text)
 
 
 @attrs.frozen
 class _WithReader:
-    """A view of the registry that supplies the reader's schema, which may be a derived one."""
+    """A view of the registry that makes ``build_codec`` use a given reader's schema, even one that is not registered."""
 
     _schemas: Schemas
     _reader: Registered
