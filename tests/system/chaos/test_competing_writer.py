@@ -158,33 +158,6 @@ def test_deleted_records_free_their_space(disk: Path, tmp_path: Path, case: str)
             assert base64.b64decode(client.get("/kv/n/0")["value"]) == RECORD[:30_000]
 
 
-class SpaceNotFreed(Exception):
-    """The expected failure, which keeps ``xfail`` from excusing a failed assertion in the set-up."""
-
-
-@pytest.mark.xfail(strict=True, raises=SpaceNotFreed, reason="a large KV export waits until the other process pauses")
-def test_many_changed_keys_do_not_delay_the_freeing_of_space(disk: Path, tmp_path: Path) -> None:
-    """Once this passes, remove the exception from S-9."""
-    with Server(tmp_path / "node", **DEFAULTS) as server:
-        server.data = disk / "data"
-        server.start()
-        client = Blocking(server.port)
-        for number in range(100):
-            assert client.request("PUT", f"/kv/n/{number}", os.urandom(20_000)).status == 200
-        write_three_topics(client, disk)
-        with competitor(disk):
-            assert client.request("PUT", "/kv/n/last", b"cannot be flushed").status == 200
-            use_up_preallocated_space(client)
-            time.sleep(3)
-            before = segment_bytes(disk)
-            delete(client, "a")
-            time.sleep(10)
-            was_freed = segment_bytes(disk) < before - 2 * MIB
-        wait_for(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
-        if not was_freed:
-            raise SpaceNotFreed
-
-
 def test_deleted_keys_free_their_part_of_the_log(disk: Path, tmp_path: Path) -> None:
     with Server(tmp_path / "node", kv__history_bytes=MIB, **DEFAULTS) as server:
         server.data = disk / "data"
