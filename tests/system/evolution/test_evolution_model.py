@@ -128,6 +128,7 @@ class Model:
         self.client.topic(f"{name}_copy").create(1)
         self.api("PUT", f"/streams/{name}_copy", {"source": source, "into": {"topic": f"{name}_copy"}})
         measures = [{"op": "sum", "field": field.name, "as": field.name} for field in reader.fields if field.type != "string"]
+        measures.append({"op": "count", "as": "records"})  # a version may have only strings
         self.api(
             "PUT", f"/streams/{name}_sum", {"source": source, "aggregate": {"measures": measures}, "into": {"kv": f"{name}_sum"}}
         )
@@ -224,6 +225,7 @@ class Model:
 
         sum_warnings = self.caught_up(f"{name}_sum")
         (totals,) = self.client.sql(f"select * from kv.{name}_sum").to_pylist()
+        assert totals["records"] == len(rows)
         for field in reader.fields:
             successors = [version.field(field.identity) for version in self.versions[reader.number - 1 :]]
             is_lost = any(later is None or not self.can_follow(field, later) for later in successors)
