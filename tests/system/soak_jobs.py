@@ -58,7 +58,7 @@ IN_ONE_THREAD = (
         "simulated clusters on stale directories", "tests.system.sim --restore --minutes {minutes}", 1, covers=REPLICATED_STATE
     ),
     Search("every branch of the Raft rules", "tests.system.sim.branches", 0, covers=("raft",)),
-    Search("other soak tests", f"{PYTEST} -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0),
+    Search("other soak tests", f"{PYTEST} --numprocesses 4 -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0),
     Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0),
     Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0),
     Search("every cell of the damage table", "tests.system.damage", 0),
@@ -73,7 +73,7 @@ IN_ONE_THREAD = (
 )
 WHOLE_NODES = (
     Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 0),
-    Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("soak tests with processes", f"{PYTEST} --numprocesses 2 -m 'soak and chaos' --ignore={IMAGE}", 0),
     Search("the rest of the slow tier, shuffled", f"{PYTEST} --numprocesses 4 {REST_OF_SLOW_TIER}", 0, more_examples=False),
     Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False),
     Search("a plain user with an archive", "tests.system.plain_user archive", 0),
