@@ -29,7 +29,7 @@ _SPACE: Final = r"(?:\\[nrt]|\s)*"  # white space, which may be escaped
 _AVRO_START: Final = r"[{\[]" + _SPACE
 _PROTOBUF_START: Final = r"syntax\s*=\s*"
 _ESCAPED_QUOTE: Final = r'\\"'
-_ESCAPED: Final = re.compile(rf"\s*{_SPACE}(?:{_AVRO_START}|{_PROTOBUF_START}){_ESCAPED_QUOTE}")
+_ESCAPED: Final = re.compile(rf"{_SPACE}(?:{_AVRO_START}|{_PROTOBUF_START}){_ESCAPED_QUOTE}")
 """Matches the start of an Avro or Protobuf schema that was escaped as a JSON string and then lost its quotes."""
 _decode_string: Final = msgspec.json.Decoder(str).decode
 

@@ -49,6 +49,13 @@ def test_corrupted_text_is_rejected_with_the_cause(data: bytes, read_as: str, ex
         plain_schema_text(data.decode(read_as, "replace"), "avro")
 
 
+@pytest.mark.parametrize(("kind", "text"), [("avro", V1), ("proto", PROTO)], ids=["avro", "proto"])
+def test_long_leading_white_space_does_not_hang(kind: str, text: str) -> None:
+    """A pattern that tries every way to split the white space would need over half an hour."""
+    padded = " \n" * 125_000 + text
+    assert plain_schema_text(padded, kind) is padded
+
+
 NOTED = V1.replace('"fields"', '"doc":"Gr\u00fc\u00dfe","fields"')
 
 
