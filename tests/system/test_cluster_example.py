@@ -76,7 +76,7 @@ def test_a_corrupted_record_is_detected(tmp_path: Path) -> None:
     liar.parent.mkdir()
     liar.write_text(LYING_CURL.format(curl=shutil.which("curl"), answer=tmp_path / "answer"))
     liar.chmod(0o755)
-    done = run(tmp_path / "run", PATH=f"{liar.parent}:{os.environ['PATH']}")
+    done = run(tmp_path / "run", PATH=f"{liar.parent}:{script_variables()['PATH']}")
     assert done.returncode == 1, done.stdout + done.stderr
     assert "node-1 has other records than those that were acknowledged" in done.stderr
 
