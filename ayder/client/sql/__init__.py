@@ -1,8 +1,10 @@
 """SQL over topics, executed by DuckDB in the caller's process.
 
-``database`` runs each statement and learns from DuckDB which tables it lacks. ``topic_copy`` downloads those topics into
-temporary Arrow files, while ``value_types`` checks every record so that no field is missed. ``pipeline`` follows a topic instead,
-and writes a statement's rows to another. ``table_copy`` provides a KV namespace as a *table*, ``kv.NAME``.
+* A *one-off query* runs once. ``database`` runs each statement and learns from DuckDB which tables it lacks. ``topic_copy``
+  downloads those topics into temporary Arrow files, while ``value_types`` checks every record so that no field is missed.
+* A *pipeline* follows a topic, and writes a statement's rows to another. ``pipeline`` has its main loop, which reads through
+  ``pipeline_source``, transforms with ``pipeline_statement``, and writes through ``pipeline_output``.
+* Both can read a KV namespace as a *KV table*, ``kv.NAME``, which ``table_copy`` keeps up to date.
 
 Only ``methods``, ``pipeline_options`` and ``worker`` may be imported without the ``sql`` extra. Read ``database.py`` first.
 """

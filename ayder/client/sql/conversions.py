@@ -1,4 +1,8 @@
-"""Builds SQL expressions that convert result values, including nested ones, to types that an output format can represent."""
+"""Builds SQL expressions that convert result values, including nested ones, to types that an output format can represent.
+
+For example, JSON has no NaN, so a ``DOUBLE`` column ``x`` becomes ``CASE WHEN isfinite(x) THEN x END``. A list, map or struct
+that contains such a value is taken apart and built again.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import duckdb
 from ayder.client.sql.value_types import quoted
 
 Conversions = Mapping[str, str]
-"""For the ID of a scalar type, the SQL that converts a value ``{0}`` of that type."""
+"""For the ID of a scalar type, a template for the SQL that converts a value of that type. ``{0}`` stands for the value."""
 
 _LOCAL_TIME: Final = "CASE WHEN isfinite({0}) THEN replace({0}::VARCHAR, ' ', 'T') END"
 _UTC_TIME: Final = "CASE WHEN isfinite({0}) THEN replace(make_timestamp(epoch_us({0}))::VARCHAR, ' ', 'T') || 'Z' END"
@@ -34,32 +38,61 @@ def converted(value: str, kind: Any, conversions: Conversions, depth: int = 0) -
 
     If no scalar needs a conversion, ``value`` is returned unchanged. ``depth`` keeps the names of nested lambdas distinct.
     """
-
-    def each(items: str, item_kind: Any) -> str:
-        item = f'"item {depth}"'
-        body = converted(item, item_kind, conversions, depth + 1)
-        return items if body == item else f"list_transform({items}, lambda {item}: {body})"
-
+    # The ``children`` of a nested type are pairs of a name and a type.
     if kind.id in ("list", "array"):
-        return each(value, kind.children[0][1])
+        _, item_kind = kind.children[0]
+        return _converted_list(value, item_kind, conversions, depth)
     if kind.id == "map":
-        parts = [f"map_keys({value})", f"map_values({value})"]
-        changed = [each(part, child) for part, (_, child) in zip(parts, kind.children, strict=True)]
-        return value if changed == parts else f"map({', '.join(changed)})"
+        return _converted_map(value, kind, conversions, depth)
     if kind.id in ("struct", "tuple"):
-        names = [name for name, _ in kind.children]
-        parts = [f"struct_extract_at({value}, {position})" for position in range(1, len(names) + 1)]
-        changed = [converted(part, child, conversions, depth) for part, (_, child) in zip(parts, kind.children, strict=True)]
-        if changed == parts:
-            return value
-        packed = struct_of(dict(zip(names, changed, strict=True))) if all(names) else f"row({', '.join(changed)})"
-        return f"CASE WHEN {value} IS NOT NULL THEN {packed} END"
-    return conversions.get(kind.id, "{0}").format(value)
+        return _converted_struct(value, kind, conversions, depth)
+    if kind.id in conversions:
+        return conversions[kind.id].format(value)
+    return value
+
+
+def _converted_list(value: str, item_kind: Any, conversions: Conversions, depth: int) -> str:
+    item = f'"item {depth}"'
+    new_item = converted(item, item_kind, conversions, depth + 1)
+    if new_item == item:
+        return value
+    return f"list_transform({value}, lambda {item}: {new_item})"
+
+
+def _converted_map(value: str, kind: Any, conversions: Conversions, depth: int) -> str:
+    (_, key_kind), (_, item_kind) = kind.children
+    keys = f"map_keys({value})"
+    items = f"map_values({value})"
+    new_keys = _converted_list(keys, key_kind, conversions, depth)
+    new_items = _converted_list(items, item_kind, conversions, depth)
+    if new_keys == keys and new_items == items:
+        return value
+    return f"map({new_keys}, {new_items})"
+
+
+def _converted_struct(value: str, kind: Any, conversions: Conversions, depth: int) -> str:
+    names = []
+    fields = []
+    new_fields = []
+    for position, (name, field_kind) in enumerate(kind.children, start=1):
+        field = f"struct_extract_at({value}, {position})"
+        names.append(name)
+        fields.append(field)
+        new_fields.append(converted(field, field_kind, conversions, depth))
+    if new_fields == fields:
+        return value
+
+    if all(names):
+        struct = struct_of(dict(zip(names, new_fields, strict=True)))
+    else:  # the fields of a value such as (1, 2) have no names
+        struct = f"row({', '.join(new_fields)})"
+    return f"CASE WHEN {value} IS NOT NULL THEN {struct} END"  # a null must not become a struct of nulls
 
 
 def struct_of(fields: Mapping[str, str]) -> str:
     """Return the SQL for a struct, given the SQL for each field."""
-    return f"struct_pack({', '.join(f'{quoted(name)} := {value}' for name, value in fields.items())})"
+    arguments = ", ".join(f"{quoted(name)} := {value}" for name, value in fields.items())
+    return f"struct_pack({arguments})"
 
 
 def with_columns(relation: duckdb.DuckDBPyRelation, expression: Callable[[str, Any], str]) -> duckdb.DuckDBPyRelation:

@@ -1,7 +1,21 @@
 """Converts a *page*, a consume response in the binary format, to Arrow columns without a Python loop over its records.
 
-A page is a sequence of frames. Each frame has a header, arrays with the end position of each record's value, key and headers,
-an array of timestamps, and then the keys, headers and values. ``records.py`` decodes the same format record by record.
+A page is a sequence of *frames*, each with some consecutive records. A frame has these parts, in order:
+
+===========  =======================  ==========================================================
+Part         Size                     Present
+===========  =======================  ==========================================================
+header       ``FRAME.size``           always
+value ends   4 bytes for each record  always
+key ends     4 bytes for each record  with the flag ``HAS_KEYS``
+header ends  4 bytes for each record  with the flag ``HAS_HEADERS``
+timestamps   8 bytes for each record  with the flag ``HAS_TIMES``
+data         the rest                 all the keys, then all the headers, and then all the values
+===========  =======================  ==========================================================
+
+The *ends* say where each record's bytes end. They count from a *start* in the frame's header, which need not be 0: with the start
+10, the keys ``ab`` and ``c`` have the ends 12 and 13. Arrow lays out a binary column in nearly the same way, so the ends only
+need to be shifted. ``records.py`` decodes the same format record by record.
 """
 
 from __future__ import annotations
@@ -16,9 +30,17 @@ import pyarrow.compute as pc
 
 from ayder.client.records import FRAME, HAS_HEADERS, HAS_KEYS, HAS_TIMES
 
+_LENGTH_BYTES: Final = 4
+_END_BYTES: Final = 4
+_TIME_BYTES: Final = 8
+_NO_TIME: Final = b"\xff" * _TIME_BYTES
+"""-1, which means that a record has the timestamp of its frame."""
+
+# A record's header is encoded as ``u8 length | name | u16 length | value``. These names include their length.
 _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
+"""The complete headers of an erased record."""
 _ONLY_FOR: Final = b"\x0eayder-only-for"
-"""The encoded name of the header that marks a redriven copy."""
+"""Marks a *redriven* record: a dead letter that was appended to its topic again, for one group."""
 _TOMBSTONE: Final = b"\x0fayder-tombstone"
 
 
@@ -27,7 +49,7 @@ def _integers(values: list[int]) -> pa.Array:
 
 
 def _names_and_sizes(headers: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield the encoded name and value size of a record's headers, each encoded as ``u8 length | name | u16 length | value``."""
+    """Yield the encoded name of each of a record's headers, and the size of its value."""
     at = 0
     while at < len(headers):
         size_at = at + 1 + headers[at]
@@ -49,18 +71,17 @@ class _Frame(NamedTuple):
     base_offset: int
     time_ms: int
     """The timestamp of the records that have none of their own."""
-    gap: int
-    """1 if the values are separated by line feeds, and otherwise 0."""
+    has_line_feeds: bool
+    """Whether the values are separated by line feeds."""
 
 
 class _Blobs:
-    """The values, keys or headers of all frames."""
+    """The values, keys or headers of a page. Each list has one item for each frame."""
 
     def __init__(self) -> None:
         self.ends: list[bytes] = []
         self.data: list[bytes] = []
         self.starts: list[int] = []
-        """For each frame, the position at which its ``data`` begins, on the scale of its ``ends``."""
 
     def add(self, ends: bytes, data: bytes, start: int) -> None:
         self.ends.append(ends)
@@ -81,11 +102,13 @@ class PageColumns:
         while at < len(page):
             at = self._add_frame(page, at)
         self._first_rows = list(accumulate((frame.records for frame in self._frames), initial=0))
+        """The index of each frame's first record, followed by the number of all records."""
         self.count = self._first_rows[-1]
 
     def _add_frame(self, page: bytes, at: int) -> int:
+        """Read the frame that begins at the position ``at``, and return the position of the next."""
         length, _, base, time_ms, count, flags, gap, _, values_start, keys_start, headers_start = FRAME.unpack_from(page, at)
-        end = at + 4 + length
+        end = at + _LENGTH_BYTES + length
         at = at + FRAME.size
 
         def take(size: int) -> bytes:
@@ -93,14 +116,22 @@ class PageColumns:
             at += size
             return page[at - size : at]
 
-        value_ends = take(4 * count)
-        key_ends = take(4 * count) if flags & HAS_KEYS else bytes(4 * count)
-        header_ends = take(4 * count) if flags & HAS_HEADERS else bytes(4 * count)
-        self._times.append(take(8 * count) if flags & HAS_TIMES else b"\xff" * (8 * count))  # -1 means the frame's timestamp
-        self._keys.add(key_ends, take(int.from_bytes(key_ends[-4:], "little") - keys_start), keys_start)
-        self._headers.add(header_ends, take(int.from_bytes(header_ends[-4:], "little") - headers_start), headers_start)
+        ends_size = _END_BYTES * count
+        all_empty = bytes(ends_size)
+        value_ends = take(ends_size)
+        key_ends = take(ends_size) if flags & HAS_KEYS else all_empty
+        header_ends = take(ends_size) if flags & HAS_HEADERS else all_empty
+        times = take(_TIME_BYTES * count) if flags & HAS_TIMES else _NO_TIME * count
+
+        # The last end gives the size of the data.
+        keys_size = int.from_bytes(key_ends[-_END_BYTES:], "little") - keys_start
+        headers_size = int.from_bytes(header_ends[-_END_BYTES:], "little") - headers_start
+        self._keys.add(key_ends, take(keys_size), keys_start)
+        self._headers.add(header_ends, take(headers_size), headers_start)
         self._values.add(value_ends, page[at:end], values_start)
-        self._frames.append(_Frame(count, base, time_ms, gap))
+        self._times.append(times)
+        has_line_feeds = gap > 0  # the number of bytes between two values
+        self._frames.append(_Frame(count, base, time_ms, has_line_feeds))
         return int(end)
 
     def _per_record(self, per_frame: list[int]) -> pa.Array:
@@ -111,16 +142,27 @@ class PageColumns:
 
     def _binary(self, blobs: _Blobs) -> pa.Array:
         """Join the frames' data into one Arrow binary array, shifting each frame's end positions to where its data now lies."""
-        ends = pa.Array.from_buffers(pa.uint32(), self.count, [None, pa.py_buffer(b"".join(blobs.ends))])
-        positions = accumulate(map(len, blobs.data), initial=0)
-        ends = pc.add(ends, self._per_record([at - start for at, start in zip(positions, blobs.starts, strict=False)]))
-        offsets = pa.concat_arrays([_integers([0]), ends]).cast(pa.int32())
-        return pa.Array.from_buffers(pa.binary(), self.count, [None, offsets.buffers()[1], pa.py_buffer(b"".join(blobs.data))])
+        ends = self._numbers(blobs.ends, pa.uint32())
+        new_starts = accumulate(map(len, blobs.data), initial=0)
+        shifts = [new_start - start for new_start, start in zip(new_starts, blobs.starts, strict=False)]
+        ends = pc.add(ends, self._per_record(shifts))
+
+        # An Arrow array's first buffer marks its nulls, of which there are none.
+        boundaries = pa.concat_arrays([_integers([0]), ends]).cast(pa.int32())
+        _nulls, boundaries_buffer = boundaries.buffers()
+        data = pa.py_buffer(b"".join(blobs.data))
+        return pa.Array.from_buffers(pa.binary(), self.count, [None, boundaries_buffer, data])
+
+    def _numbers(self, per_frame: list[bytes], number_type: pa.DataType) -> pa.Array:
+        """Join the frames' packed numbers into one Arrow array."""
+        return pa.Array.from_buffers(number_type, self.count, [None, pa.py_buffer(b"".join(per_frame))])
 
     @cached_property
     def lines(self) -> bytes | None:
         """The values separated by line feeds, if they were all stored in that form."""
-        return b"\n".join(self._values.data) if all(frame.gap for frame in self._frames) else None
+        if all(frame.has_line_feeds for frame in self._frames):
+            return b"\n".join(self._values.data)
+        return None
 
     @cached_property
     def values(self) -> list[bytes]:
@@ -128,7 +170,7 @@ class PageColumns:
             return self.lines.split(b"\n")
         values: list[bytes] = self._binary(self._values).to_pylist()
         for first, data, frame in zip(self._first_rows, self._values.data, self._frames, strict=False):
-            if frame.gap:  # ``_binary`` has left the separating line feeds in these values
+            if frame.has_line_feeds:  # ``_binary`` has left the separating line feeds in these values
                 lines = data.split(b"\n")
                 values[first : first + len(lines)] = lines
         return values
@@ -139,6 +181,7 @@ class PageColumns:
 
     def offsets(self) -> pa.Array:
         row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))  # 1, 2, 3, ...
+        # A frame's first record has the row number ``first + 1``, and must get the frame's base offset.
         shifts = [frame.base_offset - first - 1 for frame, first in zip(self._frames, self._first_rows, strict=False)]
         return pc.add(row_numbers, self._per_record(shifts))
 
@@ -148,10 +191,12 @@ class PageColumns:
 
     def timestamps_ms(self) -> pa.Array:
         """Return the producers' timestamps, or else the times at which the records were stored."""
-        own = pa.Array.from_buffers(pa.int64(), self.count, [None, pa.py_buffer(b"".join(self._times))])
-        return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame.time_ms for frame in self._frames]), own)
+        of_records = self._numbers(self._times, pa.int64())
+        of_frames = self._per_record([frame.time_ms for frame in self._frames])
+        [zero] = _integers([0])
+        return pc.if_else(pc.less(of_records, zero), of_frames, of_records)
 
-    def has_copies(self) -> bool:
+    def may_have_dead_letters(self) -> bool:
         """Return whether the page may have dead letters, which are decoded with the schema of their original topic."""
         return any(b"ayder-first-written" in headers for headers in self._headers.data)
 
@@ -170,8 +215,10 @@ class PageColumns:
         """Return the indexes of the records that queries skip: erased records, and dead letters that were appended again."""
         if not any(_ERASED_HEADERS in headers or _ONLY_FOR in headers for headers in self._headers.data):
             return set()
-        return {
-            index
-            for index, (headers, value) in enumerate(zip(self._binary(self._headers).to_pylist(), self.values, strict=True))
-            if (headers == _ERASED_HEADERS and not value) or _is_redriven(headers)
-        }
+        hidden = set()
+        all_headers = self._binary(self._headers).to_pylist()
+        for index, (headers, value) in enumerate(zip(all_headers, self.values, strict=True)):
+            is_erased = headers == _ERASED_HEADERS and not value
+            if is_erased or _is_redriven(headers):
+                hidden.add(index)
+        return hidden

@@ -1,29 +1,40 @@
-"""Works out from its syntax tree what the statement of a pipeline does with each field. This matters for inexact values.
+"""Works out from its syntax tree what the statement of a SQL pipeline does with each field of its *source* topic.
 
-* A field is *copied* if the outermost ``SELECT`` takes it straight from the source. The pipeline restores its original value.
-* A field is *passed on* if it may reach the output in another way, such as through a subquery, ``unnest`` or ``coalesce``.
-  Its place in the output is unknown, so an inexact value is converted or fails its record, depending on its ``Loss``. Names
-  are compared without their scopes, so this may include too many fields.
-* Any other field is only compared, cast or computed with, and is rounded as in a one-off query.
+SQL changes some values, such as a number with more digits than a double has. The pipeline's response depends on the way in which
+the field reaches the output. Take ``select a, coalesce(b, 0) as x, c + 1 as y from source``:
+
+* ``a`` is *copied*: the outermost ``SELECT`` takes it straight from the source. The pipeline restores its original value.
+* ``b`` is *passed on*: it may reach the output in another way, such as through a subquery, ``unnest`` or ``coalesce``. Its place
+  in the output is unknown, so a changed value causes a warning or fails its record (``pipeline_values.py``).
+* ``c`` is only compared, cast or computed with, so the user does not expect its exact value.
+
+Names are compared in lower case and without their scopes, so too many fields may count as passed on. A *reference* is a topic or
+table that the statement reads in addition to the source. ``syntax.py`` describes the tree.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from ayder.client.sql.query_names import label_of
-from ayder.client.sql.syntax import Node, is_kv_table, nodes
+from ayder.client.sql.syntax import Node, cte_names, has_star, is_kv_table, nodes
 
 _MAY_RETURN_ARGUMENT: Final = re.compile(
     r"\w*(list|array|struct|map|json|union|variant)\w*|unnest|flatten|element_at|row|apply|filter|reduce|aggregate|concat"
     r"|nullif|if|ifnull|greatest|least|first|last|any_value|arbitrary|mode|(arg_?)?m(in|ax)(_by)?|->>|\|\|"
 )
+"""Matches the functions whose result may contain one of their arguments, or a part of it."""
 _COMPUTES: Final = (
     "CAST", "COMPARISON", "CONJUNCTION", "BETWEEN", "COMPARE_IN", "COMPARE_NOT_IN", "OPERATOR_IS_NULL", "OPERATOR_IS_NOT_NULL",
 )  # fmt: skip
+"""The classes and types of the nodes that compute a new value from their operands."""
 _CONDITIONS: Final = ("where_clause", "condition", "when_expr", "having", "qualify", "modifiers")
+"""The parts of a node that only choose or order values."""
+_ANY_COLUMN: Final = "*"
+"""In a set of names, means that any column may be passed on."""
+_REPEATED_NAME_SUFFIX: Final = re.compile(r"(_\d+)+$")
 
 
 class Lineage:
@@ -44,86 +55,133 @@ class Lineage:
         self.copied: dict[str, str] = {}
         """The source field of each output column that is a copy."""
         self._macros = macros
+        # These two map lower-case names to their spellings. Of the fields ``id`` and ``ID``, the first keeps its name in SQL.
         self._fields = {name.lower(): name for name in reversed(list(fields))}
         self._columns = {name.lower(): name for name in columns}
-        self._tables = {source.lower()} | {
-            name.lower()
-            for node in nodes(query)
-            if "sample" in node
-            for name in (node.get("alias"), node.get("table_name"))
-            if name
-        }
+        self._tables = {source.lower()} | _table_names(query)
         self._references = _reference_aliases(query, source.lower()) - self._fields.keys()
+        self._passed = set[str]()
+        """The names of the columns that may be passed on."""
         self._passed_from_references = set[str]()
         """The names that the query qualifies with a reference table, as in ``r.rate``, and so does not take from the source."""
-        selected = query.get("select_list", [])
-        is_hidden = any(entry["key"].lower() == source.lower() for entry in query["cte_map"]["map"])
-        if selected and not is_hidden and (table := _alias_in(query["from_table"], source.lower())):
-            others = [item for item in selected if not self._note_copies(item, table)]
-            query = {**query, "select_list": others}
-        self._passed = set(self._names_in(query))
-        if any(node.get("class") == "STAR" for node in nodes([query, selected])):
+
+        without_copies = self._extract_copies(query, source.lower())
+        self._note_passed(without_copies)
+        if has_star(query):  # an output column that the select list does not name may come from a star
+            selected = query.get("select_list", [])
             named = [*self.copied, *(item["alias"] for item in selected), *_replaced(selected)]
             self._passed |= self._columns.keys() - set(map(str.lower, named))
         # An item of the select list can refer to a copy by its alias.
         self._passed |= {field.lower() for column, field in self.copied.items() if column.lower() in self._passed}
-        # DuckDB numbers repeated names, and a field with an empty name becomes the column ``_``.
-        for names in (self._passed, self._passed_from_references):
-            names.update({re.sub(r"(_\d+)+$|^_$", "", name) for name in names})
+        self._passed |= set(map(_name_before_renaming, self._passed))
+        self._passed_from_references |= set(map(_name_before_renaming, self._passed_from_references))
 
     def passes_on(self, path: Sequence[str], *, is_source: bool = True) -> bool:
-        """Return whether the value at a path of field names, in the source or in a reference topic, may be passed on."""
-        passed = self._passed if is_source else self._passed | self._passed_from_references
-        return "*" in passed or not passed.isdisjoint(map(str.lower, path))
+        """Return whether the value at a path of field names, in the source or in a reference, may be passed on."""
+        passed = self._passed
+        if not is_source:
+            passed = passed | self._passed_from_references
+        return _ANY_COLUMN in passed or not passed.isdisjoint(map(str.lower, path))
 
-    def _note_copies(self, item: Node, table: str) -> bool:
-        """Add the copies in an item of the select list to ``copied``, and return whether the item is one such column."""
-        pairs = {}
+    def _extract_copies(self, query: Node, source: str) -> Node:
+        """Fill ``copied``, and return the query without the items of its select list that only name a copied field."""
+        if not query.get("select_list") or source in cte_names(query):  # a CTE with the source's name hides the source
+            return query
+        source_alias = _alias_in(query["from_table"], source)
+        if not source_alias:
+            return query
+
+        remaining = []
+        for item in query["select_list"]:
+            copies = self._copies_in(item, source_alias)
+            self.copied |= copies
+            # A star always remains, because it may have expressions, as in ``* replace (a as b)``.
+            is_only_a_copy = copies and item["class"] == "COLUMN_REF"
+            if not is_only_a_copy:
+                remaining.append(item)
+        return {**query, "select_list": remaining}
+
+    def _copies_in(self, item: Node, source_alias: str) -> dict[str, str]:
+        """Return the source field of each column that one item of the select list copies."""
+        field_by_column = {}
         if item["class"] == "COLUMN_REF":
             *qualifiers, name = map(str.lower, item["column_names"])
-            if qualifiers in ([], [table]):
-                pairs = {item["alias"].lower() or name: name}
-        elif _is_plain_star(item) and item["relation_name"].lower() in ("", table):
+            if qualifiers in ([], [source_alias]):
+                field_by_column = {item["alias"].lower() or name: name}
+        elif _is_plain_star(item) and item["relation_name"].lower() in ("", source_alias):
             omitted = [*item["exclude_list"], *(entry["column"] for entry in item["qualified_exclude_list"]), *_replaced([item])]
-            pairs = {name: name for name in self._fields.keys() - set(map(str.lower, omitted))}
-        copies = {
-            self._columns[column]: self._fields[name]
-            for column, name in pairs.items()
-            if name in self._fields and column in self._columns and f"{column}_1" not in self._columns
-        }
-        self.copied |= copies
-        return bool(copies) and item["class"] == "COLUMN_REF"
+            field_by_column = {name: name for name in self._fields.keys() - set(map(str.lower, omitted))}
 
-    def _names_in(self, node: Any, *, is_selected: bool = False) -> Iterator[str]:
-        """Yield the lower-case names of the columns whose values a part of the query may return, or ``*`` for all."""
+        copies = {}
+        for column, field in field_by_column.items():
+            is_ambiguous = f"{column}_1" in self._columns  # DuckDB's name for a second column with the same name
+            if field in self._fields and column in self._columns and not is_ambiguous:
+                copies[self._columns[column]] = self._fields[field]
+        return copies
+
+    def _note_passed(self, node: Any, *, is_in_select_list: bool = False) -> None:
+        """Note the names of the columns whose values a part of the query may return."""
         if isinstance(node, list):
             for item in node:
-                yield from self._names_in(item, is_selected=is_selected)
-        elif isinstance(node, dict) and not self._computes(node):
-            is_renaming = node.get("aliases") or (node.get("column_name_alias") and node["type"] != "TABLE_FUNCTION")
-            if node.get("class") == "STAR":
-                is_renaming = not (is_selected and _is_plain_star(node))
-            elif node.get("setop_type") == "UNION":  # its branches are matched by position
-                is_renaming = any(inner.get("class") == "STAR" for inner in nodes(node))
-            if is_renaming or node.get("type") in ("POSITIONAL_REFERENCE", "PIVOT"):
-                yield "*"
-            # In ``tags.list_sort()``, the column is parsed as the function's schema.
-            *qualifiers, name = map(str.lower, node.get("column_names") or [node.get("schema", "")])
-            if qualifiers and qualifiers[0] in self._references:
-                self._passed_from_references.add(name)
-            elif name:
-                yield "*" if name in self._tables and name not in self._fields else name
-            for part, child in node.items():
-                if part not in _CONDITIONS:
-                    yield from self._names_in(child, is_selected=part == "select_list")
+                self._note_passed(item, is_in_select_list=is_in_select_list)
+            return
+        if not isinstance(node, dict) or self._computes(node):
+            return
+        if _hides_column_names(node, is_in_select_list=is_in_select_list):
+            self._passed.add(_ANY_COLUMN)
+
+        # In ``tags.list_sort()``, the column is parsed as the function's schema.
+        dotted_name = node.get("column_names") or [node.get("schema", "")]
+        *qualifiers, name = map(str.lower, dotted_name)
+        if qualifiers and qualifiers[0] in self._references:
+            self._passed_from_references.add(name)
+        elif name in self._tables and name not in self._fields:  # a table's name, used as a column, selects the whole row
+            self._passed.add(_ANY_COLUMN)
+        elif name:
+            self._passed.add(name)
+
+        for part, child in node.items():
+            if part not in _CONDITIONS:
+                self._note_passed(child, is_in_select_list=part == "select_list")
 
     def _computes(self, node: Node) -> bool:
+        """Return whether a node computes a new value, and so passes on none of its operands."""
         if node.get("class") == "FUNCTION":
             name = node["function_name"].lower()
             return name not in self._macros and not _MAY_RETURN_ARGUMENT.fullmatch(name)
         if node.get("class") == "CAST" and self._through_casts:
             return False
         return node.get("class") in _COMPUTES or node.get("type") in _COMPUTES
+
+
+def _hides_column_names(node: Node, *, is_in_select_list: bool) -> bool:
+    """Return whether a node may rename columns that it does not name, so that they cannot be traced."""
+    if node.get("type") in ("POSITIONAL_REFERENCE", "PIVOT"):
+        return True
+    if node.get("class") == "STAR":
+        keeps_names = is_in_select_list and _is_plain_star(node)
+        return not keeps_names
+    if node.get("setop_type") == "UNION":  # its branches are matched by position
+        return has_star(node)
+    if node.get("aliases"):  # with t(a, b) as ...
+        return True
+    return bool(node.get("column_name_alias")) and node["type"] != "TABLE_FUNCTION"  # from orders t(a, b)
+
+
+def _name_before_renaming(column: str) -> str:
+    """Return the field that a column may stand for. A second ``x`` becomes ``x_1``, and an empty name becomes ``_``."""
+    if column == "_":
+        return ""
+    return _REPEATED_NAME_SUFFIX.sub("", column)
+
+
+def _table_names(query: Node) -> set[str]:
+    """Return the lower-case names and aliases of the items in all the ``FROM`` clauses of a query."""
+    names = []
+    for node in nodes(query):
+        if "sample" in node:  # every kind of table has this key, and no expression does
+            names += [node.get("alias"), node.get("table_name")]
+    return {name.lower() for name in names if name}
 
 
 def assigned_names(query: Node) -> set[str]:
@@ -137,28 +195,35 @@ def assigned_names(query: Node) -> set[str]:
 
 def _reference_aliases(query: Node, source: str) -> set[str]:
     """Return the lower-case aliases that mean a stored table other than the source, and nothing else in the query."""
-    parts = list(nodes(query))
-    derived = {source} | {entry["key"].lower() for node in parts if "cte_map" in node for entry in node["cte_map"]["map"]}
+    may_be_source = {source} | {name for node in nodes(query) for name in cte_names(node)}
     references = set[str]()
-    others = set(derived)
-    for node in parts:
-        is_reference = node.get("type") == "BASE_TABLE" and label_of(node) not in derived
-        alias = node.get("alias") or (node["table_name"] if is_kv_table(node) else "")
-        (references if is_reference else others).add(alias.lower())
+    others = set(may_be_source)
+    for node in nodes(query):
+        alias = node.get("alias") or ""
+        if not alias and is_kv_table(node):  # ``kv.users`` is also known as ``users``
+            alias = node["table_name"]
+        if node.get("type") == "BASE_TABLE" and label_of(node) not in may_be_source:
+            references.add(alias.lower())
+        else:
+            others.add(alias.lower())
     return references - others
 
 
 def _replaced(items: list[Node]) -> list[str]:
+    """Return each ``name`` of a ``* replace (... as name)`` in these items of a select list."""
     return [entry["key"] for item in items for entry in item.get("replace_list", ())]
 
 
 def _is_plain_star(item: Node) -> bool:
+    """Return whether an item is a ``*`` that keeps the names of its columns, unlike ``columns(...)`` or ``* rename``."""
     return item["class"] == "STAR" and not (item["columns"] or item["rename_list"] or item["alias"])
 
 
 def _alias_in(item: Node, table: str) -> str:
-    """Return the lower-case name by which a ``FROM`` clause knows ``table``, or nothing unless it reads it directly."""
+    """Return the lower-case name by which a ``FROM`` clause knows ``table``. It is empty unless the clause reads it directly."""
     if item["type"] == "JOIN":
         return _alias_in(item["left"], table) or _alias_in(item["right"], table)
     is_table = item["type"] == "BASE_TABLE" and label_of(item) == table and not item["column_name_alias"]
-    return (item["alias"].lower() or table) if is_table else ""
+    if not is_table:
+        return ""
+    return item["alias"].lower() or table

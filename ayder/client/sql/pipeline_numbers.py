@@ -1,4 +1,6 @@
-"""Restores the long numbers that a pipeline takes from ``_value``, and finds those that SQL rounds on other routes.
+"""Finds the long numbers that the statement of a SQL pipeline has rounded, and restores those that came from ``_value``.
+
+The column ``_value`` has the JSON text of a record, and a *long* number has more digits than a double can hold.
 
 DuckDB's JSON functions read every fraction as a double, so ``_value ->> 'amount'`` rounds 1234567890123.1234567891. They leave
 strings alone. A record with such a number is therefore run a second time with the number in quotes, and the results are compared:
@@ -11,6 +13,9 @@ Expression                First result               Second result              
 ``(…)::double``           ``1234567890123.1235``     ``1234567890123.1235``          the first
 ``'$' || (…)``            ``"$1234567890123.1235"``  ``"$1234567890123.12345…"``     the first, with a warning
 ========================  =========================  ==============================  =========================
+
+SQL also rounds a long integer that shares a column with a ``DOUBLE``, as in ``coalesce(id, 0.5::double)``. The functions at the
+end of the file detect that, so that the pipeline can warn.
 """
 
 from __future__ import annotations
@@ -29,9 +34,10 @@ from ayder.client.sql.value_types import REJECTED
 
 MAX_EXACT_INTEGER: Final = 1 << 53
 """A double holds every integer up to this one."""
-_TOKEN: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|(-?[0-9][-+.0-9eE]*)')
+_TOKEN: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|(?P<number>-?[0-9][-+.0-9eE]*)')
+"""Matches a JSON string or number. Strings are matched only so that the digits in them are skipped."""
 _MAY_BE_LONG: Final = re.compile(rb"[0-9][0-9.]{15}|[0-9][eE]")
-_UNSIGNED: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
+_UNSIGNED_NUMBER: Final = re.compile(r"[0-9]+(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
 _decode = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 _encode = msgspec.json.Encoder().encode
 
@@ -42,14 +48,20 @@ class QuotedNumbers:
     def __init__(self, value: bytes) -> None:
         self.numbers = set[str]()
         """The quoted numbers, without their signs."""
-        self.value = _TOKEN.sub(self._quoted, value) if _MAY_BE_LONG.search(value) else value
-        self._is_rounded = False
+        self.value = value
+        if _MAY_BE_LONG.search(value):
+            self.value = _TOKEN.sub(self._quoted, value)
+        self._has_lost_digits = False
+        """Whether ``restore`` has met a rounded number that it could not replace."""
 
     def _quoted(self, token: re.Match[bytes]) -> bytes:
-        text = token[1]
-        if text is None or not _MAY_BE_LONG.search(text) or text.lstrip(b"-").isdigit():  # integers are kept
+        """Return a token in quotes, and add it to ``numbers``, if it is a number that would be rounded."""
+        text = token["number"]
+        if text is None or not _MAY_BE_LONG.search(text):
             return token[0]
-        with suppress(ArithmeticError):
+        if text.lstrip(b"-").isdigit():  # the JSON functions keep integers exact
+            return token[0]
+        with suppress(ArithmeticError):  # an exponent that is too large even for a Decimal
             if loss_of_number("double", Decimal(text.decode())) in (None, Loss.NOTATION):
                 return token[0]
         self.numbers.add(text.decode().lstrip("-"))
@@ -61,15 +73,18 @@ class QuotedNumbers:
             return False
         for row, second in zip(rows, second_rows, strict=True):
             if row.key and second.key:
-                row.key = self._merged(row.key.decode("latin-1"), second.key.decode("latin-1")).encode("latin-1")
+                # A key need not be UTF-8. Latin-1 converts any bytes to text and back.
+                key = self._merged(row.key.decode("latin-1"), second.key.decode("latin-1"))
+                row.key = key.encode("latin-1")
             if row.value != second.value:
                 try:
                     row.value = _encode(self._merged(_decode(row.value), _decode(second.value)))
                 except REJECTED:
                     return False
-        return not self._is_rounded
+        return not self._has_lost_digits
 
     def _merged(self, first: Any, second: Any) -> Any:
+        """Return a value of the first run, with each rounded number replaced by the exact one from the second run."""
         if isinstance(first, dict) and isinstance(second, dict):
             return {name: self._merged(item, second.get(name)) for name, item in first.items()}
         if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
@@ -79,12 +94,16 @@ class QuotedNumbers:
         second_text = _text_of(second)
         if first_text == second_text:
             return first
-        if second_text.lstrip("-") in self.numbers and _are_close(first_text, second_text):
-            return second_text if isinstance(first, str) else msgspec.Raw(second_text)
+        is_quoted_number = second_text.lstrip("-") in self.numbers
+        if is_quoted_number and _are_close(first_text, second_text):
+            if isinstance(first, str):
+                return second_text
+            return msgspec.Raw(second_text)  # a JSON number with exactly these digits
 
-        lost = self.numbers.intersection(_UNSIGNED.findall(second_text)).difference(_UNSIGNED.findall(first_text))
-        if lost or _are_close(first_text, second_text):
-            self._is_rounded = True
+        # The results differ in another way. The statement may have built a longer text from the number, or computed with it.
+        only_in_second = set(_UNSIGNED_NUMBER.findall(second_text)) - set(_UNSIGNED_NUMBER.findall(first_text))
+        if only_in_second & self.numbers or _are_close(first_text, second_text):
+            self._has_lost_digits = True
         return first
 
 
@@ -110,7 +129,7 @@ def rounded_to_double(row: bytes, numbers: Collection[Decimal]) -> Iterator[Deci
 
 def has_huge_double(row: bytes) -> bool:
     """Return whether a row has a double that may be a rounded integer."""
-    # Such a double is whole, so a number with other digits after its point is a ``DECIMAL``.
+    # A rounded integer is written with ".0" or with an exponent. A number this large with other decimals is a ``DECIMAL``.
     doubles = [text for text in _fractions_in(row) if text.endswith(b".0") or b"e" in text.lower()]
     return any(abs(float(text)) >= MAX_EXACT_INTEGER for text in doubles)
 

@@ -1,12 +1,17 @@
-"""Removes the nulls that SQL adds to the objects that a pipeline passes on.
+"""Removes the nulls that SQL adds to nested objects on their way through a pipeline.
 
 A nested object becomes a struct with the fields of *all* records. If one record has ``{"name": "Ann"}`` and another
 ``{"mail": null}``, SQL writes the first as ``{"name": "Ann", "mail": null}``, which in a merge patch means "clear the address".
 
-In a column that is *copied* (see ``pipeline_lineage.py``), each object is compared with the one at the same place in the record.
-Elsewhere its origin is unknown, so it is compared with the record's *passed on* objects that have values in the same fields. A
-null is removed if all of those lack the field. If they disagree, or there are none, or the object has become text, the null
-stays and the caller warns. Nulls that the statement itself writes, as in ``{'name': name, 'mail': null}``, always stay.
+To tell an added null from one that the producer wrote, each object in an output row is compared with its *original* in the source
+record. How the original is found depends on the column (see ``pipeline_lineage.py``):
+
+* A *copied* column, as in ``select user``, is a field of the record, so the original is at the same place in that field.
+* An object that is *passed on* in another way, as in ``select unnest(users)``, has an unknown origin. Its possible originals are
+  the record's objects that have values in the same fields. A null is removed if all of those lack the field. If they disagree,
+  or there are none, or the object has become text, the null stays and the caller warns.
+
+Nulls that the statement itself writes, as in ``{'name': name, 'mail': null}``, always stay.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ _encode = msgspec.json.Encoder().encode
 class _Original(NamedTuple):
     value: _Object
     struct_fields: _Names
-    """The fields that it has in SQL."""
+    """The fields that the object has in SQL, including the added ones."""
 
 
 class AddedNulls:
@@ -47,6 +52,7 @@ class AddedNulls:
         self._fields = fields
         self._uses_value = uses_value
         self._copied = {column: name for column, name in lineage.copied.items() if any(_structs_in(fields[name], (name,)))}
+        """The source field of each copied column that contains a struct."""
 
         self._passed_fields = set[str]()
         """The names of the fields of every struct that may be passed on."""
@@ -69,11 +75,13 @@ class AddedNulls:
         if function == "struct_pack":
             self._built.add(frozenset(map(_field_name, arguments_of(node))))
         elif function == "json_object":
-            self._built.add(frozenset(text_of_constant(key).lower() for key in arguments_of(node)[::2]))
+            keys = arguments_of(node)[::2]  # keys and values alternate
+            self._built.add(frozenset(text_of_constant(key).lower() for key in keys))
         elif function == "json_merge_patch":
             self.may_be_merged = bool(self._passed_fields)
         elif function in _CHANGES_STRUCT:
-            self._assigned.update(map(_field_name, arguments_of(node)[1:]))
+            assignments = arguments_of(node)[1:]  # the first argument is the struct
+            self._assigned.update(map(_field_name, assignments))
 
     @property
     def has_objects(self) -> bool:
@@ -81,6 +89,7 @@ class AddedNulls:
         return bool(self._copied or self._passed_fields)
 
     def may_be_in(self, row: bytes) -> bool:
+        """Return whether a row has a null field, in JSON or in the text of a struct. This is much faster than ``remove``."""
         return b":null" in row or b": NULL" in row
 
     def remove(self, rows: list[bytes], record: bytes) -> tuple[list[bytes], list[str]]:
@@ -89,47 +98,59 @@ class AddedNulls:
             document = _decode(record)
             decoded_rows = list(map(_decode, rows))
         except REJECTED:  # a row is too deep, or has a number that JSON lacks
-            return rows, ["*"]
+            return rows, ["*"]  # the warning is about all columns
 
-        originals = _Originals(self._passed_objects(document) if self._passed_fields else (), self._assigned)
+        originals = _Originals(self._passed_objects(document), self._assigned)
         uncertain = []
         for columns in decoded_rows:
             for column, value in columns.items():
                 if column in self._copied:
                     _remove_from_copy(value, document.get(self._copied[column]))
-                elif self._passed_fields and column not in self._lineage.copied and not self._remove_by_match(value, originals):
-                    uncertain.append(column)
+                elif self._passed_fields and column not in self._lineage.copied:
+                    is_certain = self._remove_by_match(value, originals)
+                    if not is_certain:
+                        uncertain.append(column)
         return list(map(_encode, decoded_rows)), uncertain
 
     def _passed_objects(self, document: _Object) -> Iterator[_Original]:
+        if not self._passed_fields:
+            return
         for path, original in _objects_in(document, {"struct": self._fields}, ()):
             if self._uses_value or self._lineage.passes_on(path):
                 yield original
 
     def _remove_by_match(self, value: Any, originals: _Originals) -> bool:
         """Remove the added nulls from a value of unknown origin, in place. Return whether none can remain."""
+        # A null cannot be removed from an object that has become text.
         texts = [item for item in _nested_values(value) if isinstance(item, str)]
         is_certain = all(originals.missing.isdisjoint(_NULL_IN_TEXT.findall(text)) for text in texts)
         for item in _nested_objects(value):
             nulls = {name for name, inner in item.items() if inner is None and name.lower() not in self._assigned}
-            if nulls.isdisjoint(self._passed_fields) or frozenset(map(str.lower, item)) in self._built:
+            if nulls.isdisjoint(self._passed_fields):
                 continue
-            variants = originals.fields_of_matches(item)
+            is_built_by_statement = frozenset(map(str.lower, item)) in self._built
+            if is_built_by_statement:
+                continue
+            matches = originals.fields_of_matches(item)
+            if not matches:
+                is_certain = False
+                continue
             for name in nulls:
-                is_present = {name in names for names in variants}
-                if is_present == {False}:
+                has_field = [name in fields for fields in matches]
+                if not any(has_field):
                     del item[name]
-                elif is_present != {True}:
+                elif not all(has_field):
                     is_certain = False
         return is_certain
 
 
 class _Originals:
-    """The passed on objects of one record, indexed so that unnesting a long list does not take quadratic time."""
+    """The objects of one record that may be passed on, indexed so that unnesting a long list does not take quadratic time."""
 
     def __init__(self, originals: Iterable[_Original], assigned: set[str]) -> None:
         self._assigned = assigned
         self._index = defaultdict[object, set[tuple[_Names, _Names]]](set)
+        """For each of the ``_keys``, the matching objects as pairs: their own field names, and those that they have in SQL."""
         self.missing = set[str]()
         """The names of the fields that SQL adds to any of them."""
         for value, struct_fields in originals:
@@ -138,10 +159,16 @@ class _Originals:
                 self._index[key].add((frozenset(value), struct_fields))
 
     def _keys(self, value: _Object) -> tuple[object, object]:
-        """Return an object's index keys: one with its strings and integers, and one without, because SQL respells times."""
+        """Return an object's two index keys, the more precise one first.
+
+        The precise key has the names of the non-null fields, and their strings and integers. SQL may rewrite a string that is a
+        time, so the other key has only the names.
+        """
         filled = {name: item for name, item in value.items() if item is not None and name.lower() not in self._assigned}
+        names = frozenset(filled)
         scalars = frozenset((name, item) for name, item in filled.items() if isinstance(item, str | int))
-        return (frozenset(filled), scalars), frozenset(filled)
+        precise_key = (names, scalars)
+        return precise_key, names
 
     def fields_of_matches(self, item: _Object) -> list[_Names]:
         """Return the field names of the originals that ``item`` may have come from."""
@@ -152,10 +179,12 @@ class _Originals:
 
 
 def _field_name(argument: Node) -> str:
+    """Return the name that an argument gives to a struct's field, which is ``a`` for both ``a := 1`` and ``t.a``."""
     return str(argument["alias"] or argument.get("column_names", [""])[-1]).lower()
 
 
 def _remove_from_copy(copy: Any, original: Any) -> None:
+    """Remove from ``copy``, in place and at any depth, each null field that ``original`` lacks."""
     if isinstance(copy, dict) and isinstance(original, dict):
         for name, item in list(copy.items()):
             if name in original:
@@ -204,6 +233,7 @@ def _objects_in(value: Any, kind: ValueType, path: tuple[str, ...]) -> Iterator[
             yield from _objects_in(item, kind.get("list", "json"), path)
     elif isinstance(value, dict):
         fields = kind.get("struct", {})
-        yield path, _Original(value, frozenset(fields or value))
+        map_item_type = kind.get("map", "json")
+        yield path, _Original(value, frozenset(fields or value))  # a map keeps its own keys
         for name, item in value.items():
-            yield from _objects_in(item, fields.get(name, kind.get("map", "json")), (*path, name))
+            yield from _objects_in(item, fields.get(name, map_item_type), (*path, name))

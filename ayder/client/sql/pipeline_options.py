@@ -33,7 +33,7 @@ class PipelineOptions:
 
     def __post_init__(self) -> None:
         for name in (self.into, self.group):
-            path_segment(name)
+            path_segment(name)  # raises an error for a name that cannot be part of a URL
         if self.dead_letter == self.into:
             raise ValueError("the dead-letter topic must differ from the output topic")
 

@@ -17,8 +17,9 @@ from ayder.client.errors import Invalid
 from ayder.client.sql.syntax import Node, Parser, nodes, query_of
 
 _MODIFIERS: Final = {"DISTINCT_MODIFIER": "distinct", "ORDER_MODIFIER": "order by"}
-_KEEPS_LEFT: Final = ("INNER", "LEFT", "SEMI", "ANTI")
-_KEEPS_RIGHT: Final = ("INNER", "RIGHT")
+# The join types that are allowed with the source on each side. Any other has rows that depend on all source records together.
+_JOINS_WITH_SOURCE_ON_LEFT: Final = ("INNER", "LEFT", "SEMI", "ANTI")
+_JOINS_WITH_SOURCE_ON_RIGHT: Final = ("INNER", "RIGHT")
 _EXPRESSIONS: Final = ("select_list", "where_clause", "group_expressions", "having", "qualify", "modifiers")
 
 
@@ -36,15 +37,18 @@ _NO_CTES: Final[_Scope] = {}
 def _scope_in(node: Node, scope: _Scope) -> _Scope:
     """Return ``scope`` with the common table expressions that ``node`` defines."""
     for entry in node.get("cte_map", {}).get("map", ()):
-        query = entry["value"].get("query_node") or entry["value"]["query"]["node"]
+        query = entry["value"].get("query_node") or entry["value"]["query"]["node"]  # depending on DuckDB's version
         scope = {**scope, entry["key"].lower(): _Cte(query, scope)}
     if node.get("type") == "RECURSIVE_CTE_NODE":
         scope = {**scope, node["cte_name"].lower(): None}
     return scope
 
 
-def _cte_name(table: Node) -> str:
-    return "" if table["schema_name"] else str(table["table_name"]).lower()
+def _unqualified_name(table: Node) -> str:
+    """Return a table's lower-case name. It is empty for a name such as ``kv.users``, which is neither a CTE nor the source."""
+    if table["schema_name"]:
+        return ""
+    return str(table["table_name"]).lower()
 
 
 def tables_of(node: Any, scope: _Scope = _NO_CTES) -> Iterator[Node]:
@@ -54,11 +58,12 @@ def tables_of(node: Any, scope: _Scope = _NO_CTES) -> Iterator[Node]:
             yield from tables_of(item, scope)
     elif isinstance(node, dict):
         scope = _scope_in(node, scope)
-        if node.get("type") == "BASE_TABLE" and _cte_name(node) in scope:
-            if cte := scope[_cte_name(node)]:
+        if node.get("type") == "BASE_TABLE" and _unqualified_name(node) in scope:
+            if cte := scope[_unqualified_name(node)]:
                 yield from tables_of(cte.query, cte.scope)
         elif node.get("type") in ("BASE_TABLE", "TABLE_FUNCTION"):
             yield node
+        # A CTE is visited where it is used, and not where it is defined.
         others = [child for name, child in node.items() if name not in ("from_table", "cte_map")]
         yield from tables_of([node.get("from_table"), *others], scope)
 
@@ -73,7 +78,8 @@ def all_tables_of(parser: Parser, query: Any, seen: set[tuple[str, str]]) -> Ite
 
     for table in tables_of(query):
         yield table
-        yield from expand("view" if table["type"] == "BASE_TABLE" else "table_macro", name_of(table).lower())
+        kind = "view" if table["type"] == "BASE_TABLE" else "table_macro"
+        yield from expand(kind, name_of(table).lower())
     for node in nodes(query):
         if node.get("class") == "FUNCTION":
             yield from expand("macro", node["function_name"].lower())
@@ -94,7 +100,7 @@ class Rules:
 
     def is_source(self, table: Node) -> bool:
         """Return whether an item of ``tables_of`` is the source."""
-        return table["type"] == "BASE_TABLE" and _cte_name(table) == self._source.lower()
+        return table["type"] == "BASE_TABLE" and _unqualified_name(table) == self._source.lower()
 
     def _streams(self, node: Any, scope: _Scope) -> bool:
         return any(map(self.is_source, tables_of(node, scope)))
@@ -123,8 +129,9 @@ class Rules:
     def check_outer_aggregates(self, tree: Node, compile_query: Callable[[str], object]) -> None:
         """Reject an aggregate in a subquery that belongs to a streaming ``SELECT``, as in ``select (select sum(v)) from s``.
 
-        That depends on which table has the column, so DuckDB is asked: only a query that does not aggregate compiles with a
-        clause that uses an ungrouped column. ``tree`` must have passed ``check``.
+        There, ``sum`` aggregates the outer query if ``v`` is a column of ``s``. The syntax does not show that, so DuckDB is
+        asked. Each streaming ``SELECT`` temporarily gets a clause that uses its first input column (``#1``). If it aggregates,
+        DuckDB then complains that the column is not in ``GROUP BY``. ``tree`` must have passed ``check``.
         """
         clause = query_of(self._parser.parse("FROM t QUALIFY lag(#1) OVER () IS NULL"))["qualify"]
         for select in self._selects:
@@ -161,14 +168,15 @@ class Rules:
             case "PIVOT" if node["unpivot_names"]:
                 self.check(node["source"], scope)
             case "BASE_TABLE":
-                if cte := scope.get(_cte_name(node)):
+                if cte := scope.get(_unqualified_name(node)):
                     self.check(cte.query, cte.scope)
             case "SET_OPERATION_NODE":
                 raise self._rejection("`union` without `all`, `except` or `intersect`")
             case _:
                 raise self._rejection("`pivot`, recursion, `describe` or a table function over the source")
-        for modifier in node.get("modifiers", ()):
-            raise self._rejection(f"`{_MODIFIERS.get(modifier['type'], 'limit')}`")
+        if modifiers := node.get("modifiers"):
+            keyword = _MODIFIERS.get(modifiers[0]["type"], "limit")
+            raise self._rejection(f"`{keyword}`")
 
     def _check_select(self, select: Node, scope: _Scope) -> None:
         expressions = [select[name] for name in _EXPRESSIONS]
@@ -176,9 +184,10 @@ class Rules:
             raise self._rejection("a subquery over the source")
         for kind, name in self._parser.calls(expressions):
             if kind != "scalar":
-                raise self._rejection(f"the {kind} function `{name.removesuffix('_star')}`")
-        is_grouped = select["group_sets"] or select["having"] or select["aggregate_handling"] != "STANDARD_HANDLING"
-        if is_grouped or select["group_expressions"]:
+                written_as = name.removesuffix("_star")  # count(*) is parsed as count_star()
+                raise self._rejection(f"the {kind} function `{written_as}`")
+        groups_by_all = select["aggregate_handling"] != "STANDARD_HANDLING"
+        if groups_by_all or select["group_sets"] or select["group_expressions"] or select["having"]:
             raise self._rejection("`group by`")
         self._selects.append(select)
         self.check(select["from_table"], scope)
@@ -193,9 +202,16 @@ class Rules:
         if join["ref_type"] == "POSITIONAL":
             raise self._rejection("a positional join")
         if left_streams:
-            is_per_record = join["join_type"] in _KEEPS_LEFT
+            source_side = join["left"]
+            is_per_record = join["join_type"] in _JOINS_WITH_SOURCE_ON_LEFT
         else:
-            is_per_record = join["join_type"] in _KEEPS_RIGHT and join["ref_type"] in ("REGULAR", "CROSS", "NATURAL")
+            source_side = join["right"]
+            # An ASOF join would choose one of several source records.
+            is_per_record = join["join_type"] in _JOINS_WITH_SOURCE_ON_RIGHT and join["ref_type"] in (
+                "REGULAR",
+                "CROSS",
+                "NATURAL",
+            )
         if not is_per_record:
             raise self._rejection("a join that keeps or selects the rows of the other table (put the source on the left)")
-        self.check(join["left"] if left_streams else join["right"], scope)
+        self.check(source_side, scope)

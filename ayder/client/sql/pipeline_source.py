@@ -22,19 +22,20 @@ from ayder.client.records import Record
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.requests.session import path_segment
-from ayder.client.sql.pipeline_types import Fields, undeclared
+from ayder.client.sql.pipeline_types import Fields, mixed_as_string
 from ayder.client.sql.topic_copy import decode_export
-from ayder.client.sql.value_types import REJECTED
+from ayder.client.sql.value_types import REJECTED, struct_fields
 
 _BATCH_RECORDS: Final = 7000
 _BATCH_BYTES: Final = 4 << 20
 _SAMPLE_RECORDS: Final = 100_000
 _SAMPLE_BYTES: Final = 32 << 20
 _NO_COMMIT: Final = -1
+"""The committed offset of a partition in which the group has committed nothing."""
 _check_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [], gc=False)).decode
 
 
-class Overtaken(Exception):
+class RecordsDeleted(Exception):
     """Retention has deleted records that the reader had not reached."""
 
 
@@ -43,7 +44,7 @@ class SchemaChanged(Exception):
 
 
 class Batch(NamedTuple):
-    """Records, with their decoded values and errors. A record that is skipped, such as an erased one, has neither."""
+    """Records, with their decoded values and errors in parallel lists. A skipped record, such as an erased one, has neither."""
 
     records: list[Record]
     values: list[bytes]
@@ -52,6 +53,10 @@ class Batch(NamedTuple):
     """Why each record's value cannot be decoded, or empty."""
     unknown_to_schema: list[str]
     """For each Protobuf value with fields that its schema lacks, the name of that schema. Otherwise empty."""
+
+    @property
+    def has_values(self) -> bool:
+        return any(self.values)
 
     def part(self, start: int, stop: int | None) -> Batch:
         part = slice(start, stop)
@@ -82,6 +87,7 @@ class Source:
         self._initially_empty: set[int] = set()
         """The partitions that were empty when a new group first looked at them."""
         self._info: dict[str, Any] = {}
+        """The topic's latest description."""
         self._reader = self._new_reader(None, follow=False)
 
     @property
@@ -99,9 +105,11 @@ class Source:
         def record(*fields: Any, topic_id: str = "") -> Record:
             return Record(*fields)
 
-        return Reader(self._policy, self._topic, record, Options(start, follow, None, None, self._group))
+        options = Options(start, follow=follow, limit=None, partitions=None, group=self._group)
+        return Reader(self._policy, self._topic, record, options)
 
     def _describe(self) -> Plan[None]:
+        """Fetch the topic's description again. Raises ``NotFound`` if it is no longer the same topic."""
         info = yield from self._get(self._path)
         if self._info and info.get("topic_id") != self._info.get("topic_id"):
             text = f"topic {self._topic!r} was deleted and recreated; start the pipeline again to read the new topic"
@@ -110,7 +118,9 @@ class Source:
 
     def _next_offset(self, partition: int) -> int:
         """Return the offset of the first record that the group has yet to process."""
-        return self.committed[partition] + 1 if partition in self.committed else self._starts.get(partition, 0)
+        if partition in self.committed:
+            return self.committed[partition] + 1
+        return self._starts.get(partition, 0)
 
     def _choose_starts(self) -> None:
         """If the group has no committed offsets, start it at the oldest retained offset of each partition.
@@ -131,7 +141,7 @@ class Source:
                 else:
                     self._provisional.add(number)
 
-    def _lost(self) -> dict[str, Any] | None:
+    def _partition_with_lost_records(self) -> dict[str, Any] | None:
         """Return the description of a partition in which records were deleted before the group had processed them."""
         for partition in self._info["partitions"]:
             if self._next_offset(partition["partition"]) < partition["log_start_offset"]:
@@ -144,12 +154,13 @@ class Source:
         self.opened_as = self._info
         self.committed = {}
         self._sampled.clear()
-        with suppress(NotFound):
-            for status in (yield from self._get(f"/broker/groups/{path_segment(self._group)}"))["partitions"]:
+        with suppress(NotFound):  # the group is new
+            group = yield from self._get(f"/broker/groups/{path_segment(self._group)}")
+            for status in group["partitions"]:
                 if status["topic"] == self._topic and status["committed_offset"] not in (None, _NO_COMMIT):
                     self.committed[status["partition"]] = status["committed_offset"]
         self._choose_starts()
-        if lost := self._lost():
+        if lost := self._partition_with_lost_records():
             number = lost["partition"]
             start = lost["log_start_offset"]
             raise Refused(
@@ -163,8 +174,10 @@ class Source:
         self._reader = self._new_reader(None, follow=follow)
 
     def _schema_fields(self) -> Plan[Fields]:
-        kind = (yield from self._get(f"{self._path}/value-type"))["type"] if self.has_schema else None
-        fields: Fields = undeclared(kind.get("struct", {})) if isinstance(kind, dict) else {}
+        if not self.has_schema:
+            return {}
+        response = yield from self._get(f"{self._path}/value-type")
+        fields: Fields = mixed_as_string(struct_fields(response["type"]))
         return fields
 
     def sample(self) -> Plan[list[Batch]]:
@@ -175,7 +188,10 @@ class Source:
         batches = []
         records = 0
         size = 0
-        while records < _SAMPLE_RECORDS and size < _SAMPLE_BYTES and (batch := (yield from self._read(reader))) is not None:
+        while records < _SAMPLE_RECORDS and size < _SAMPLE_BYTES:
+            batch = yield from self._read(reader)
+            if batch is None:
+                break
             batches.append(batch)
             records += len(batch.records)
             size += sum(len(record.value) for record in batch.records)
@@ -188,19 +204,30 @@ class Source:
     def next_batch(self) -> Plan[Batch | None]:
         """Return the next batch, which may be empty, or ``None`` at the end.
 
-        The earlier batches must have been committed. Raises ``Overtaken``, ``SchemaChanged`` or ``AyderError``.
+        The earlier batches must have been committed. Raises ``RecordsDeleted``, ``SchemaChanged`` or ``AyderError``.
         """
-        batch = self._sampled.popleft() if self._sampled else (yield from self._read(self._reader))
-        expected = {number: self._next_offset(number) for number in range(self.partitions)}
-        has_gap = False  # redriven copies for other groups also leave gaps, so a gap is only a reason to check
-        for record in batch.records if batch else ():
-            has_gap = has_gap or record.offset > expected[record.partition]
-            expected[record.partition] = record.offset + 1
-        if batch is None:
+        batch: Batch | None
+        if self._sampled:
+            batch = self._sampled.popleft()
+        else:
+            batch = yield from self._read(self._reader)
+
+        if batch is None:  # the reader may have found nothing because retention has deleted the rest
             yield from self._describe()
-        if (has_gap or batch is None) and self._lost():
-            raise Overtaken
+        # A gap is no proof of a loss: a reader also skips the dead letters that were redriven for other groups.
+        may_have_lost_records = batch is None or self._has_gap(batch.records)
+        if may_have_lost_records and self._partition_with_lost_records():
+            raise RecordsDeleted
         return batch
+
+    def _has_gap(self, records: list[Record]) -> bool:
+        """Return whether any offset is missing between the group's position and the last of these records."""
+        expected = {number: self._next_offset(number) for number in range(self.partitions)}
+        for record in records:
+            if record.offset > expected[record.partition]:
+                return True
+            expected[record.partition] = record.offset + 1
+        return False
 
     def _read(self, reader: Reader[Record]) -> Plan[Batch | None]:
         """Return a reader's next records, without waiting for more once there are some."""
@@ -221,13 +248,16 @@ class Source:
                     self._provisional.remove(record.partition)
                     self._starts[record.partition] = record.offset
         batch = yield from self._decoded(records)
-        if records and (yield from self._schema_fields()) != self.declared_fields:  # afterwards, so that no version is missed
-            raise SchemaChanged
+        if records:  # the schema is read after decoding, so that it is at least as new as the one that decoded the records
+            schema_fields = yield from self._schema_fields()
+            if schema_fields != self.declared_fields:
+                raise SchemaChanged
         return batch
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
         """Return the records with their values as JSON objects. Values in other formats are decoded by a topic export."""
-        batch = Batch(records, [b""] * len(records), [""] * len(records), [""] * len(records))
+        count = len(records)
+        batch = Batch(records, values=[b""] * count, errors=[""] * count, unknown_to_schema=[""] * count)
         undecoded: dict[int, dict[int, int]] = {}
         """For each partition, the index of each record by its offset."""
         has_schema = self.has_schema or self._info.get("had_schema")
@@ -236,27 +266,36 @@ class Source:
                 continue
             if self._skips_tombstones and is_tombstone(record):
                 continue
-            is_plain = not has_schema and "ayder-first-written" not in record.headers  # a dead letter has its original's schema
+            # This header marks a dead letter, which has the schema of its original topic.
+            is_plain = not has_schema and "ayder-first-written" not in record.headers
             if is_plain and _is_object(record.value):
                 batch.values[index] = record.value
             else:
                 undecoded.setdefault(record.partition, {})[record.offset] = index
         for partition, indexes in undecoded.items():
-            wanted = {"partition": partition, "offset": min(indexes), "end_offset": max(indexes) + 1, "metadata": 1}
-            request = Call("GET", f"{self._path}/export", lambda reply: decode_export(reply.body), wanted, changes=False)
-            try:
-                lines = yield from self._policy.execute(request)
-            except Refused as error:
-                if error.code != "offset_out_of_range":
-                    raise
-                raise Overtaken from error
-            for line in lines:
-                if line.offset in indexes and _is_object(value := bytes(line.value)):
-                    batch.values[indexes[line.offset]] = value
-                    batch.unknown_to_schema[indexes[line.offset]] = line.unknown_to_schema
-                elif line.offset in indexes:
-                    batch.errors[indexes[line.offset]] = line.error or "the value is not an object"
+            yield from self._decode_on_node(batch, partition, indexes)
         return batch
+
+    def _decode_on_node(self, batch: Batch, partition: int, index_by_offset: dict[int, int]) -> Plan[None]:
+        """Export some records of one partition, and put their values or errors into ``batch``."""
+        wanted = {"partition": partition, "offset": min(index_by_offset), "end_offset": max(index_by_offset) + 1, "metadata": 1}
+        request = Call("GET", f"{self._path}/export", lambda reply: decode_export(reply.body), wanted, changes=False)
+        try:
+            lines = yield from self._policy.execute(request)
+        except Refused as error:
+            if error.code != "offset_out_of_range":
+                raise
+            raise RecordsDeleted from error
+        for line in lines:
+            if line.offset not in index_by_offset:
+                continue
+            index = index_by_offset[line.offset]
+            value = bytes(line.value)
+            if _is_object(value):
+                batch.values[index] = value
+                batch.unknown_to_schema[index] = line.unknown_to_schema
+            else:
+                batch.errors[index] = line.error or "the value is not an object"
 
     def commits(self, records: Sequence[Record]) -> list[dict[str, Any]]:
         """Return the operations that move the group past these records, unless another client has moved it."""
@@ -277,6 +316,8 @@ class Source:
         self._initially_empty = set()
 
     def _positions_after(self, records: Sequence[Record]) -> dict[int, int]:
+        """Return the offsets to commit, by partition."""
+        # A committed offset is that of the last processed record, so a new group commits the offset before its start.
         starts = {number: start - 1 for number, start in self._starts.items() if start}
         return starts | {record.partition: record.offset for record in records}
 
@@ -295,6 +336,7 @@ def _is_redriven_or_erased(record: Record) -> bool:
 
 def _is_object(value: bytes) -> bool:
     try:
+        # msgspec does not check the UTF-8 of the strings that it skips, but ``decode`` does.
         _check_object(value if value.isascii() else value.decode())
     except REJECTED:
         return False

@@ -1,42 +1,61 @@
-"""Checks the KV tables of a pipeline as their rows arrive.
+"""Checks the KV tables that a SQL pipeline joins, as their rows arrive, and describes the changes of their column types.
 
-A bad row must stop the pipeline, because the records that meet it are not at fault. One row is enough to turn a column of numbers
-into text, or the keys into ``BLOB``. A join on that column would then fail for every record, and dead-letter them all.
+One row is enough to turn a column of numbers into text, or the keys into ``BLOB``. A join on that column would then fail for
+every source record, and dead-letter them all. Those records are not at fault, so such a row stops the pipeline instead.
+
+A type, called ``kind`` in variables, is a name such as ``"int64"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
+``{"map": type}``. The type ``"mixed"`` turns all scalars into text. A field gets it if its values have different types, as 1 and
+"a" do, or if the user declares it as ``VARCHAR``. A table has three sets of types:
+
+* ``declared_fields``: those that the user has declared.
+* ``fields_of_rows()``: those that the rows of this run need, with the declared ones.
+* ``known_fields``: those that SQL uses. They also fit the rows of the pipeline's earlier runs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import duckdb
 
 from ayder.client.errors import Invalid
 from ayder.client.sql.pipeline_repairs import Reference
-from ayder.client.sql.pipeline_types import Fields, undeclared
+from ayder.client.sql.pipeline_types import Fields
 from ayder.client.sql.table_rows import TableRows
-from ayder.client.sql.value_types import sql_type
+from ayder.client.sql.value_types import ValueType, needed_only, sql_type, struct_fields
+
+
+class _TypeChange(NamedTuple):
+    field: str
+    """A dotted path."""
+    old: ValueType
+    new: ValueType
 
 
 class TableCheck:
-    """Follows the rows of one table. ``names`` are the lower-case words of the statement."""
+    """Checks each change to the rows of one table. ``names`` are the lower-case words of the statement."""
 
     def __init__(self, connection: duckdb.DuckDBPyConnection, rows: TableRows, names: Collection[str]) -> None:
         self.needs_bind = False
-        """Whether the table has new types, or new kinds of values that SQL may change."""
+        """Whether the statement must be compiled again, for new types or for new kinds of values that SQL may change."""
         self._connection = connection
         self._rows = rows
         self._names = names
         self._may_have_binary_keys = rows.has_binary_keys
         self._as_text = _accepted_as_text(rows)
         self.reference = self._new_reference()
+        """Collects the table's values that SQL may change, such as numbers that it rounds."""
         rows.on_values = self._add
 
     def _new_reference(self) -> Reference:
         rows = self._rows
+        # The advice is a template. Its ``{field}`` and ``{kind}`` are filled in for each message.
         declare = f"declare the field's type, as in --type {rows.name}.{{field}}="
         time_advice = "" if rows.schema_type else declare + "{kind}"
-        reference = Reference(f"table {rows.name}", rows.known_fields, rows.metadata, time_advice, self._as_text)
+        reference = Reference(
+            f"table {rows.name}", rows.known_fields, rows.metadata, time_advice=time_advice, declared=self._as_text
+        )
         reference.value_advice = f"to keep the value, {declare}VARCHAR, or as DECIMAL(p,s)"
         return reference
 
@@ -48,7 +67,8 @@ class TableCheck:
 
         self._reject_mixed_fields()
         as_text = _accepted_as_text(rows)
-        if (rows.known_fields, as_text) != (self.reference.fields, self._as_text):
+        have_types_changed = rows.known_fields != self.reference.fields or as_text != self._as_text
+        if have_types_changed:  # the earlier rows must be checked again too
             self._as_text = as_text
             self.reference = self._new_reference()
             self.reference.add_table(self._connection, rows.text_table)
@@ -58,16 +78,30 @@ class TableCheck:
 
     def _reject_mixed_fields(self) -> None:
         rows = self._rows
-        fields = {"struct": rows.fields_of_rows()}  # values that are gone must not stop the pipeline
-        for path in _differences(fields, undeclared(fields, {"struct": rows.declared_fields}), ()):
+        # Not ``known_fields``: a row that was corrected before this run must not stop it.
+        for path in _undeclared_mixed_paths(rows.fields_of_rows(), rows.declared_fields):
             if path[-1].lower() in self._names:
                 field = ".".join(path)
                 advice = f"correct the rows, or declare the type of {rows.name}.{field} as VARCHAR"
                 raise Invalid(f"field {field!r} of {rows.name} has values of different types; {advice}", code="invalid_sql")
 
 
+def _undeclared_mixed_paths(fields: Fields, declared: Fields, parents: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
+    """Yield the path of each field, including those of nested structs, that is ``"mixed"`` without being declared so."""
+    for name, kind in fields.items():
+        path = (*parents, name)
+        if isinstance(kind, dict):
+            yield from _undeclared_mixed_paths(struct_fields(kind), struct_fields(declared.get(name)), path)
+        elif kind == "mixed" and declared.get(name) != "mixed":
+            yield path
+
+
 def _accepted_as_text(rows: TableRows) -> Fields:
-    """Return the types, with ``"mixed"`` only where numbers may become text: by a declaration, or as in an earlier run."""
+    """Return the ``known_fields``, with ``"mixed"`` only where the user expects numbers to become text.
+
+    That is so if the field is declared as text, or is text only because of an earlier run. Any other ``"mixed"`` becomes
+    ``"string"``, in which a number counts as a changed value.
+    """
 
     def accepted(kind: Any, of_rows: Any, declared: Any) -> Any:
         if isinstance(kind, dict):
@@ -83,13 +117,17 @@ def _part(kind: Any, name: str) -> Any:
     return kind.get(name) if isinstance(kind, dict) else None
 
 
+def _contains_mixed(kind: ValueType) -> bool:
+    return "'mixed'" in repr(kind)  # searching the text finds it at any depth
+
+
 def kept_text_warnings(rows: TableRows) -> Iterator[str]:
     """Yield a sentence for each field that is text only because it was in an earlier run."""
-    if "'mixed'" not in repr(rows.known_fields):  # at any depth
+    if not _contains_mixed(rows.known_fields):
         return
     for name, kind in rows.fields_of_rows().items():
         for field, of_rows, known in _type_changes(name, kind, rows.known_fields[name]):
-            if "'mixed'" in repr(known):
+            if _contains_mixed(known):
                 yield (
                     f"field {field!r} of {rows.name} stays {sql_type(known)}, as in an earlier run, although its values are "
                     f"now {sql_type(of_rows)}; to change that, declare it with --type {rows.name}.{field}=TYPE"
@@ -97,10 +135,8 @@ def kept_text_warnings(rows: TableRows) -> Iterator[str]:
 
 
 def type_change_warnings(rows: TableRows, before: Fields, needed: Collection[str] | None) -> Iterator[str]:
-    """Yield a sentence for each field that had another type ``before``. ``needed`` is as for ``ColumnTypes``."""
-    for name, kind in rows.known_fields.items():
-        if needed is not None and name.lower() not in needed:
-            continue
+    """Yield a sentence for each field that had another type ``before``, and that is ``needed`` (``None`` means all)."""
+    for name, kind in needed_only(rows.known_fields, needed).items():
         for field, old, new in _type_changes(name, before.get(name, "null"), kind):
             declared = sql_type(new) if isinstance(new, str) else "JSON"
             yield (
@@ -109,26 +145,21 @@ def type_change_warnings(rows: TableRows, before: Fields, needed: Collection[str
             )
 
 
-def _type_changes(field: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the dotted path and both types of each field whose SQL type differs, unless it had or has only nulls."""
+def _type_changes(field: str, old: Any, new: Any) -> Iterator[_TypeChange]:
+    """Yield the innermost fields whose SQL types differ, except for those that had or have only nulls."""
     is_same_container = isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys()
-    if not is_same_container or sql_type(new) == "JSON":  # as for a struct with two names that differ only in case
+    # SQL has no fields for a struct that it holds as JSON, such as one with two names that differ only in case.
+    if not is_same_container or sql_type(new) == "JSON":
         if "null" not in (old, new) and sql_type(old) != sql_type(new):
-            yield field, old, new
+            yield _TypeChange(field, old, new)
     elif "struct" in new:
         for name, inner in new["struct"].items():
             yield from _type_changes(f"{field}.{name}", old["struct"].get(name, "null"), inner)
     else:
-        (container,) = new
+        [container] = new  # "list" or "map"
         for change in _type_changes(field, old[container], new[container]):
-            is_declarable = container == "list" and change[0] != field  # a field of the objects in a list
-            yield change if is_declarable else (field, old, new)
-
-
-def _differences(first: Any, second: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    """Yield the paths of the scalar fields in which two types of the same shape differ."""
-    if isinstance(first, dict):
-        for name, inner in first.get("struct", {}).items():
-            yield from _differences(inner, second["struct"][name], (*path, name))
-    elif first != second:
-        yield path
+            # The user can declare a field of the objects in a list. Any other change is reported for the whole container.
+            if container == "list" and change.field != field:
+                yield change
+            else:
+                yield _TypeChange(field, old, new)

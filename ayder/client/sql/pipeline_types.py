@@ -2,8 +2,14 @@
 
 Types are *learned* from a sample, in which an integer may still become a double and a date may become text. After that they
 can only be *refined*: a field that has been absent or null takes the type of its first value. A value of another type is a
-``Misfit``. ``value_types.py`` describes how types are represented. Here, ``"mixed"`` means that the user has declared the field
-as ``VARCHAR``, and so asked for its numbers to become text. Any other text field is a ``"string"``, whatever scalars it holds.
+``Misfit``. For example, after the sample ``{"a": 1, "b": null}``, the record ``{"b": "x"}`` refines ``b`` to a string, but
+``{"a": "x"}`` is a misfit.
+
+A type, called ``kind`` in variables, is a name such as ``"int64"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
+``{"map": type}`` (see ``value_types.py``). Two types are ``VARCHAR`` in SQL:
+
+* ``"mixed"``: the user has declared the field as ``VARCHAR``, and so has asked for its numbers to become text.
+* ``"string"``: any other text field. If it holds a number, the pipeline must not silently turn that into text.
 """
 
 from __future__ import annotations
@@ -26,9 +32,11 @@ from ayder.client.sql.value_types import (
     decimal_size,
     decode_any,
     is_supported,
+    needed_only,
     sql_type,
     struct_type,
     widened,
+    without_lists,
 )
 
 Fields = dict[str, ValueType]
@@ -37,8 +45,9 @@ _DECLARABLE: Final = {
     sql_type(kind): kind
     for kind in ("boolean", "int64", "int128", "double", "mixed", "date", "timestamp", "local_timestamp", "json")
 } | {"DECIMAL": "decimal(38,18)"}
+"""The types that a user can declare, by their SQL names."""
 _WIDER: Final = {"int64": ("int128", "double"), "int128": ("double",)}
-_MAX_OTHER_FIELDS: Final = 1000
+_MAX_UNUSED_FIELDS: Final = 1000
 """Limits how often the decoder is rebuilt for a source that has new fields in every record."""
 _MAX_TYPES_BYTES: Final = 768 << 10
 """The types must fit in one KV value, whose default limit is 1 MiB."""
@@ -57,12 +66,13 @@ class ColumnTypes:
 
     def __init__(self, fields: Fields, needed: Collection[str] | None) -> None:
         """``needed`` are the lower-case names that the statement uses, or ``None`` if it reads every field."""
-        self.fields = {name: kind for name, kind in fields.items() if needed is None or name.lower() in needed}
+        self.fields = needed_only(fields, needed)
         self._needed = needed
 
     @cached_property
     def _decoder(self) -> msgspec.json.Decoder[Any]:
-        attributes = {name: (f"f{at}", kind) for at, (name, kind) in enumerate(self.fields.items())}
+        """A decoder that accepts only values that fit. It is much faster than checking them in Python."""
+        attributes = {name: (f"f{position}", kind) for position, (name, kind) in enumerate(self.fields.items())}
         # With ``is_complete``, the decoder rejects records with unknown fields, so that they are inspected in Python. That is
         # needed if the statement reads every field, and to check fields whose names msgspec cannot represent.
         is_complete = self._needed is None or not all(map(is_supported, self.fields))
@@ -95,15 +105,20 @@ class ColumnTypes:
         for name, item in document.items():
             if self._needed is None or name in fields:
                 fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=False)
-        return self if fields == self.fields else ColumnTypes(_within_limits(fields), self._needed)
+        if fields == self.fields:
+            return self
+        _check_limits(fields)
+        return ColumnTypes(fields, self._needed)
 
     def learned(self, values: list[bytes], fixed: Collection[str]) -> ColumnTypes:
         """Return the types that fit a sample of JSON objects, apart from values that conflict with earlier ones.
 
         The fields named in ``fixed`` keep any type that they already have, instead of being widened.
         """
-        types = ColumnTypes(dict(self.fields), None)
-        others = Fields()
+        # Only the values that the decoder rejects are inspected, so it must reject every value with a new field. It therefore
+        # also knows the fields that the statement does not use, with the type that fits anything.
+        types = ColumnTypes(dict(self.fields), needed=None)
+        unused = Fields()
         for value in values:
             try:
                 types._decoder.decode(value)
@@ -112,37 +127,43 @@ class ColumnTypes:
                 fields = dict(types.fields)
             for name, item in _items(value):
                 if self._needed is not None and name.lower() not in self._needed:
-                    others[name] = "json"  # the decoder then skips this field, but still notices new ones
+                    unused[name] = "json"
                 elif name in fields or len(fields) < MAX_COLUMNS:
-                    with suppress(Misfit):
+                    with suppress(Misfit):  # the record fails later, when it is processed
                         fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=name not in fixed)
-            if len(others) < _MAX_OTHER_FIELDS:
-                fields |= others
+            if len(unused) < _MAX_UNUSED_FIELDS:
+                fields |= unused
             if fields != types.fields:
                 with suppress(Misfit):
-                    types = ColumnTypes(_within_limits(fields, len(others)), None)
+                    _check_limits(fields, unused=len(unused))
+                    types = ColumnTypes(fields, needed=None)
         return ColumnTypes(types.fields, self._needed)
 
 
-def _within_limits(fields: Fields, unused: int = 0) -> Fields:
-    """Return ``fields``, of which the statement ignores ``unused``. Raises ``Misfit`` if they cannot be compiled and stored."""
+def _check_limits(fields: Fields, *, unused: int = 0) -> None:
+    """Raise ``Misfit`` if the fields cannot be compiled and stored. ``unused`` counts those that do not become columns."""
     encoded = msgspec.json.encode(fields)
     if len(fields) - unused > MAX_COLUMNS or len(encoded) > _MAX_TYPES_BYTES:
         raise Misfit(f"the source would have more than {MAX_COLUMNS:,} different fields, or their names would be too long")
     if rb"\u0000" in encoded:
         raise Misfit("SQL does not allow a NUL character in the name of a field")
-    return fields
 
 
 def is_storable(fields: Fields) -> bool:
     return len(fields) <= MAX_COLUMNS and len(msgspec.json.encode(fields)) <= _MAX_TYPES_BYTES
 
 
-def undeclared(kind: Any, known: Any = None) -> Any:
-    """Return a type in which ``"mixed"`` has become ``"string"``, except where the type ``known`` has it too."""
+def mixed_as_string(kind: Any, declared: Any = None) -> Any:
+    """Replace ``"mixed"`` with ``"string"`` throughout a type, except where the type ``declared`` has it too.
+
+    Type inference returns ``"mixed"`` for any field with scalars of several types, but here only a declaration may choose it.
+    """
     if isinstance(kind, dict):
-        return {name: undeclared(inner, known.get(name) if isinstance(known, dict) else None) for name, inner in kind.items()}
-    return "string" if kind == "mixed" != known else kind
+        declared_parts = declared if isinstance(declared, dict) else {}
+        return {name: mixed_as_string(inner, declared_parts.get(name)) for name, inner in kind.items()}
+    if kind == "mixed" and declared != "mixed":
+        return "string"
+    return kind
 
 
 def _items(value: bytes) -> Any:
@@ -154,16 +175,17 @@ def _items(value: bytes) -> Any:
 
 def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> ValueType:
     """Return a type for the field ``name`` that fits both its ``known`` type and ``value``. Raises ``Misfit`` if not allowed."""
-    kind = widened(copy.deepcopy(known), _without_special_text(known, value, may_widen), 1)
+    value = _without_special_text(known, value, may_widen)
+    kind = widened(copy.deepcopy(known), value, depth=1)
     _check_change(name, known, kind, may_widen=may_widen)
-    return cast(ValueType, undeclared(kind, known))
+    return cast(ValueType, mixed_as_string(kind, known))
 
 
 def _without_special_text(kind: ValueType, value: object, may_widen: bool) -> object:
-    """Replace the strings that fit their SQL types, although type inference would not choose those types for them.
+    """Return ``value`` with placeholders for the strings that fit their SQL types, but that ``widened`` would take for text.
 
-    These are the numbers in ``DECIMAL`` fields, whose digits ``Inspection`` checks, and 24:00:00 in a field that must stay a
-    ``TIME``.
+    * A number in quotes, in a ``DECIMAL`` field, becomes 0. Its digits are checked later (``pipeline_values.py``).
+    * 24:00:00, in a field that must stay a ``TIME``, becomes 00:00:00.
     """
     if kind == "time" and not may_widen and isinstance(value, str) and _END_OF_DAY.fullmatch(value):
         return "00:00:00"
@@ -174,8 +196,8 @@ def _without_special_text(kind: ValueType, value: object, may_widen: bool) -> ob
         return [_without_special_text(kind.get("list", "json"), item, may_widen) for item in value]
     if isinstance(value, dict):
         fields = kind.get("struct", {})
-        other = kind.get("map", "json")
-        return {name: _without_special_text(fields.get(name, other), item, may_widen) for name, item in value.items()}
+        map_item_type = kind.get("map", "json")
+        return {name: _without_special_text(fields.get(name, map_item_type), item, may_widen) for name, item in value.items()}
     return value
 
 
@@ -183,23 +205,36 @@ def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool)
     """Raise ``Misfit`` unless the field at ``path`` may change from the type ``old`` to ``new``."""
     if old in ("null", new) or (old, new) == ("string", "mixed"):  # "string" and "mixed" are both VARCHAR in SQL
         return
-    if isinstance(old, dict) and isinstance(new, dict):
-        if old.keys() == new.keys():  # both are the same kind of container: "struct", "list" or "map"
-            ((container, inner),) = old.items()
-            if container == "struct":
-                for name, kind in inner.items():
-                    _check_change(f"{path}.{name}", kind, new["struct"][name], may_widen=may_widen)
-            else:
-                _check_change(path, inner, new[container], may_widen=may_widen)
-            return
-        if may_widen and "map" in new:
-            return
-    elif may_widen and isinstance(old, str) and (new in _WIDER.get(old, ()) or (old in TIMES and new == "string")):
+    if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():  # two structs, two lists or two maps
+        [(container, contents)] = old.items()
+        if container == "struct":
+            for name, kind in contents.items():
+                _check_change(f"{path}.{name}", kind, new["struct"][name], may_widen=may_widen)
+        else:
+            _check_change(path, contents, new[container], may_widen=may_widen)
         return
+    if may_widen and _may_widen_in_sample(old, new):
+        return
+
     wider = sql_type(new) if isinstance(new, str) else "JSON"
     if new == "mixed" and old in ("int64", "int128", "double"):
         wider += ", or as DECIMAL(p,s) if the value is a number in quotes"
     raise Misfit(f"field {path!r} has a value that is not {sql_type(old)} (to accept it, declare the field's type as {wider})")
+
+
+def _may_widen_in_sample(old: ValueType, new: ValueType) -> bool:
+    if isinstance(old, dict):
+        return isinstance(new, dict) and "map" in new  # an object with too many different keys for a struct
+    if old in TIMES:
+        return new == "string"
+    return new in _WIDER.get(old, ())
+
+
+def split_path(path: str, fields: Fields) -> list[str]:
+    """Return the names in a path such as ``user.address.city``, unless a field has that very name, with its dots."""
+    if path in fields:
+        return [path]
+    return path.split(".")
 
 
 def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
@@ -209,14 +244,14 @@ def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
         spelling = name.replace(" ", "").lower()
         if spelling.upper() not in _DECLARABLE and not decimal_size(spelling):
             raise ValueError(f"the type of {path!r} must be one of {', '.join(_DECLARABLE)} or DECIMAL(p,s), not {name!r}")
-        *parents, last = [path] if path in fields else path.split(".")
+        *parents, last = split_path(path, fields)
         parent = fields
         for part in parents:
-            kind: Any = parent.get(part)
-            while isinstance(kind, dict) and "list" in kind:
-                kind = kind["list"]
-            if not (isinstance(kind, dict) and "struct" in kind):
-                kind = parent[part] = {"struct": {}}
+            kind = without_lists(parent.get(part))
+            is_struct = isinstance(kind, dict) and "struct" in kind
+            if not is_struct:  # declaring ``user.age`` also declares that ``user`` is an object
+                kind = {"struct": {}}
+                parent[part] = kind
             parent = kind["struct"]
         parent[last] = _DECLARABLE.get(spelling.upper(), spelling)
     return fields

@@ -1,8 +1,11 @@
 """Finds the values of a record that their SQL types would change.
 
 Such a value is *inexact*: a number with more digits than a ``DOUBLE`` has (DuckDB also reads the fractions in ``JSON`` as
-doubles), a NaN, a time with nanoseconds, or a number or boolean in a text field. A pipeline restores it where it can
-(see ``pipeline_lineage.py``). Elsewhere, the value's ``Loss`` decides what happens.
+doubles), a NaN, a time with nanoseconds, or a number or boolean in a text field. If an output column simply copies the field,
+the pipeline restores the value (``pipeline_repairs.py``). Otherwise, the value's ``Loss`` decides what happens.
+
+``to_inspect`` quickly selects the records that may have such a value, and an ``Inspection`` then examines each of them.
+Variables named ``kind`` hold a type, such as ``"double"`` or ``{"list": "string"}`` (``value_types.py``).
 """
 
 from __future__ import annotations
@@ -21,15 +24,25 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ayder.client.sql.pipeline_types import DECIMAL_TEXT, TIMES, ColumnTypes, Fields, Misfit
-from ayder.client.sql.value_types import REJECTED, ValueType, decimal_size, sql_type
+from ayder.client.sql.value_types import (
+    REJECTED,
+    ValueType,
+    decimal_size,
+    may_contain_decimal,
+    sql_type,
+    struct_fields,
+    without_lists,
+)
 
 _DOUBLE_DIGITS: Final = 17
 """The number of significant digits that identifies any double. C and C++ programs often print that many."""
 _NANOSECONDS: Final = re.compile(r":\d\d\.\d{6}0*[1-9]")
 _FIRST_OR_LAST_DAY: Final = re.compile(r"(0001-01-01|9999-12-31).[\d:.]+[-+]")
 """Matches a time whose year in UTC may not have four digits."""
-_MAY_BE_INEXACT: Final = rf"[:,\[\s-]\d([\d.]{{15}}|[\d.]*[eE])|\\u00[2-5]|{_NANOSECONDS.pattern}|{_FIRST_OR_LAST_DAY.pattern}"
-"""Matches JSON with a long number, an exponent, an inexact time, or an escape that could hide one."""
+_LONG_NUMBER_OR_EXPONENT: Final = r"[:,\[\s-]\d([\d.]{15}|[\d.]*[eE])"
+_ASCII_ESCAPE: Final = r"\\u00[2-5]"
+"""Matches a JSON escape that could hide a character of a time from the other patterns."""
+_MAY_BE_INEXACT: Final = f"{_LONG_NUMBER_OR_EXPONENT}|{_ASCII_ESCAPE}|{_NANOSECONDS.pattern}|{_FIRST_OR_LAST_DAY.pattern}"
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -73,16 +86,13 @@ def field_of(path: tuple[str, ...], fields: Fields) -> str:
         if name not in fields:
             break
         names.append(name)
-        kind: Any = fields[name]
-        while isinstance(kind, dict) and "list" in kind:
-            kind = kind["list"]
-        fields = kind.get("struct", {}) if isinstance(kind, dict) else {}
+        fields = struct_fields(without_lists(fields[name]))
     return ".".join(names)
 
 
 def to_inspect(types: ColumnTypes, values: list[bytes]) -> Iterable[int]:
     """Return the indexes of the JSON objects that need an ``Inspection``. DuckDB reads the others exactly."""
-    if "'decimal(" in repr(types.fields):
+    if may_contain_decimal(types.fields):  # even a short number may exceed a decimal's precision or scale
         return range(len(values))
     matches = pc.match_substring_regex(pa.array(values, pa.binary()), _MAY_BE_INEXACT)
     return {*pc.indices_nonzero(matches).to_pylist(), *types.suspects(values)}
@@ -107,26 +117,34 @@ class Inspection:
 
     def _readable(self, kind: ValueType, item: Any, path: tuple[str, ...]) -> Any:
         """Note the inexact values in ``item``, and return it in the form for DuckDB."""
-        parts = kind if isinstance(kind, dict) else {}
+        # Inside a value of the type "json", everything has that type too.
+        container = kind if isinstance(kind, dict) else {}
         if isinstance(item, list):
-            return [self._readable(parts.get("list", "json"), element, path) for element in item]
+            element_type = container.get("list", "json")
+            return [self._readable(element_type, element, path) for element in item]
         if isinstance(item, dict):
-            fields = parts.get("struct", {})
-            other = parts.get("map", "json")
-            return {name: self._readable(fields.get(name, other), inner, (*path, name)) for name, inner in item.items()}
+            fields = container.get("struct", {})
+            map_item_type = container.get("map", "json")
+            return {name: self._readable(fields.get(name, map_item_type), inner, (*path, name)) for name, inner in item.items()}
         if item is None:
             return None
-        if isinstance(item, str) and decimal_size(kind) and DECIMAL_TEXT.fullmatch(item):
-            item = Decimal(item)
-        if not isinstance(item, str) and _is_long(kind, item):
-            self.long_numbers.append((path, Decimal(item)))
-        if not isinstance(item, str) and (size := decimal_size(kind)):
-            if not _fits_decimal(Decimal(item), *size):
-                raise Misfit(f"field {'.'.join(path)!r} has a number that is not {sql_type(kind)}")
-            return f"{Decimal(item):.{size[1]}f}"
 
-        loss = _loss_of_text(kind, item) if isinstance(item, str) else loss_of_number(kind, item)
-        if loss and kind == "mixed":
+        size = decimal_size(kind)
+        if size and isinstance(item, str) and DECIMAL_TEXT.fullmatch(item):  # a number in quotes
+            item = Decimal(item)
+        if isinstance(item, str):
+            loss = _loss_of_text(kind, item)
+        else:
+            if _is_long(kind, item):
+                self.long_numbers.append((path, Decimal(item)))
+            if size:
+                precision, scale = size
+                if not _fits_decimal(Decimal(item), precision, scale):
+                    raise Misfit(f"field {'.'.join(path)!r} has a number that is not {sql_type(kind)}")
+                return f"{Decimal(item):.{scale}f}"
+            loss = loss_of_number(kind, item)
+
+        if loss and kind == "mixed":  # the user has declared the field as text, which can keep every digit
             return str(item)
         if loss:
             self.inexact.add(Inexact(path, sql_type(kind), loss))
@@ -146,10 +164,13 @@ def _loss_of_text(kind: ValueType, text: str) -> Loss | None:
         except (OverflowError, ValueError):
             return Loss.VALUE
         loss = Loss.NOTATION
-    return Loss.NANOSECONDS if _NANOSECONDS.search(text) else loss
+    if _NANOSECONDS.search(text):
+        return Loss.NANOSECONDS
+    return loss
 
 
 def _is_long(kind: ValueType, number: int | Decimal) -> bool:
+    """Return whether a number has an exact type, and more digits than a double is certain to keep."""
     is_exact_type = kind in ("int64", "uint64", "int128") or decimal_size(kind) is not None
     return is_exact_type and len(Decimal(number).as_tuple().digits) > sys.float_info.dig
 
@@ -165,6 +186,7 @@ def loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
     if Decimal(repr(double)) == number:
         return None
 
+    # Nothing is lost if the producer had this same double, and only printed it with more digits, as with %.17f or %.17g.
     if f"{double:.{_DOUBLE_DIGITS}f}" == str(number):
         return Loss.NOTATION
     _, digits, exponent = number.as_tuple()
@@ -176,8 +198,16 @@ def loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
     # Some libraries print a double with a last digit that is not the closest one. A whole number is more likely an ID.
     is_in_range = sys.float_info.min <= abs(double) < math.inf
     is_whole = int(exponent) <= 0 and number == number.to_integral_value()
-    return Loss.LAST_DIGITS if is_in_range and not is_whole else Loss.VALUE
+    if is_in_range and not is_whole:
+        return Loss.LAST_DIGITS
+    return Loss.VALUE
 
 
 def _fits_decimal(number: Decimal, precision: int, scale: int) -> bool:
-    return not number or (number.adjusted() < precision - scale and Decimal(f"{number:.{scale}f}") == number)
+    if number == 0:
+        return True
+    digits_before_point = number.adjusted() + 1
+    if digits_before_point > precision - scale:
+        return False
+    rounded = Decimal(f"{number:.{scale}f}")
+    return rounded == number

@@ -2,6 +2,9 @@
 
 A ``DOUBLE`` rounds long numbers, and a timestamp has no nanoseconds. Parsing every record in Python would be too slow, so a
 regular expression first selects those that may have such a value. A pipeline has stricter rules (``pipeline_values.py``).
+
+Variables named ``kind`` hold a type: a name such as ``"double"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
+``{"map": type}``. The type ``"mixed"`` holds different scalars as text, and ``"json"`` holds anything (``value_types.py``).
 """
 
 from __future__ import annotations
@@ -35,13 +38,18 @@ def can_round(kind: ValueType) -> bool:
     """Return whether a type, or one that is nested in it, rounds some values."""
     if isinstance(kind, str):
         return kind in _ROUNDING_TYPES or sql_type(kind) == "DOUBLE"
-    return any(map(can_round, kind["struct"].values() if "struct" in kind else kind.values()))
+    if "struct" in kind:
+        return any(map(can_round, kind["struct"].values()))
+    return any(map(can_round, kind.values()))
 
 
 def may_have_long_numbers(text: bytes) -> bool:
     """Return ``False`` if a ``DOUBLE`` holds every number in a JSON text. This is much faster than ``rounded_fields``."""
+    # Once every digit, point and sign is a zero, a plain search finds long numbers: -1.5E+300 becomes 0000e0000.
     zeros = text.translate(_AS_ZEROS)
-    return b"0" * 16 in zeros or b"0e000" in zeros
+    long_number = b"0" * 16
+    long_exponent = b"0e000"
+    return long_number in zeros or long_exponent in zeros
 
 
 def rounded_fields(fields: Mapping[str, ValueType], values: list[bytes]) -> dict[str, str]:
@@ -58,13 +66,16 @@ def rounded_fields(fields: Mapping[str, ValueType], values: list[bytes]) -> dict
 
 
 def _rounded(kind: ValueType, item: Any) -> Iterator[object]:
-    parts = kind if isinstance(kind, dict) else {}
+    """Yield the numbers and times in ``item`` that its type rounds."""
+    container = kind if isinstance(kind, dict) else {}
     if isinstance(item, list):
         for element in item:
-            yield from _rounded(parts.get("list", "json"), element)
+            yield from _rounded(container.get("list", "json"), element)
     elif isinstance(item, dict):
+        fields = container.get("struct", {})
+        map_item_type = container.get("map", "json")
         for name, inner in item.items():
-            yield from _rounded(parts.get("struct", {}).get(name, parts.get("map", "json")), inner)
+            yield from _rounded(fields.get(name, map_item_type), inner)
     elif isinstance(item, str):
         if kind in _TIMESTAMPS and _NANOSECONDS.search(item):
             yield item
@@ -82,5 +93,6 @@ def _fits_double(number: Decimal) -> bool:
     double = float(number)
     if Decimal(repr(double)) == number:
         return True
+    # The producer probably had a double, and printed it with other last digits. A whole number is more likely an ID.
     is_fraction = number != number.to_integral_value()
     return is_fraction and double != 0 and len(number.as_tuple().digits) <= _DOUBLE_DIGITS

@@ -1,5 +1,8 @@
 """Works out which records of a topic a query can use, so that the others need not be downloaded.
 
+For example, ``from orders limit 10`` needs any ten records, and ``from orders where _timestamp > '2026-03-01'`` needs only those
+since that day.
+
 DuckDB then runs the whole query on the downloaded records, so a selection may include extra records but must not miss any.
 A ``Node`` is a part of the query's syntax tree, in the JSON form that DuckDB produces.
 """
@@ -11,9 +14,10 @@ from typing import Final, NamedTuple
 
 from ayder.client.sql.syntax import Node, Parser, nodes, query_of
 
-_LOWER_BOUNDS: Final = ("COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO", "COMPARE_EQUAL")
-_UPPER_BOUNDS: Final = ("COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO", "COMPARE_EQUAL")
+_GREATER_OR_EQUAL: Final = ("COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO", "COMPARE_EQUAL")
+_LESS_OR_EQUAL: Final = ("COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO", "COMPARE_EQUAL")
 _CLAUSES: Final = ("where_clause", "group_expressions", "group_sets", "having", "qualify", "sample")
+"""With one of these clauses, a ``SELECT`` may need more records than it returns rows."""
 _TIMES_MS: Final = range(10**11, 10**14)
 """The times, in milliseconds, that the server's export endpoint accepts (from 1973 on). Bounds outside this range are ignored."""
 
@@ -31,6 +35,11 @@ class Selection(NamedTuple):
 EVERYTHING: Final = Selection()
 
 
+class _Bound(NamedTuple):
+    expression: Node
+    is_lower: bool
+
+
 def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> Selection:
     """Return the part of ``topic`` that a query needs, based on its ``LIMIT`` or its conditions on ``_timestamp``.
 
@@ -39,44 +48,62 @@ def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> 
     if tree["error"] or len(tree["statements"]) > 1:
         return EVERYTHING
     tables = [node for node in nodes(tree) if node.get("type") == "BASE_TABLE" and node["table_name"].lower() == topic.lower()]
-    if len(tables) != 1 or tables[0]["sample"] or tables[0]["column_name_alias"]:
+    if len(tables) != 1:
         return EVERYTHING
-    table = tables[0]
+    [table] = tables
+    # A sample is drawn from all records, and ``from orders t(a, b)`` could give any column the name ``_timestamp``.
+    if table["sample"] or table["column_name_alias"]:
+        return EVERYTHING
+
     root = query_of(tree)
-    if root.get("from_table") is table and (rows := _plain_limit(parser, root, parameters)) is not None:
-        return Selection(rows)
+    if root.get("from_table") is table:
+        rows = _plain_limit(parser, root, parameters)
+        if rows is not None:
+            return Selection(rows=rows)
+    return _time_range(parser, tree, table, parameters)
+
+
+def _time_range(parser: Parser, tree: Node, table: Node, parameters: object) -> Selection:
+    """Return the range to which a ``WHERE`` clause restricts the column ``_timestamp`` of ``table``."""
     lower = list[int]()
     upper = list[int]()
     for select in nodes(tree):
-        if select.get("type") != "SELECT_NODE" or select["sample"] or not _is_joined(select["from_table"], table):
+        reads_table = select.get("type") == "SELECT_NODE" and _is_joined(select["from_table"], table)
+        if not reads_table or select["sample"]:
             continue
-        names = [[(table["alias"] or topic).lower(), "_timestamp"]]
-        if select["from_table"] is table:
+        qualifier = table["alias"] or table["table_name"]
+        names = [[qualifier.lower(), "_timestamp"]]
+        if select["from_table"] is table:  # in a join, the unqualified name could belong to another table
             names.append(["_timestamp"])
-        for is_lower, bound in _bounds(select["where_clause"], names):
-            time_ms = parser.evaluate("epoch_ms({}::TIMESTAMPTZ)", bound, parameters)
+        for bound in _bounds(select["where_clause"], names):
+            time_ms = parser.evaluate("epoch_ms({}::TIMESTAMPTZ)", bound.expression, parameters)
             if time_ms is None or time_ms not in _TIMES_MS:
                 continue
-            if is_lower:
+            if bound.is_lower:
                 lower.append(time_ms)
             else:
-                upper.append(time_ms + 1)
-    return Selection(None, max(lower, default=None), min(upper, default=None))
+                upper.append(time_ms + 1)  # the bound may be inclusive, but ``until_ms`` is not
+    return Selection(since_ms=max(lower, default=None), until_ms=min(upper, default=None))
 
 
 def _plain_limit(parser: Parser, select: Node, parameters: object) -> int | None:
     """Return ``LIMIT`` plus ``OFFSET`` if ``select`` has a limit and yields one unsorted row per record, or else ``None``."""
-    if [modifier["type"] for modifier in select["modifiers"]] != ["LIMIT_MODIFIER"] or any(map(select.get, _CLAUSES)):
+    groups_by_all = select["aggregate_handling"] != "STANDARD_HANDLING"
+    if groups_by_all or any(map(select.get, _CLAUSES)):
         return None
-    (modifier,) = select["modifiers"]
-    if modifier.get("limit_type") == "PERCENTAGE" or not modifier["limit"] or select["aggregate_handling"] != "STANDARD_HANDLING":
+    if [modifier["type"] for modifier in select["modifiers"]] != ["LIMIT_MODIFIER"]:  # ORDER BY and DISTINCT are modifiers too
+        return None
+    [modifier] = select["modifiers"]
+    if modifier.get("limit_type") == "PERCENTAGE" or not modifier["limit"]:
         return None
     if any(node.get("type") == "SUBQUERY" for node in nodes(select["select_list"])):
         return None
     if any(kind != "scalar" or name in ("unnest", "unlist") for kind, name in parser.calls(select["select_list"])):
         return None
     counts = [parser.evaluate("{}::BIGINT", modifier[part], parameters) for part in ("limit", "offset") if modifier[part]]
-    return None if None in counts else int(sum(counts))
+    if None in counts:  # one of them is not a constant
+        return None
+    return int(sum(counts))
 
 
 def _is_joined(item: Node, table: Node) -> bool:
@@ -86,8 +113,8 @@ def _is_joined(item: Node, table: Node) -> bool:
     return item is table
 
 
-def _bounds(condition: Node | None, names: list[list[str]]) -> Iterator[tuple[bool, Node]]:
-    """Yield ``(is_lower, expression)`` for each bound that ``condition`` puts on a column. ``names`` are its qualified names."""
+def _bounds(condition: Node | None, names: list[list[str]]) -> Iterator[_Bound]:
+    """Yield each bound that ``condition`` puts on a column. ``names`` are the ways to write it, such as ``["t", "column"]``."""
 
     def is_column(node: Node) -> bool:
         return [part.lower() for part in node.get("column_names", ())] in names
@@ -99,11 +126,16 @@ def _bounds(condition: Node | None, names: list[list[str]]) -> Iterator[tuple[bo
         for child in condition["children"]:
             yield from _bounds(child, names)
     elif kind == "COMPARE_BETWEEN" and is_column(condition["input"]):
-        yield True, condition["lower"]
-        yield False, condition["upper"]
+        yield _Bound(condition["lower"], is_lower=True)
+        yield _Bound(condition["upper"], is_lower=False)
     elif condition["class"] == "COMPARISON":
-        for column, other, is_reversed in (("left", "right", False), ("right", "left", True)):
-            if is_column(condition[column]) and kind in _LOWER_BOUNDS:
-                yield not is_reversed, condition[other]
-            if is_column(condition[column]) and kind in _UPPER_BOUNDS:
-                yield is_reversed, condition[other]
+        left = condition["left"]
+        right = condition["right"]
+        if is_column(left) and kind in _GREATER_OR_EQUAL:
+            yield _Bound(right, is_lower=True)
+        if is_column(left) and kind in _LESS_OR_EQUAL:
+            yield _Bound(right, is_lower=False)
+        if is_column(right) and kind in _GREATER_OR_EQUAL:
+            yield _Bound(left, is_lower=False)
+        if is_column(right) and kind in _LESS_OR_EQUAL:
+            yield _Bound(left, is_lower=True)

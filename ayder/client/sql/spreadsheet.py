@@ -1,7 +1,10 @@
 """Makes CSV output safe for spreadsheets, which evaluate a cell that starts with ``=``, ``+``, ``-`` or ``@``.
 
-A reader that expects another separator than the comma does not recognise the quotes around a cell. For it, a cell can also start
-inside the text, after its own separator or a line break, and the first cell extends over the whole row.
+An apostrophe before that character makes the cell plain text, so ``=1+1`` is written as ``'=1+1``.
+
+The start of a value is not the only place to protect. A spreadsheet that expects another separator, such as a semicolon, ignores
+our commas and quotes. It splits the value ``a;=1+1`` into two cells, of which the second is a formula. It also reads a row that
+lacks its separator as a single cell.
 """
 
 from __future__ import annotations
@@ -18,8 +21,8 @@ _TEXT_TYPES: Final = ("varchar", "enum", "blob", "union", "variant", "interval",
 _CALL: Final = "[(|!]"
 """A formula needs one of these characters to call a function or another program."""
 _FORMULAS: Final = (
-    r"(^|;)([\s\x22]*[-=+@])",
-    r"([|\t\r\n])([ \x22]*[-=+@])",
+    r"(^|;)([\s\x22]*[-=+@])",  # at the start or after a semicolon, skipping white space and double quotes (\x22)
+    r"([|\t\r\n])([ \x22]*[-=+@])",  # after another separator or a line break
     rf"( )(\x22*(?:=[^ ]|[-+@][^ ]*{_CALL}))",  # after a space, prose such as "a - b", "-5" and "@ann" is left alone
 )
 """The patterns are applied in order, and an apostrophe is inserted between the two groups of each match."""
@@ -37,6 +40,7 @@ def spreadsheet_rows(relation: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelati
     texts = [f"#{position}::VARCHAR" for position, kind in enumerate(relation.types, 1) if kind.id in _TEXT_TYPES]
 
     def cell(column: str, kind: Any) -> str:
+        """Return the SQL for one cell. ``column`` refers to a column by its position, so the first is ``#1``."""
         value = f"{column}::VARCHAR"
         if kind.id in _TEXT_TYPES:
             for pattern in _FORMULAS:
@@ -45,6 +49,8 @@ def spreadsheet_rows(relation: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelati
             # Read as one cell, the row -5,1+f() is a formula. An apostrophe would turn the number into text, so add a space.
             starts_formula = f"{value} LIKE '-%' AND regexp_matches(concat({', '.join(texts)}), '{_CALL}')"
             value = f"if({starts_formula}, ' ', '') || {value}"
-        return f"CASE WHEN isfinite({column}) THEN {value} END" if kind.id in ("double", "float") else value
+        if kind.id in ("double", "float"):  # the text -inf would be a formula
+            return f"CASE WHEN isfinite({column}) THEN {value} END"
+        return value
 
     return with_columns(relation, cell)

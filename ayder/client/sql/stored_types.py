@@ -1,7 +1,8 @@
 """Keeps the column types of a pipeline's source and tables in the KV store, so that they survive a restart.
 
 Types are written in the same transaction as the first rows that were computed with them. The source's key is ``GROUP/SOURCE``.
-Each table has a key of its own, ``GROUP/SOURCE/kv.NAME``, because release 0.9.0 takes all that is in the first for source fields.
+Each table has a key of its own, ``GROUP/SOURCE/kv.NAME``. Its types cannot share the source's key, because release 0.9.0 would
+take them for fields of the source.
 """
 
 from __future__ import annotations
@@ -22,18 +23,22 @@ class StoredTypes:
 
     def __init__(self, key: str) -> None:
         self.fields: Fields = {}
-        """The types that apply to the group. A new group has none, whatever an earlier one of its name has stored."""
+        """The types in use. The pipeline clears them for a new group, because the stored ones belong to a deleted group."""
         self._key = key
         self._in_store: Fields = {}
+        """The value of the key when it was last read or written."""
         self._version = 0
+        """The version of that value, for compare-and-swap. It is 0 if the key does not exist."""
 
     def load(self, policy: RetryPolicy) -> Plan[None]:
         entry = yield from policy.execute(get_call(f"/kv/{NAMESPACE}", self._key))
-        self.fields = self._in_store = json.loads(entry.value) if entry else {}
-        self._version = entry.cas if entry else 0
+        if entry:
+            self.note_stored(json.loads(entry.value), version=entry.cas)
+        else:
+            self.note_stored({}, version=0)
 
     def has(self, fields: Fields) -> bool:
-        """Return whether these types are stored, and apply to the group."""
+        """Return whether these types are both in use and stored, so that they need not be written."""
         return fields == self.fields == self._in_store
 
     def put(self, fields: Fields) -> dict[str, Any]:
@@ -41,5 +46,6 @@ class StoredTypes:
         return {"put": {"namespace": NAMESPACE, "key": self._key, "json": fields, "cas": self._version}}
 
     def note_stored(self, fields: Fields, version: int) -> None:
-        self.fields = self._in_store = fields
+        self.fields = fields
+        self._in_store = fields
         self._version = version

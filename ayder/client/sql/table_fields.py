@@ -1,7 +1,11 @@
-"""Gives the rows of a decoded table the fields of its topic's current schema version.
+"""Adds the fields of a topic's current schema version to the rows of a KV table that was made from that topic.
 
-The rows keep the names of the version that their writer was created with. The leader derives a *rule* for each field that has
-been renamed or added since (``schemas/versions/table_fields.py``). A row keeps its own fields, so older statements still work.
+A continuous query fills such a table with Avro or Protobuf records, decoded to JSON. It keeps using the field names of the schema
+version that it was created with. The leader derives a *rule* for each field that has been renamed or added since
+(``schemas/versions/table_fields.py``).
+
+For example, after ``mail`` was renamed to ``email``, the row ``{"mail": "a"}`` becomes ``{"mail": "a", "email": "a"}``. It keeps
+the old name too, so that older SQL statements still work.
 """
 
 from __future__ import annotations
@@ -19,19 +23,21 @@ _decode_list: Final = msgspec.json.Decoder(list[Raw]).decode
 
 
 class FieldRule(msgspec.Struct):
+    """Says where a stored object has the value of one current field."""
+
     names: list[str]
-    """The field has the value of the first of these that an object has."""
+    """The names under which the value may be stored. The first that the object has is used."""
     default: str | None = None
-    """The JSON for an object that has none of them."""
+    """The field's value, as JSON, if the object has none of those names."""
     fields: dict[str, FieldRule] = {}
     """The rules for the objects in the value."""
     containers: list[str] = []
-    """The lists and maps around those objects, outermost first."""
+    """The containers around those objects, outermost first: ``["list", "map"]`` for a list of maps of objects."""
 
 
 def with_current_fields(value: bytes, rules: Mapping[str, FieldRule]) -> bytes:
     """Apply rules to a row. Numbers keep their digits, and a value that is not a JSON object is returned unchanged."""
-    return bytes(_converted(Raw(value), rules, ()))
+    return bytes(_converted(Raw(value), rules, containers=()))
 
 
 def _converted(value: Raw, rules: Mapping[str, FieldRule], containers: Sequence[str]) -> Raw:
@@ -52,8 +58,11 @@ def _with_rules(stored: dict[str, Raw], rules: Mapping[str, FieldRule]) -> dict[
     fields = dict(stored)
     for name, rule in rules.items():
         value = next((stored[source] for source in rule.names if source in stored), None)
-        if value is not None:
-            fields[name] = _converted(value, rule.fields, rule.containers) if rule.fields else value
-        elif rule.default is not None:
-            fields[name] = Raw(rule.default.encode())
+        if value is None:
+            if rule.default is not None:
+                fields[name] = Raw(rule.default.encode())
+        elif rule.fields:
+            fields[name] = _converted(value, rule.fields, rule.containers)
+        else:
+            fields[name] = value
     return fields

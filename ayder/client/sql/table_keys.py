@@ -1,7 +1,7 @@
 """Converts the keys of a KV table to the type that the user has declared for ``_key``.
 
-A key of another type becomes null, so that it matches nothing in a join. Comparing it as text with a number would instead fail
-for every record.
+Keys are stored as bytes. With ``--type kv.users._key=BIGINT``, the key ``7`` becomes a number, and can be joined with a numeric
+ID. The key ``admin`` becomes null, and matches nothing. If it stayed text, comparing it with a number would fail the whole join.
 """
 
 # ruff: noqa: S608 - the type's name comes from DuckDB
@@ -12,6 +12,7 @@ from typing import Final
 import duckdb
 
 _TEXT: Final = "try(decode(_key))"
+"""The SQL for a key as text, or null if it is not UTF-8."""
 
 
 class DeclaredKey:
@@ -46,6 +47,7 @@ class DeclaredKey:
 def _exact_cast(name: str, type_id: str) -> str:
     """Return the SQL for a key as a type. DuckDB alone would round ``7.5``, which would then match the ID 8."""
     value = f"try_cast({_TEXT} AS {name})"
+    # The cast is exact if a more precise type gives the same value.
     if type_id.endswith(("int", "integer", "decimal")):
         return f"CASE WHEN try_cast({_TEXT} AS DOUBLE) = {value}::VARCHAR::DOUBLE THEN {value} END"
     if type_id == "date":

@@ -1,21 +1,26 @@
 """Stores the rows of a KV namespace in DuckDB, and presents them as the view ``kv.NAME``.
 
-The rows are kept twice: as JSON text, and with a column for each field, so that a pipeline does not parse them for each batch.
-Column types come from the writer's schema or are inferred, and widen as rows arrive. Whenever they do, the columns are built
-again from the text. A pipeline also passes in the types of its earlier runs, so that they never narrow.
+``add`` buffers changes, and ``flush`` applies them to two tables:
+
+* The *text table* has each row's key and JSON.
+* The *column table* has a column for each field, so that a pipeline does not parse the JSON for each batch. The view reads it.
+
+Column types are inferred from the rows, starting from the schema of the topic that the table is made from, if there is one. They
+widen as rows arrive, for example from integer to double, and the column table is then built again from the text table. A pipeline
+also passes in the types of its earlier runs, so that they never narrow. A type that the user has *declared* overrides all these.
 """
 
 # ruff: noqa: S608 - every name is quoted
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import duckdb
 import pyarrow as pa
 
 from ayder.client.errors import Invalid
-from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, undeclared, with_declared
+from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, mixed_as_string, split_path, with_declared
 from ayder.client.sql.pipeline_values import Inspection, to_inspect
 from ayder.client.sql.table_fields import FieldRule, with_current_fields
 from ayder.client.sql.table_keys import DeclaredKey
@@ -27,7 +32,10 @@ from ayder.client.sql.value_types import (
     TypeInference,
     ValueType,
     joined,
+    may_contain_decimal,
+    needed_only,
     quoted,
+    without_lists,
     without_repeated_fields,
 )
 
@@ -39,6 +47,13 @@ _MEMORY_SHARE: Final = 8
 """A table may have one eighth of DuckDB's memory. Its text, its columns, replaced rows and a join each need about that much."""
 _MIN_GARBAGE_BYTES: Final = 1 << 20
 _UNITS: Final = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "PiB": 1 << 50}
+
+
+class _Layout(NamedTuple):
+    """The types for which the column table was built."""
+
+    fields: Fields
+    has_binary_keys: bool
 
 
 class TableRows:
@@ -54,6 +69,7 @@ class TableRows:
         self.declared = declared
         self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
         self.known_fields: Fields = {}
+        """The type of each column of the view."""
         self.schema_type: ValueType | None = None
         self.field_rules: Mapping[str, FieldRule] = {}
         self.key = DeclaredKey(connection, self.name, declared.get("_key", "VARCHAR"))
@@ -72,8 +88,8 @@ class TableRows:
         """The types that the pipeline has already used."""
         self._assumed: Fields = {}
         """The columns that a statement has named while no row had a field."""
-        self._layout: tuple[Fields, bool] | None = None
-        """The ``known_fields`` and ``has_binary_keys`` for which the columns were built."""
+        self._layout: _Layout | None = None
+        """``None`` if the column table must be built again, whatever the types are."""
         self._pending: dict[str, bytes | None] = {}
         self._pending_bytes = 0
         self._stored_bytes = 0
@@ -85,7 +101,9 @@ class TableRows:
         self._connection.execute(f"CREATE OR REPLACE TABLE {self.text_table} (_key BLOB, json VARCHAR, _value BLOB)")
         self._layout = None
         self._pending = {}
-        self._pending_bytes = self._stored_bytes = self._garbage_bytes = 0
+        self._pending_bytes = 0
+        self._stored_bytes = 0
+        self._garbage_bytes = 0
         self.has_pending = True
 
     def add(self, changes: Mapping[str, bytes | None]) -> None:
@@ -106,8 +124,9 @@ class TableRows:
                 current = {key: with_current_fields(value, self.field_rules) for key, value in rows.items()}
             self._widen_types(current)
             values = without_repeated_fields(list(current.values()))
+            # The column ``_value`` shows a row without the fields that the rules have added.
             originals = list(rows.values()) if self.field_rules else values
-            self._store(self._changes(list(rows), values, originals, deleted))
+            self._store(self._changes(keys=list(rows), values=values, originals=originals, deleted=deleted))
         except (duckdb.OutOfMemoryException, MemoryError):
             raise too_large(self.name, "the client has run out of memory") from None
         self._pending = {}
@@ -129,7 +148,7 @@ class TableRows:
         """Infer the types again, starting from those of a schema. All rows must then be added again."""
         self.schema_type = kind
         self.field_rules = rules
-        self._inference = TypeInference(undeclared(kind))
+        self._inference = TypeInference(mixed_as_string(kind))
 
     def use_earlier_types(self, fields: Fields) -> None:
         """Keep these columns, with types at least this wide, from the next ``flush`` on."""
@@ -146,7 +165,7 @@ class TableRows:
 
     def fields_to_store(self, needed: Collection[str] | None) -> Fields:
         """Return the types for later runs. An assumed column is left out, because its name may be misspelt."""
-        read = {name: kind for name, kind in self.known_fields.items() if needed is None or name.lower() in needed}
+        read = needed_only(self.known_fields, needed)
         return {name: kind for name, kind in read.items() if not (name in self._assumed and kind == "null")}
 
     def warnings(self) -> list[str]:
@@ -167,23 +186,29 @@ class TableRows:
 
     def _widen_types(self, rows: dict[str, bytes]) -> None:
         values = list(rows.values())
-        may_mislead_decoder = any_matches(values, LOWER_CASE_TIME) or not is_text(pa.array(values, pa.binary()))
-        for index in self._inference.add(values, thorough=may_mislead_decoder):
+        # The fast check may accept a time with a lower-case "t", or invalid UTF-8, neither of which DuckDB can read.
+        needs_thorough_check = any_matches(values, LOWER_CASE_TIME) or not is_text(pa.array(values, pa.binary()))
+        rejected = self._inference.add(values, thorough=needs_thorough_check)
+        if rejected:
+            keys = list(rows)
             advice = "for Avro or Protobuf, create the table with `--by-record-key --decode`"
-            raise self._bad_row(list(rows)[index], f"its value is not a JSON object ({advice})")
-        fields = joined({"struct": self._earlier}, {"struct": self._inferred_fields() or self._assumed})["struct"]
-        self.known_fields = self.with_declared_types(fields)
+            raise self._bad_row(keys[rejected[0]], f"its value is not a JSON object ({advice})")
+        current = self._inferred_fields() or self._assumed
+        widest = joined({"struct": self._earlier}, {"struct": current})
+        self.known_fields = self.with_declared_types(widest["struct"])
 
     def _for_declared_types(self, keys: list[str], values: list[bytes]) -> list[bytes]:
-        """Return the values in a form that DuckDB reads exactly. It would read one of another type as null, or round it."""
-        has_decimals = "'decimal(" in repr(self.schema_type)  # at any depth
-        if not (self._field_types or has_decimals):
+        """Check the values against the types that were not inferred, and return them in a form that DuckDB reads exactly.
+
+        DuckDB would silently read a value of another type as null, and round a decimal that is not in quotes.
+        """
+        if not (self._field_types or may_contain_decimal(self.schema_type)):
             return values
-        types = ColumnTypes(self.known_fields, None)
+        types = ColumnTypes(self.known_fields, needed=None)
         readable = list(values)
         for index in to_inspect(types, values):
             try:
-                types.refined(values[index])
+                types.refined(values[index])  # raises ``Misfit`` if a value has another type
                 readable[index] = Inspection(types.fields, values[index]).for_duckdb
             except Misfit as misfit:
                 raise self._bad_row(keys[index], f"{misfit} (see --type)") from None
@@ -195,17 +220,22 @@ class TableRows:
 
     # -- storage --------------------------------------------------------------------------------------------------
     def _changes(self, keys: list[str], values: list[bytes], originals: list[bytes], deleted: list[str]) -> pa.Table:
-        """Return rows for the text table. ``json`` is null for a deletion, and ``_value`` unless it differs from ``json``."""
+        """Return the changes as rows of the text table: first the new values, and then the deletions, whose ``json`` is null.
+
+        To save memory, ``_value`` has the original only if that differs from ``json``.
+        """
         readable = self._for_declared_types(keys, values)
         differing = [None if value == text else value for value, text in zip(originals, readable, strict=True)]
         nulls = [None] * len(deleted)
         all_keys = pa.array([key.encode(errors="surrogateescape") for key in keys + deleted], pa.binary())
-        if "_key" in self.metadata and not self.key.sql and not is_text(all_keys[: len(keys)]):
+        reads_unconverted_keys = "_key" in self.metadata and not self.key.sql
+        if reads_unconverted_keys and not is_text(all_keys[: len(keys)]):
             self.has_binary_keys = True
         texts = pa.array([*readable, *nulls], pa.string())
         return pa.table({"_key": all_keys, "json": texts, "_value": pa.array([*differing, *nulls], pa.binary())})
 
     def _store(self, changes: pa.Table) -> None:
+        """Apply the result of ``_changes`` to the text table, and then to the column table."""
         execute = self._connection.execute
         self._connection.register(_CHANGES, changes)
         keys = f"(SELECT _key FROM {quoted(_CHANGES)})"
@@ -226,7 +256,7 @@ class TableRows:
             execute(f"CREATE OR REPLACE TABLE {self.text_table} AS FROM {self.text_table}")
             self._garbage_bytes = 0
             self._layout = None
-        if self._layout == (self.known_fields, self.has_binary_keys):
+        if self._layout == _Layout(self.known_fields, self.has_binary_keys):
             execute(f'DELETE FROM {self._column_table} WHERE "key of row" IN {keys}')
             execute(f"INSERT INTO {self._column_table} {self._select_columns(new_rows)}")
         else:
@@ -234,27 +264,28 @@ class TableRows:
         self._connection.unregister(_CHANGES)
 
     def _select_columns(self, rows: str) -> str:
-        query = select_from(rows, self.known_fields, self.metadata, ["_key"] if self.has_binary_keys else [], key=self.key.sql)
+        """Return a query that converts rows of the text table. Its extra first column identifies a row for later changes."""
+        binary_columns = ["_key"] if self.has_binary_keys else []
+        query = select_from(rows, self.known_fields, self.metadata, binary_columns=binary_columns, key=self.key.sql)
         return 'SELECT _key AS "key of row", ' + query.removeprefix("SELECT ")
 
     def _build_columns(self) -> None:
         execute = self._connection.execute
         execute(f"CREATE OR REPLACE TABLE {self._column_table} AS {self._select_columns(self.text_table)}")
-        _, *columns = map(quoted, self._connection.sql(f"FROM {self._column_table}").columns)
+        _key_of_row, *columns = map(quoted, self._connection.sql(f"FROM {self._column_table}").columns)
         for position, kind in enumerate(self.known_fields.values()):
             if kind == "null":  # a table may store such a column as integers, which would not fit every expression
                 columns[position] = f"NULL AS {columns[position]}"
         execute("CREATE SCHEMA IF NOT EXISTS kv")
         execute(f"CREATE OR REPLACE VIEW kv.{quoted(self.namespace)} AS SELECT {', '.join(columns)} FROM {self._column_table}")
-        self._layout = (self.known_fields, self.has_binary_keys)
+        self._layout = _Layout(self.known_fields, self.has_binary_keys)
 
 
 def _may_have(fields: Fields, path: str) -> bool:
     """Return whether values with these fields may have a dotted path. The keys in a map or in ``JSON`` are not known."""
     kind: Any = {"struct": fields}
-    for name in [path] if path in fields else path.split("."):
-        while isinstance(kind, dict) and "list" in kind:
-            kind = kind["list"]
+    for name in split_path(path, fields):
+        kind = without_lists(kind)
         if kind == "json" or "map" in kind:
             return True
         if isinstance(kind, str) or name not in kind["struct"]:
@@ -271,4 +302,6 @@ def too_large(name: str, reason: str) -> Invalid:
 def _bytes_of(setting: str) -> float:
     """Parse a size as DuckDB prints it, such as ``18.8 GiB``."""
     number, _, unit = setting.partition(" ")
-    return float(number) * _UNITS.get(unit, 1) if unit else float("inf")
+    if not unit:  # there is no limit
+        return float("inf")
+    return float(number) * _UNITS.get(unit, 1)

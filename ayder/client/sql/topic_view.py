@@ -1,4 +1,13 @@
-"""Builds the SQL that presents the copy of a topic as a table with one column per field."""
+"""Builds the SQL that presents downloaded records as a table with one column per field.
+
+The records are in a table that has their values as text, in the column ``json``, and any *metadata columns*, such as ``_offset``.
+For values like ``{"id": 1}``, the query is::
+
+    SELECT parsed."id" AS "id" FROM (SELECT *, from_json(json, '{"id": "BIGINT"}') AS parsed FROM records)
+
+If the values were parsed during the download (``topic_copy.py``), the table already has a column for each field, and the query
+only casts and renames those.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +32,26 @@ def view_of(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
     ``is_parsed`` says that the table already has a column for each field, instead of the JSON text.
     """
     kind = copy.inference.type
-    fields = kind.get("struct") if isinstance(kind, dict) else None
-    if fields is None and "_value" not in copy.metadata:
+    has_too_many_fields = "struct" not in kind  # type inference has then chosen a map
+    if has_too_many_fields and "_value" not in copy.metadata:
         text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
         raise Invalid(text, code="invalid_sql")
     parsed_fields = copy.parsed_fields if is_parsed else None
-    return select_from(quoted(source), fields or {}, copy.metadata, copy.binary_columns, copy.fields, parsed_fields)
+    return select_from(
+        quoted(source),
+        copy.known_fields,
+        copy.metadata,
+        binary_columns=copy.binary_columns,
+        copied=copy.fields,
+        parsed_fields=parsed_fields,
+    )
 
 
 def select_from(
     rows: str,
     fields: dict[str, ValueType],
     metadata: Collection[str],
+    *,
     binary_columns: Collection[str] = (),
     copied: Collection[str] | None = None,
     parsed_fields: dict[str, tuple[str, ValueType]] | None = None,
@@ -52,45 +69,63 @@ def select_from(
         key: The SQL for the metadata column ``_key``, if it is neither text nor ``BLOB``.
     """
     columns = []
-    structure = {}
+    structure = {}  # the SQL type of each field that ``from_json`` extracts
     taken = set[str]()
     for name, field in fields.items():
-        label = name or "_"
         column_type = sql_type(field)
+        # A column's name must not be empty, and must be unique regardless of case.
+        label = name or "_"
         while label.lower() in taken:
             label += "_1"
         taken.add(label.lower())
         if copied is not None and name.lower() not in copied:
             value = _NOT_COPIED.format(column_type)
         elif parsed_fields is not None:
-            column, parsed_as = parsed_fields.get(name, ("NULL", "null"))
-            if parsed_as == "double" and column_type == "VARCHAR":  # an integer parsed as 1.0 must be shown as 1
-                column = f"regexp_replace({column}::VARCHAR, '[.]0$', '')"
-            value = f"to_json({column})" if column_type == "JSON" else f"{column}::{column_type}"
+            column, parsed_as = parsed_fields.get(name, ("NULL", "null"))  # the field may occur only in later records
+            value = _cast_parsed(column, parsed_as, to=column_type)
         elif label == name:
             structure[name] = column_type
             value = f"parsed.{quoted(name)}"
         else:  # ``from_json`` rejects an empty name, and names that differ only in case
-            pointer = "/" + name.replace("~", "~0").replace("/", "~1")
+            pointer = "/" + name.replace("~", "~0").replace("/", "~1")  # a JSON Pointer (RFC 6901)
             value = f"from_json(json_extract(json, {literal(pointer)}), {literal(json.dumps(column_type))})"
         columns.append(f"{value} AS {quoted(label)}")
+
     for name in metadata:
         label = name
-        while label in taken:
+        while label in taken:  # a field called ``_key`` keeps its name, and the metadata column becomes ``__key``
             label = f"_{label}"
-        value = key if key and name == "_key" else _metadata_value(name, is_binary=name in binary_columns)
+        if name == "_key" and key:
+            value = key
+        else:
+            value = _metadata_value(name, is_binary=name in binary_columns)
         columns.append(f"{value} AS {label}")
+
     parsed = f", from_json(json, {literal(json.dumps(structure))}) AS parsed" if structure else ""
     selected = ", ".join(columns) or "'{}' AS _value"  # a view needs a column
     return f"SELECT {selected} FROM (SELECT *{parsed} FROM {rows})"  # noqa: S608
 
 
+def _cast_parsed(column: str, parsed_as: ValueType, *, to: str) -> str:
+    """Return the SQL that gives a parsed column its final SQL type, which later records may have widened."""
+    if to == "JSON":
+        return f"to_json({column})"
+    if parsed_as == "double" and to == "VARCHAR":  # an integer parsed as 1.0 must be shown as 1
+        column = f"regexp_replace({column}::VARCHAR, '[.]0$', '')"
+    return f"{column}::{to}"
+
+
 def _metadata_value(name: str, *, is_binary: bool) -> str:
+    """Return the SQL for a metadata column. An empty ``_key`` means no key, and a null ``_value`` the same as ``json``."""
     match name:
+        case "_key" if is_binary:
+            return "nullif(_key, ''::BLOB)"
         case "_key":
-            return "nullif(_key, ''::BLOB)" if is_binary else "nullif(decode(_key), '')"
+            return "nullif(decode(_key), '')"
+        case "_value" if is_binary:
+            return "coalesce(_value, encode(json))"
         case "_value":
-            return "coalesce(_value, encode(json))" if is_binary else "coalesce(decode(_value), json)"
+            return "coalesce(decode(_value), json)"
         case "_timestamp":
             return "try(epoch_ms(_timestamp)::TIMESTAMP AT TIME ZONE 'UTC')"
     return name

@@ -106,7 +106,7 @@ class TypeInference:
 
     def needed_fields(self) -> StructFields:
         """Return the known fields whose names are in ``needed``. The result is empty if ``needed`` is ``None``."""
-        fields = self.type.get("struct", {}) if isinstance(self.type, dict) else {}
+        fields = struct_fields(self.type)
         needed = self._needed or ()
         return {name: field for name, field in _with_attributes(fields).items() if name.lower() in needed}
 
@@ -184,6 +184,32 @@ def _partial_struct_type(known_names: Collection[str], needed_fields: StructFiel
     # inspected. All the other known fields are therefore listed too, with the type that fits anything.
     unchecked: dict[str, ValueType] = dict.fromkeys(known_names, "json")
     return struct_type(_with_attributes(unchecked) | needed_fields)
+
+
+# -- the parts of a type ------------------------------------------------------------------------------------------
+def struct_fields(kind: ValueType | None) -> dict[str, ValueType]:
+    """Return the fields of a struct type. Any other type has none."""
+    if not isinstance(kind, dict):
+        return {}
+    fields: dict[str, ValueType] = kind.get("struct", {})
+    return fields
+
+
+def without_lists(kind: Any) -> Any:
+    """Return the type of the innermost items of a list, or of a list of lists. Any other type is returned unchanged."""
+    while isinstance(kind, dict) and "list" in kind:
+        kind = kind["list"]
+    return kind
+
+
+def needed_only(fields: dict[str, ValueType], needed: Collection[str] | None) -> dict[str, ValueType]:
+    """Return the fields whose lower-case names are in ``needed``, or all of them if that is ``None``."""
+    return {name: kind for name, kind in fields.items() if needed is None or name.lower() in needed}
+
+
+def may_contain_decimal(kind: ValueType | None) -> bool:
+    """Return whether a type may have a decimal at any depth. This searches its text, which is quicker than walking it."""
+    return "'decimal(" in repr(kind)
 
 
 def _contains_timestamp(kind: ValueType) -> bool:

@@ -1,4 +1,8 @@
-"""Runs blocking work in a thread, so that it does not block an event loop or delay Ctrl-C."""
+"""Runs blocking work in a thread, so that it does not block an event loop or delay Ctrl-C.
+
+The callers are *plans*: generators that yield their waits, so that the same code serves blocking, Trio and asyncio clients. They
+write ``rows = yield from worker.run(fetch_rows)``.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ _MAX_POLL_S: Final = 0.02
 
 
 class Worker:
-    """One thread that runs functions in order. Plans poll for the results, which works with every backend."""
+    """One thread that runs functions in order. Callers poll for the results, which needs no support from an event loop."""
 
     def __init__(self, *, may_block: bool) -> None:
         """``may_block`` is true for a blocking client, whose own thread can do brief work and wait without polling."""
@@ -30,7 +34,9 @@ class Worker:
         return self._executor.submit(work)
 
     def result_of(self, future: Future[T]) -> Plan[T]:
-        return future.result() if self._may_block else (yield from self._poll(future))
+        if self._may_block:
+            return future.result()
+        return (yield from self._poll(future))
 
     def _poll(self, future: Future[T]) -> Plan[T]:
         seconds = _FIRST_POLL_S
@@ -41,7 +47,9 @@ class Worker:
 
     def run_brief(self, work: Callable[[], T]) -> Plan[T]:
         """Return the result of work that takes at most a fraction of a second."""
-        return work() if self._may_block else (yield from self.run(work))
+        if self._may_block:
+            return work()
+        return (yield from self.run(work))
 
     def close(self, clean_up: Callable[[], object]) -> None:
         """Call ``clean_up`` after any work that is still running, and end the thread. This does not wait."""

@@ -1,0 +1,212 @@
+"""Creates the topics that a SQL pipeline writes to, and builds the ``produce`` operations of its transactions.
+
+Each row of the statement becomes a record in the output topic. It inherits the key and the timestamp of its source record,
+unless the statement sets them.
+
+A source record that cannot be processed (a ``Misfit`` gives the reason) is copied to the dead-letter topic, with headers that
+say where it came from and why it failed. Without a dead-letter topic, it stops the pipeline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound, Refused
+from ayder.client.records import Record, as_bytes
+from ayder.client.requests.plans import Plan
+from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.requests.session import path_segment
+from ayder.client.sql.pipeline_leader import LeaderFeatures
+from ayder.client.sql.pipeline_options import PipelineOptions
+from ayder.client.sql.pipeline_source import Source, is_tombstone
+from ayder.client.sql.pipeline_statement import Statement
+from ayder.client.sql.pipeline_times import time_paths
+from ayder.client.sql.pipeline_types import Misfit
+from ayder.client.sql.pipeline_values import Row
+
+_MAX_REASON_CHARACTERS: Final = 500
+_CONFLUENT_MAGIC_BYTE: Final = b"\0"
+_REVIVES_TOMBSTONES: Final = (
+    "tombstones in topic %r are written as live records, so a deletion becomes an update; "
+    "to leave them out, pass --skip-tombstones or skip_tombstones=True"
+)
+_DROPS_FIELDS: Final = (
+    "records of topic %r have fields that schema %r lacks, and their rows omit these; register the producers' version of it"
+)
+
+
+class Produce(msgspec.Struct, omit_defaults=True, gc=False):
+    """The operation of a transaction that writes one record."""
+
+    topic: str
+    value_b64: bytes | None
+    """Sent as base64, which has no commas, because a node parses a body with many commas by a slower, interruptible method."""
+    timestamp_ms: int
+    key: str | None = None
+    key_b64: bytes | None = None
+    partition: int | None = None
+    headers: dict[str, str] | None = None
+    value_from: dict[str, object] | None = None
+    """The position of a stored record whose value the node copies, in place of ``value_b64``."""
+    encode: bool = False
+    """Asks the node to encode JSON that was made from a decoded Avro or Protobuf record."""
+    convert: bool = False
+    """Asks the node to convert plain JSON to the types of the topic's schema."""
+
+
+class Output:
+    """The output topic and the dead-letter topic of one pipeline."""
+
+    def __init__(self, policy: RetryPolicy, options: PipelineOptions, source: Source, leader: LeaderFeatures) -> None:
+        self.is_open = False
+        """Whether ``open`` has succeeded."""
+        self.schema: dict[str, Any] = {}
+        """The schema settings of the output topic, or empty if it has no schema."""
+        self._policy = policy
+        self._options = options
+        self._source = source
+        self._leader = leader
+        self._partitions = 0
+        """The number of partitions over which rows without a key are spread."""
+
+    @property
+    def needs_encoding(self) -> bool:
+        """Whether the output topic rejects JSON."""
+        return self.schema.get("encoding") == "binary" or self.schema.get("framing") == "confluent"
+
+    @property
+    def needs_all_fields(self) -> bool:
+        """Whether rows must keep their null fields. Avro requires every field, and only ``convert`` fills in missing ones."""
+        return bool(self.schema) and not self._uses_convert
+
+    @property
+    def _uses_convert(self) -> bool:
+        return self._leader.has_convert and not self._source.has_schema
+
+    def time_fields(self) -> Plan[set[str]]:
+        """Return the names of the time fields in the output's schema, if the topic has one and the token may read it."""
+        request = Call("GET", f"/broker/topics/{path_segment(self._options.into)}/value-type", json_of, changes=False)
+        try:
+            response = yield from self._policy.execute(request)
+        except Refused:
+            return set()
+        return {path[-1] for path in time_paths(response["type"] or "null") if path}
+
+    def open(self) -> Plan[None]:
+        """Create the topics that do not exist, and read the output topic's settings. The source must be open."""
+        if self._options.dead_letter:
+            yield from self._describe_or_create(self._options.dead_letter)
+        info = yield from self._describe_or_create(self._options.into)
+        self.schema = info.get("schema", {})
+        if info.get("priorities"):  # each partition is a priority, which must not depend on the source's partition
+            self._partitions = 1
+        else:
+            self._partitions = len(info["partitions"])
+        self.is_open = True
+
+    def _describe_or_create(self, topic: str) -> Plan[Any]:
+        """Return a topic's description. If it does not exist, first create it with as many partitions as the source."""
+        describe = Call("GET", f"/broker/topics/{path_segment(topic)}", json_of, changes=False)
+        try:
+            return (yield from self._policy.execute(describe))
+        except Forbidden as error:  # any scope for the topic allows this request, so name the one that the pipeline needs
+            raise _lacks_scope(error, f"produce:{topic}", "the pipeline writes to that topic") from None
+        except NotFound:
+            body = as_bytes({"name": topic, "partitions": self._source.partitions})
+            try:
+                with suppress(Conflict):  # another process has just created it
+                    yield from self._policy.execute(Call("POST", "/broker/topics", json_of, body=body))
+            except Forbidden as error:
+                raise _lacks_scope(error, "admin", f"topic {topic!r} does not exist; create it first") from None
+            return (yield from self._policy.execute(describe))
+
+    def operations_for(
+        self, rows: list[Row], statement: Statement, records: Sequence[Record], unknown_to_schema: list[str]
+    ) -> list[Produce]:
+        """Return the operations that write the ``rows`` which ``statement`` has made from ``records``.
+
+        ``unknown_to_schema`` has an item for each record: the name of its schema if that lacks some of its fields, or else "".
+        """
+        encode = self._source.has_schema and self._leader.has_pipeline_fields
+        convert = self._uses_convert
+        operations = []
+        for row in rows:
+            record = records[row.record]
+            if record.headers and is_tombstone(record):
+                statement.warnings.log(_REVIVES_TOMBSTONES, statement.source)
+            time_ms = record.timestamp_ms if row.time_ms is None else row.time_ms
+            produce = Produce(self._options.into, row.value, time_ms, encode=encode, convert=convert)
+
+            # Decoding drops the fields of a Protobuf record that its schema lacks. Only the stored bytes still have them.
+            if schema_name := unknown_to_schema[row.record]:
+                if statement.copies_record and self._accepts_stored_value(record, schema_name):
+                    produce.value_b64 = record.value
+                    produce.encode = False
+                elif statement.passes_on_objects:
+                    statement.warnings.log(_DROPS_FIELDS, statement.source, schema_name)
+
+            key = record.key if row.key is None else row.key
+            if not key:  # the node would spread such rows over the partitions, and lose their order
+                produce.partition = record.partition % self._partitions
+            elif key.isascii():
+                produce.key = key.decode()
+            else:
+                produce.key_b64 = key
+            operations.append(produce)
+        return operations
+
+    def _accepts_stored_value(self, record: Record, schema_name: str) -> bool:
+        """Return whether the bytes of a source record, which has the schema ``schema_name``, are valid in the output topic."""
+        if self.schema != self._source.opened_as.get("schema"):
+            return False
+        if self.schema["name"] != schema_name or self.schema["encoding"] != "binary":
+            return False
+        needs_frame = self.schema.get("framing") == "confluent"
+        has_frame = record.value.startswith(_CONFLUENT_MAGIC_BYTE)
+        if has_frame != needs_frame:  # the record predates the source's current setting
+            return False
+        # A frame names a schema version, which may differ from the one that the output topic requires.
+        return not (has_frame and self.schema["version"])
+
+    def dead_letter(self, record: Record, misfit: Misfit) -> Produce:
+        """Return the operation that stores a record in the dead-letter topic. Raises ``Invalid`` if the pipeline has none."""
+        if not self._options.dead_letter:
+            raise stopped_at(record, misfit, "name a dead-letter topic to set such records aside")
+        headers = {f"sql-{name}": str(value) for name, value in _position_of(record).items()}
+        headers["sql-error"] = _reason(misfit)
+        return Produce(self._options.dead_letter, record.value, record.timestamp_ms, key_b64=record.key or None, headers=headers)
+
+    def dead_letter_by_reference(self, record: Record, misfit: Misfit) -> Produce:
+        """Like ``dead_letter``, but let the node copy the value if it can. In base64, it may be too large for a request."""
+        letter = self.dead_letter(record, misfit)
+        if self._leader.has_pipeline_fields:
+            letter.value_b64 = None
+            letter.value_from = _position_of(record)
+        return letter
+
+
+def _position_of(record: Record) -> dict[str, object]:
+    return {"topic": record.topic, "partition": record.partition, "offset": record.offset}
+
+
+def _reason(misfit: Misfit) -> str:
+    return " ".join(str(misfit).split())[:_MAX_REASON_CHARACTERS]
+
+
+def stopped_at(record: Record, misfit: Misfit, advice: str) -> Invalid:
+    """Return the error with which a pipeline stops at a record."""
+    return Invalid(
+        f"the pipeline stopped at partition {record.partition}, offset {record.offset} of {record.topic!r}: {_reason(misfit)}. "
+        f"The records before it have been processed; {advice}",
+        code="record_does_not_fit",
+        details=_position_of(record),
+    )
+
+
+def _lacks_scope(error: Forbidden, scope: str, reason: str) -> Forbidden:
+    text = f"this token lacks the scope {scope!r}, and {reason}"
+    return Forbidden(text, code=error.code, status=error.status, details={**error.details, "scope": scope})
