@@ -44,9 +44,11 @@ _SOURCE: Final = 0
 _GROWTH_PER_CHANGE: Final = 4096
 """A step ends when the groups' memory has grown by ``max_changes`` times this many bytes."""
 _MAX_STEP_GROUP_BYTES: Final = 4 << 20
-"""Size limit of a step, in bytes.
+"""A step is full when any one of these reaches this many bytes:
 
-It applies separately to the growth of long values in groups, to changed groups with lists, and to closed windows' rows.
+* the long strings and numbers that it adds to groups;
+* the groups that it rewrites, if the query has a ``list`` aggregate;
+* the rows of the closed windows that it emits.
 """
 
 
@@ -147,6 +149,7 @@ class GroupingQuery(QueryOperator):
     def _bytes_to_rewrite(self) -> int:
         """Return the total size that the changed groups had when they were last stored."""
         changed = self._grouping.changed
+        # This runs for every record, so the sum is recomputed only when the number of changed groups differs.
         if len(changed) != self._cached_rewrite_groups:
             self._cached_rewrite_groups = len(changed)
             self._cached_rewrite_bytes = sum(map(self._state.size_of, changed))
@@ -266,7 +269,8 @@ class GroupingQuery(QueryOperator):
             to_topic = self._topic_gets_final_results
             if has_changed:
                 del changed[group.number]
-                to_topic = self._has_topic  # a topic of running results also still lacks this row
+                # ``_save_changed`` will not see this group now, so a topic of running results must get its last change here.
+                to_topic = self._has_topic
             row_bytes += self._write_row(group, effects, to_topic=to_topic)
 
             self._rows.forget(group)

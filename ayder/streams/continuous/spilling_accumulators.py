@@ -129,6 +129,8 @@ class _SpillingPercentile(Percentile, gc=False):
 
 def spilling_accumulator_factory(measure: Measure, rules: Rules) -> Callable[[], Accumulator]:
     """Return the constructor of the accumulator that a continuous query uses for an aggregate function."""
+    # An average never spills, but it also differs from that of a one-off query. It is written as 10.0 instead of 10, so that
+    # readers of the output do not infer an integer type.
     if measure.op == "avg" and rules.writes_averages_as_fractions:
         return FractionalAverage
     factory = accumulator_factory(measure, rules)

@@ -34,8 +34,13 @@ _PRESENCE_AND_TIME_OPS: Final = frozenset({"before", "exists", "missing", "since
 
 def read_options(request: QueryRequest | JoinRequest, rules: Rules) -> ReadOptions:
     """Return the decoding options for a request under this version of the query semantics (``rules``)."""
-    if not rules.adapts_decoding_to_request:  # the oldest continuous queries keep decoding as the first release did
-        return ReadOptions(unknown_fields=False, wraps_times=True, like_first_release=True)
+    if not rules.adapts_decoding_to_request:
+        # A continuous query that release 0.1.0 created must keep its results, so it decodes as that release did.
+        return ReadOptions(
+            unknown_fields=False,  # reject JSON with fields that its schema lacks
+            wraps_times=True,  # read the Avro time 24:00 as 00:00
+            like_first_release=True,
+        )
 
     names: set[str] = set()
     with_default: set[str] = set()

@@ -77,11 +77,11 @@ class JoinMachine:
         self._rows_passed = 0
         """Number of rows that have been added or skipped."""
         self._rows_before_event = 0
-        """Value of ``_rows_passed`` before the first event that is not finished."""
+        """How many of those rows belong to finished events, which the next page does not read again."""
 
         # The current batch.
-        self._steps: Iterator[None] | None = None
-        """The rest of the work on the current batch, or ``None`` between batches."""
+        self._batch_work: Iterator[None] | None = None
+        """The paused ``_join`` generator of the current batch, or ``None`` between batches."""
         self._batch = Batch(source=0, partition=0, first_offset=0, values=[], times=[])
         self._events = Events(records_read=0, indexes=(), keys=[], times=[], records=[], skipped=[])
         self._finished_records = 0
@@ -127,27 +127,27 @@ class JoinMachine:
         if self.stopped_by is None and self.has_progress and self.is_overdue():
             self.stopped_by = "max_ms"
 
-        if self._steps is None:  # this is a new batch
+        if self._batch_work is None:  # this is a new batch
             if self.stopped_by is not None:
                 return 0
             self._events = self.sides[self._side].read(batch)
             self._batch = batch
             self._finished_records = 0
-            self._steps = self._join(self._events, batch.first_offset)
+            self._batch_work = self._join(self._events, batch.first_offset)
         if self.stopped_by is None:
-            is_paused = self._advance(self._steps)
+            is_paused = self._advance(self._batch_work)
             if is_paused:
                 return 0
 
-        self._steps = None
+        self._batch_work = None
         if self._side == self.driver:  # ``Indexer`` counts the records of the other side
             _count_records(self.sides[self._side], self._batch, self._events, self._finished_records)
         return self._finished_records
 
-    def _advance(self, steps: Iterator[None]) -> bool:
-        """Run ``steps`` until it yields. Return true if it must be resumed, and false if it has ended or reached a limit."""
+    def _advance(self, work: Iterator[None]) -> bool:
+        """Run ``work`` until it yields. Return true if it must be resumed, and false if it has ended or reached a limit."""
         try:
-            next(steps)
+            next(work)
         except StopIteration:
             return False
         return self.stopped_by in (None, NEEDS_BLOCKS)
@@ -215,7 +215,7 @@ class JoinMachine:
                 if was_added and partner is None:
                     self.unmatched[self._side] += 1
                 if self.stopped_by is not None or self._slice_ended():
-                    yield
+                    yield  # if the response is full, ``feed`` never resumes this, and the event stays unfinished
         elif self._slice_ended():
             yield
         self._rows_before_event = self._rows_passed
@@ -226,6 +226,7 @@ class JoinMachine:
         A self-join finds each pair twice, as (a, b) and as (b, a). This drops the one whose left record is the later of the two.
         """
         order = self._pair_order
+        # ``order`` takes a ``Partner``, but reads only its time, offset and partition.
         own_position = order(Partner(time_ms, arrival=0, offset=offset, partition=self._batch.partition, body=b""))
         kept = []
         for first in range(0, len(partners), PARTNERS_PER_CALL):

@@ -266,7 +266,10 @@ class WindowedJoin:
                 del known[bisect_left(known, event)]
 
     def update_covered(self) -> None:
-        """Set ``covered`` to the widest range around the time of the last ``move_to`` that needs only blocks in memory."""
+        """Set ``covered`` to the widest range around the time of the last ``move_to`` that needs only blocks in memory.
+
+        For example, with a window of 10, if the nearest events that are not in memory are at 20 and 90, it is 31 to 79.
+        """
         blocks = self.index.blocks
         latest_ms = self.index.latest_ms
         first_after_window = bisect_right(blocks, self._time_ms + self._size_ms, key=_min_ms)

@@ -8,7 +8,7 @@ A topic may have held plain JSON at first, then Avro of schema version 1, and th
     # ``codec.decode`` now decodes the first ``count`` values of the batch
 
 A record's period follows from its *origin*: the topic to which it was first appended, and the log time at which that happened.
-Only a dead letter has an origin in another topic.
+Only a *dead letter*, a record that was moved here because its consumers failed on it, has an origin in another topic.
 
 The *reader* is the schema version that the query asks for. A continuous query also meets versions that are registered later, and
 has a codec for each. A value can name its version in a *Confluent header*, which holds a schema id. If a batch mixes such values,
@@ -84,8 +84,10 @@ class _ByHeader:
             return False
         must_check_each_value = False
         if choice.parts and isinstance(first_part := choice.parts[0], SlowCodec):
-            if first_part.first_slow([value]) is not None:
+            needs_thread = first_part.first_slow([value]) is not None
+            if needs_thread:
                 return False
+            # With some codecs, even a small value can be slow, so this value says nothing about others with its header.
             must_check_each_value = first_part.content_decides
         header = value[:HEADER_BYTES]
         self._decoders[header] = choice.codec.decode
@@ -117,14 +119,18 @@ class VersionedCodec(SwitchingCodec):
             )
         self._choices: CodecCache[_Key, _Choice] = CodecCache()
         self._selected_since_ms = math.inf
-        """The start of the topic's last period if its codec is selected, else infinity. It saves a lookup for most batches."""
+        """The log time from which the selected codec suits every record, so that ``select`` has nothing to look up.
+
+        This is the start of the topic's last period while that period's codec is selected. Otherwise it is infinity.
+        """
         self._newer_ids: dict[bytes, int] = {}
         """For a continuous query, the id of each version after the reader, by its Confluent header."""
-        self._by_header = _ByHeader(None)
+        self._by_header = _ByHeader(period=None)
 
     def decode_leading(self, values: Sequence[bytes]) -> list[Any] | None:
         """Decode some or all of the first values in one call, or return ``None`` if they must be decoded one at a time."""
-        # This bypasses the selected codec for its first part, so it is wrong if that codec has to examine each value.
+        # The selected codec may be a wrapper that tries several others (``parts``). Decoding in one call uses the first of those
+        # directly, which is wrong for the two wrappers below, because they must examine each value themselves.
         selected = self.selected
         if isinstance(selected, OldRulesCodec) and not selected.trusts_old:
             return None
@@ -154,7 +160,7 @@ class VersionedCodec(SwitchingCodec):
         if key not in self._choices:
             return 0
         count = self._count_in_period(batch)
-        if self._newer_ids:
+        if self._newer_ids:  # values of one period may then need different codecs
             return self._select_by_header(key, batch.values[:count])
 
         self.switch_to(*self._choices[key])
@@ -180,6 +186,7 @@ class VersionedCodec(SwitchingCodec):
                 break
             same_version_count += 1
 
+        # If the versions are mixed, choose a codec for each value, provided that this gets further than the first codec alone.
         if same_version_count < len(values):
             if self._by_header.period != period:
                 self._by_header = _ByHeader(period)
@@ -192,7 +199,7 @@ class VersionedCodec(SwitchingCodec):
 
     async def prepare(self, batch: Batch) -> None:
         """Build the codec of the first record. Raises ``AyderError`` (schema_mismatch) if the query must stop."""
-        self._by_header = _ByHeader(None)  # its codecs may be outdated, or about to be evicted
+        self._by_header = _ByHeader(period=None)  # its codecs may be outdated, or about to be evicted
         origin = Origin(*self._origin(batch, 0))
         await self._records.history(origin.topic_id)  # loads that topic's periods
         reader = self._records.reader
