@@ -44,6 +44,7 @@ _FORGET_HEADER: Final = struct.Struct("<QIHBx")
 _FIRST_USE: Final = struct.Struct("<16sQQQB7xQQ")
 """The fields of ``Remembered``, except for the identity, which follows."""
 _BOUNDS: Final = struct.Struct("<QQ")
+"""A window's bounds, called ``first`` and ``end`` below. It holds the sequence numbers in ``range(first, end)``."""
 _SEQUENCE: Final = struct.Struct(">Q")
 
 _RETRIES: Final = namespace_prefix("_retries")
@@ -94,7 +95,10 @@ class WindowLimits(NamedTuple):
     """
 
     def keeps(self, held: int, age_ms: int) -> bool:
-        """Return whether the oldest of ``held`` idempotency keys, which is ``age_ms`` old, may stay when another is added."""
+        """Return whether a namespace's oldest key may stay when a new key is added.
+
+        ``held`` is the number of keys without the new one, and ``age_ms`` is the age of the oldest.
+        """
         if age_ms > self.maximum_ms:
             return False
         if held < self.entries:
@@ -345,7 +349,7 @@ def _evict(
         hashed = store.recall(order_key)
         assert hashed is not None, (namespace, first)
         oldest = _use_at(store, hashed, first)
-        if oldest is not None:
+        if oldest is not None:  # otherwise the key was used again, and only its old sequence number is removed
             if window.keeps(held=end - first, age_ms=now_ms - oldest.log_time_ms):
                 break
             store.keep(_USES + hashed, None)

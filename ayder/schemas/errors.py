@@ -23,11 +23,19 @@ MAX_NODES: Final = 2_000
 """Maximum number of types, fields and symbols in one schema."""
 LARGE_PAYLOAD_BYTES: Final = 40_000
 """Size above which an Avro or Protobuf payload may have more values (``scaled_limit``), and must be decoded in a thread."""
+
+# The *parts* of a JSON payload are its commas, opening brackets and decimal points, which approximate its number of values.
+# The limit on them grows with the payload's size:
+#
+#     up to 300,000 bytes    50,000 parts
+#     in between             one part for every 6 bytes
+#     from 480,000 bytes     80,000 parts
+#
+# So only *sparse* JSON, with at least 6 bytes per part, may exceed 50,000. Denser JSON is mostly containers, which cost the most.
 _MAX_JSON_PARTS: Final = 50_000
-"""Maximum number of *parts* in a JSON payload: commas, opening brackets and decimal points. They approximate its values."""
-_MAX_SPARSE_JSON_PARTS: Final = 80_000
 _SPARSE_PART_BYTES: Final = 6
-"""JSON with at least this many bytes per part has the higher limit. Denser JSON is mostly containers, which cost the most."""
+_MAX_SPARSE_JSON_PARTS: Final = 80_000
+
 ALWAYS_READ_BYTES: Final = 64 << 10
 """Size in bytes up to which a JSON value is decoded without first counting the values nested in it."""
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))

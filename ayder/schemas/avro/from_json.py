@@ -214,8 +214,9 @@ class JsonReader:
         if not self._apply_defaults or "default" not in field:
             raise _Mismatch("the field is missing", (path, name))
 
-        # While the reader is being built, this default may be part of an enclosing one that is being validated. It has already
-        # passed, and reading it again at each level would take quadratic time. Only its known cost is then counted.
+        # Defaults can nest: a record's default of {} uses the defaults of all its fields. The constructor validates the inner
+        # ones first, and reading them again at each level would take quadratic time. So it only counts their known cost.
+        # For a payload, ``known_cost`` is always ``None``, and the default is read.
         known_cost = self._default_costs.get(id(field))
         self._defaults_used += 1
         if known_cost is not None:
@@ -273,6 +274,7 @@ class JsonReader:
             by_name.setdefault(unqualified(name), read)
 
         def first_fitting(value: Any, path: Path) -> Any:
+            """Read a bare value with the first branch that accepts it, or return ``_NoBranch``."""
             advice = ""
             for read in reads:
                 if read is _null and value is not None:  # optional fields are common, so avoid the cost of an exception
@@ -287,7 +289,7 @@ class JsonReader:
             return _NoBranch(advice)
 
         def read_branch(value: Any, path: Path) -> Any:
-            if isinstance(value, dict) and len(value) == 1:
+            if isinstance(value, dict) and len(value) == 1:  # it may be {"branch": value}
                 ((name, inner),) = value.items()
                 if name in by_name:
                     return by_name[name](inner, (path, BranchName(name)))

@@ -29,8 +29,6 @@ _MAX_HEIGHT: Final = 64
 """Maximum nesting of types with their references expanded. ``MAX_DEPTH`` limits only the nesting in the schema's text."""
 _MAX_NAME_CHARACTERS: Final = 4 << 20
 """Maximum total length of all full names. Each name repeats its namespace, so a 64 KiB schema could otherwise need 240 MB."""
-_UNFINISHED: Final = object()
-"""Marks a named type whose definition is still being checked. A reference to it is recursive."""
 
 
 @attrs.frozen
@@ -72,8 +70,8 @@ class _Validator:
     """Walks one schema and computes the bounds of each type."""
 
     def __init__(self) -> None:
-        self._named: dict[str, Any] = {}
-        """The ``_Bounds`` of each named type so far, or ``_UNFINISHED``, by full name."""
+        self._named: dict[str, _Bounds | None] = {}
+        """The bounds of each named type so far, by full name. They are ``None`` while its definition is being checked."""
         self._nodes = 0
         self._name_characters = 0
         self._valid_namespaces = {""}
@@ -152,7 +150,7 @@ class _Validator:
             hint = "; this looks like JSON Schema, but an Avro schema is expected" if name == "object" else ""
             raise SchemaRefused(f"unknown type {name!r} (named types must be defined before they are used){hint}", path)
         bounds = self._named[full]
-        if not isinstance(bounds, _Bounds):
+        if bounds is None:
             raise SchemaRefused(f"{full} contains itself; recursive types are not supported", path)
         return bounds
 
@@ -195,9 +193,9 @@ class _Validator:
             raise SchemaRefused("a named type requires a 'name', and its name and namespace must be strings", path)
         full = full_name(schema, namespace)
         inner_namespace, _, short_name = full.rpartition(".")
+        has_leading_dot = full.startswith(".")  # the invalid ".a" must not pass as "a" in the empty namespace
         # A namespace can be long and is shared by many names, so it is validated only once.
-        # The invalid name ".a" must not pass as "a" in the empty namespace.
-        has_valid_namespace = inner_namespace in self._valid_namespaces and not full.startswith(".")
+        has_valid_namespace = inner_namespace in self._valid_namespaces and not has_leading_dot
         parts = [short_name] if has_valid_namespace else full.split(".")
         if not all(map(_NAME.match, parts)) or full in PRIMITIVES:
             raise SchemaRefused(f"{full!r} is not a valid name", path)
@@ -207,7 +205,7 @@ class _Validator:
         self._count_names(1 + alias_count, inner_namespace, path)
         if full in self._named:
             raise SchemaRefused(f"{full} is defined twice", path)
-        self._named[full] = _UNFINISHED
+        self._named[full] = None
         return full, inner_namespace
 
     def _record(self, schema: dict[str, Any], path: str, namespace: str, depth: int) -> _Bounds:

@@ -110,13 +110,15 @@ class ProtobufCodec:
         max_fields = widest(own_file.message_type)
         self._max_inline_objects = _MAX_INLINE_FIELDS // max_fields
         self._max_large_json_values = _MAX_JSON_FIELDS // max_fields
-        # Two bytes of payload can be an empty message, for which the library allocates all fields.
-        self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // (_FIELD_BYTES * max_fields)
+        # In the worst case, every two bytes of a payload are an empty message, for which the library allocates all fields.
+        memory_per_message = _FIELD_BYTES * max_fields
+        self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // memory_per_message
 
         self._framed = framing == "confluent"
         self._json = encoding == "json"
         self._ignore_unknown_fields = options.unknown_fields
         self._marks_unknown_fields = options.marks_unknown_fields and not self._json
+        """Whether to return a ``PartialMessage`` if a payload has fields that the schema lacks."""
 
         self._header_selects_type = self._framed and message_name is None
         if self._header_selects_type and self._file.message_types_by_name:

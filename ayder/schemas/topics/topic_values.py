@@ -103,6 +103,7 @@ class TopicValues:
             decode = topic_decode(topic.schema, reader)
         self._records = RecordCodecs(registry, VersionCodecs(self._usable_schemas), topic.topic_id, reader, decode, _OPTIONS)
         self._by_period: dict[Period | None, FirstFit | None] = {}
+        """The candidates for each recently used period, or ``None`` for a period without a usable schema."""
         self._framed_codecs: CodecCache[int, _FramedCodec | None] = CodecCache()
         self._seen_headers: set[bytes] = set()
         """The Confluent headers of registered schemas that the encoder has already been adapted to."""
@@ -165,7 +166,9 @@ class TopicValues:
             text = await decode_any_size(codec, value, self._encoder)
         else:
             text = await decode_any_size(codec, value, _encode_if_small)
-        if text is None:  # a large value is decoded again, so that it takes no memory while it waits for the thread
+        if text is None:
+            # ``_encode_if_small`` found the JSON too large for the event loop. The thread decodes the value again, so that the
+            # decoded form takes no memory while it waits for its turn.
             text = await in_worker(lambda: _encode(codec.decode(value)))
 
         if isinstance(text, PartialJson):
