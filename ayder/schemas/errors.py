@@ -6,6 +6,7 @@ validated (H-6 in ``docs/reference/guarantees.md``).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -42,6 +43,8 @@ _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))
 """All bytes except those that ``check_json_complexity`` counts."""
 _FRAME_BYTES: Final = 5
 """Size of the header that Confluent serializers add: a zero byte and a 32-bit schema id, whose first byte is nearly always 0."""
+_TRUNCATED: Final = re.compile(r"cannot read (\w+) from <.*>")
+"""Matches fastavro's error for a truncated float, double or boolean, which ends with the ``repr`` of its input stream."""
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
 
 
@@ -83,6 +86,8 @@ def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool =
     if payload.startswith(b"Obj\x01"):
         return "the value is an Avro file (.avro) containing many values; produce each of them as a separate record"
     reason = str(error)
+    if truncated := _TRUNCATED.fullmatch(reason):
+        reason = f"cannot read {truncated[1]}: the payload is too short"
     is_sentence = " " in reason
     if not is_sentence:
         cause = f"{type(error).__name__}: {reason}" if reason else type(error).__name__

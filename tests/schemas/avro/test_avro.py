@@ -358,6 +358,15 @@ def test_an_invalid_string_is_undecodable(payload: bytes) -> None:
         AvroCodec('"string"').decode(payload)
 
 
+@pytest.mark.parametrize("padding", [0, 60_000], ids=["short", "long enough to count reads"])
+@pytest.mark.parametrize(("kind", "truncated"), [("float", b"abc"), ("double", b"abcdefg"), ("boolean", b"")])
+def test_the_error_for_a_truncated_value_names_its_type(kind: str, truncated: bytes, padding: int) -> None:
+    codec = AvroCodec(record(("padding", "string"), ("v", kind)))
+    with pytest.raises(Undecodable) as caught:
+        codec.decode(binary('"string"', "x" * padding) + truncated)
+    assert str(caught.value) == f"cannot read {kind}: the payload is too short"
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("schema", "where"),
