@@ -67,12 +67,26 @@ def _is_tombstone(headers: bytes) -> bool:
 
 
 class _Frame(NamedTuple):
-    records: int
+    """The header of a frame, with its fields in the order of ``FRAME``."""
+
+    length: int
+    """The size of the frame after this field."""
+    partition: int
     base_offset: int
     time_ms: int
     """The timestamp of the records that have none of their own."""
-    has_line_feeds: bool
-    """Whether the values are separated by line feeds."""
+    records: int
+    flags: int
+    separator_bytes: int
+    """The number of bytes between two values: 1 if they are separated by line feeds, or else 0."""
+    unused: int
+    values_start: int
+    keys_start: int
+    headers_start: int
+
+    @property
+    def has_line_feeds(self) -> bool:
+        return self.separator_bytes > 0
 
 
 class _Blobs:
@@ -107,8 +121,8 @@ class PageColumns:
 
     def _add_frame(self, page: bytes, at: int) -> int:
         """Read the frame that begins at the position ``at``, and return the position of the next."""
-        length, _, base, time_ms, count, flags, gap, _, values_start, keys_start, headers_start = FRAME.unpack_from(page, at)
-        end = at + _LENGTH_BYTES + length
+        frame = _Frame._make(FRAME.unpack_from(page, at))
+        end = at + _LENGTH_BYTES + frame.length
         at = at + FRAME.size
 
         def take(size: int) -> bytes:
@@ -116,23 +130,22 @@ class PageColumns:
             at += size
             return page[at - size : at]
 
-        ends_size = _END_BYTES * count
+        ends_size = _END_BYTES * frame.records
         all_empty = bytes(ends_size)
         value_ends = take(ends_size)
-        key_ends = take(ends_size) if flags & HAS_KEYS else all_empty
-        header_ends = take(ends_size) if flags & HAS_HEADERS else all_empty
-        times = take(_TIME_BYTES * count) if flags & HAS_TIMES else _NO_TIME * count
+        key_ends = take(ends_size) if frame.flags & HAS_KEYS else all_empty
+        header_ends = take(ends_size) if frame.flags & HAS_HEADERS else all_empty
+        times = take(_TIME_BYTES * frame.records) if frame.flags & HAS_TIMES else _NO_TIME * frame.records
 
         # The last end gives the size of the data.
-        keys_size = int.from_bytes(key_ends[-_END_BYTES:], "little") - keys_start
-        headers_size = int.from_bytes(header_ends[-_END_BYTES:], "little") - headers_start
-        self._keys.add(key_ends, take(keys_size), keys_start)
-        self._headers.add(header_ends, take(headers_size), headers_start)
-        self._values.add(value_ends, page[at:end], values_start)
+        keys_size = int.from_bytes(key_ends[-_END_BYTES:], "little") - frame.keys_start
+        headers_size = int.from_bytes(header_ends[-_END_BYTES:], "little") - frame.headers_start
+        self._keys.add(key_ends, take(keys_size), frame.keys_start)
+        self._headers.add(header_ends, take(headers_size), frame.headers_start)
+        self._values.add(value_ends, page[at:end], frame.values_start)
         self._times.append(times)
-        has_line_feeds = gap > 0  # the number of bytes between two values
-        self._frames.append(_Frame(count, base, time_ms, has_line_feeds))
-        return int(end)
+        self._frames.append(frame)
+        return end
 
     def _per_record(self, per_frame: list[int]) -> pa.Array:
         """Repeat one number per frame for each of the frame's records."""
@@ -193,8 +206,8 @@ class PageColumns:
         """Return the producers' timestamps, or else the times at which the records were stored."""
         of_records = self._numbers(self._times, pa.int64())
         of_frames = self._per_record([frame.time_ms for frame in self._frames])
-        [zero] = _integers([0])
-        return pc.if_else(pc.less(of_records, zero), of_frames, of_records)
+        has_no_time = pc.less(of_records, 0)  # see ``_NO_TIME``
+        return pc.if_else(has_no_time, of_frames, of_records)
 
     def may_have_dead_letters(self) -> bool:
         """Return whether the page may have dead letters, which are decoded with the schema of their original topic."""

@@ -173,14 +173,13 @@ class Output:
         return not (has_frame and self.schema["version"])
 
     def dead_letter(self, record: Record, misfit: Misfit) -> Produce:
-        """Return the operation that stores a record in the dead-letter topic. Raises ``Invalid`` if the pipeline has none."""
-        if not self._options.dead_letter:
-            raise stopped_at(record, misfit, "name a dead-letter topic to set such records aside")
+        """Return the operation that stores a record in the dead-letter topic, which the pipeline must have."""
+        assert self._options.dead_letter
         headers = {f"sql-{name}": str(value) for name, value in _position_of(record).items()}
         headers["sql-error"] = _reason(misfit)
         return Produce(self._options.dead_letter, record.value, record.timestamp_ms, key_b64=record.key or None, headers=headers)
 
-    def dead_letter_by_reference(self, record: Record, misfit: Misfit) -> Produce:
+    def dead_letter_copied_by_node(self, record: Record, misfit: Misfit) -> Produce:
         """Like ``dead_letter``, but let the node copy the value if it can. In base64, it may be too large for a request."""
         letter = self.dead_letter(record, misfit)
         if self._leader.has_pipeline_fields:

@@ -5,6 +5,14 @@ Partitions are merged by timestamp, so that the output keeps the order of event 
 The pipeline must notice if retention deletes records that it has not read. A new group starts at the oldest retained record of
 each partition, and its first transaction commits all those start offsets except 0. From then on, every partition has a known
 next offset (0 if none is committed), and records were lost if the partition begins after it.
+
+Until that first transaction, a partition's start is chosen as follows:
+
+* If it has records, its start is *provisional*, and moves to the first record that is read. It is no loss if retention deletes
+  old records just as the pipeline begins.
+* If it is empty, its start is fixed. Every record that arrives later must be processed.
+
+A method that returns a ``Plan`` is a generator that yields its I/O. Call it with ``yield from``, as you would use ``await``.
 """
 
 from __future__ import annotations
@@ -69,7 +77,7 @@ class Source:
     def __init__(self, policy: RetryPolicy, topic: str, group: str, *, skips_tombstones: bool) -> None:
         self.committed: dict[int, int] = {}
         """The last processed offset of each partition that has one."""
-        self.declared_fields: Fields = {}
+        self.schema_fields: Fields = {}
         """The fields of the topic's schema."""
         self.opened_as: dict[str, Any] = {}
         """The topic's description from before any of the buffered records were read."""
@@ -88,7 +96,7 @@ class Source:
         """The partitions that were empty when a new group first looked at them."""
         self._info: dict[str, Any] = {}
         """The topic's latest description."""
-        self._reader = self._new_reader(None, follow=False)
+        self._reader = self._new_reader(start=None, follow=False)
 
     @property
     def partitions(self) -> int:
@@ -102,7 +110,9 @@ class Source:
         return self._policy.execute(Call("GET", path, json_of, changes=False))
 
     def _new_reader(self, start: str | None, *, follow: bool) -> Reader[Record]:
-        def record(*fields: Any, topic_id: str = "") -> Record:
+        """Return a reader that begins at ``start``, or at the group's position if that is ``None``."""
+
+        def record(*fields: Any, topic_id: str = "") -> Record:  # the ID is not needed, because ``_describe`` checks it
             return Record(*fields)
 
         options = Options(start, follow=follow, limit=None, partitions=None, group=self._group)
@@ -170,10 +180,10 @@ class Source:
                 code="offset_out_of_range",
                 details={"topic": self._topic, "partition": number, "log_start_offset": start},
             )
-        self.declared_fields = yield from self._schema_fields()
-        self._reader = self._new_reader(None, follow=follow)
+        self.schema_fields = yield from self._fetch_schema_fields()
+        self._reader = self._new_reader(start=None, follow=follow)
 
-    def _schema_fields(self) -> Plan[Fields]:
+    def _fetch_schema_fields(self) -> Plan[Fields]:
         if not self.has_schema:
             return {}
         response = yield from self._get(f"{self._path}/value-type")
@@ -214,7 +224,7 @@ class Source:
 
         if batch is None:  # the reader may have found nothing because retention has deleted the rest
             yield from self._describe()
-        # A gap is no proof of a loss: a reader also skips the dead letters that were redriven for other groups.
+        # A gap is no proof of a loss: a reader also skips the dead letters that were appended again for other groups.
         may_have_lost_records = batch is None or self._has_gap(batch.records)
         if may_have_lost_records and self._partition_with_lost_records():
             raise RecordsDeleted
@@ -240,19 +250,22 @@ class Source:
             page = (yield from reader.next_page()) or ()
             records += page
             size += sum(len(record.value) for record in page)
-        if records:
+        if records:  # the topic may have been recreated, or have gained partitions or a schema
             yield from self._describe()
-        if self._provisional and reader is self._reader:
-            for record in records:
-                if record.partition in self._provisional:
-                    self._provisional.remove(record.partition)
-                    self._starts[record.partition] = record.offset
+        if self._provisional and reader is self._reader:  # any other reader only samples the newest records
+            self._fix_provisional_starts(records)
         batch = yield from self._decoded(records)
         if records:  # the schema is read after decoding, so that it is at least as new as the one that decoded the records
-            schema_fields = yield from self._schema_fields()
-            if schema_fields != self.declared_fields:
+            schema_fields = yield from self._fetch_schema_fields()
+            if schema_fields != self.schema_fields:
                 raise SchemaChanged
         return batch
+
+    def _fix_provisional_starts(self, records: list[Record]) -> None:
+        for record in records:
+            if record.partition in self._provisional:
+                self._provisional.remove(record.partition)
+                self._starts[record.partition] = record.offset
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
         """Return the records with their values as JSON objects. Values in other formats are decoded by a topic export."""
@@ -260,14 +273,14 @@ class Source:
         batch = Batch(records, values=[b""] * count, errors=[""] * count, unknown_to_schema=[""] * count)
         undecoded: dict[int, dict[int, int]] = {}
         """For each partition, the index of each record by its offset."""
-        has_schema = self.has_schema or self._info.get("had_schema")
+        may_be_encoded = self.has_schema or self._info.get("had_schema")
         for index, record in enumerate(records):
             if record.headers and _is_redriven_or_erased(record):
                 continue
             if self._skips_tombstones and is_tombstone(record):
                 continue
             # This header marks a dead letter, which has the schema of its original topic.
-            is_plain = not has_schema and "ayder-first-written" not in record.headers
+            is_plain = not may_be_encoded and "ayder-first-written" not in record.headers
             if is_plain and _is_object(record.value):
                 batch.values[index] = record.value
             else:
@@ -331,6 +344,7 @@ def is_empty_tombstone(record: Record) -> bool:
 
 
 def _is_redriven_or_erased(record: Record) -> bool:
+    """A *redriven* record is a dead letter that was appended to its topic again, for one group."""
     return bool(record.headers.get("ayder-only-for")) or record.is_erased
 
 

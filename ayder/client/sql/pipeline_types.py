@@ -47,6 +47,7 @@ _DECLARABLE: Final = {
 } | {"DECIMAL": "decimal(38,18)"}
 """The types that a user can declare, by their SQL names."""
 _WIDER: Final = {"int64": ("int128", "double"), "int128": ("double",)}
+"""The types to which an integer may widen in a sample."""
 _MAX_UNUSED_FIELDS: Final = 1000
 """Limits how often the decoder is rebuilt for a source that has new fields in every record."""
 _MAX_TYPES_BYTES: Final = 768 << 10
@@ -103,7 +104,7 @@ class ColumnTypes:
         except REJECTED as error:
             raise Misfit(f"the value cannot be decoded: {error}") from None
         for name, item in document.items():
-            if self._needed is None or name in fields:
+            if self._needed is None or name in fields:  # only a statement that reads every field can gain a column
                 fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=False)
         if fields == self.fields:
             return self
@@ -122,9 +123,11 @@ class ColumnTypes:
         for value in values:
             try:
                 types._decoder.decode(value)
-                continue
             except REJECTED:
-                fields = dict(types.fields)
+                pass
+            else:  # the value fits, so there is nothing to learn from it
+                continue
+            fields = dict(types.fields)
             for name, item in _items(value):
                 if self._needed is not None and name.lower() not in self._needed:
                     unused[name] = "json"
@@ -134,7 +137,7 @@ class ColumnTypes:
             if len(unused) < _MAX_UNUSED_FIELDS:
                 fields |= unused
             if fields != types.fields:
-                with suppress(Misfit):
+                with suppress(Misfit):  # a value that would exceed the limits is left out of the sample
                     _check_limits(fields, unused=len(unused))
                     types = ColumnTypes(fields, needed=None)
         return ColumnTypes(types.fields, self._needed)
@@ -150,6 +153,7 @@ def _check_limits(fields: Fields, *, unused: int = 0) -> None:
 
 
 def is_storable(fields: Fields) -> bool:
+    """Return whether the types are small enough for the KV store, where a pipeline keeps them between runs."""
     return len(fields) <= MAX_COLUMNS and len(msgspec.json.encode(fields)) <= _MAX_TYPES_BYTES
 
 
@@ -167,6 +171,7 @@ def mixed_as_string(kind: Any, declared: Any = None) -> Any:
 
 
 def _items(value: bytes) -> Any:
+    """Return the names and values of a JSON object's fields, or nothing if it cannot be decoded."""
     try:
         return decode_any(value).items()
     except REJECTED:
@@ -216,6 +221,7 @@ def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool)
     if may_widen and _may_widen_in_sample(old, new):
         return
 
+    # The change is not allowed. Suggest a declaration that would accept the value.
     wider = sql_type(new) if isinstance(new, str) else "JSON"
     if new == "mixed" and old in ("int64", "int128", "double"):
         wider += ", or as DECIMAL(p,s) if the value is a number in quotes"

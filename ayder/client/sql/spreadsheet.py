@@ -45,8 +45,10 @@ def spreadsheet_rows(relation: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelati
         if kind.id in _TEXT_TYPES:
             for pattern in _FORMULAS:
                 value = rf"regexp_replace({value}, '{pattern}', '\1''\2', 'g')"
-        elif column == "#1" and texts:
-            # Read as one cell, the row -5,1+f() is a formula. An apostrophe would turn the number into text, so add a space.
+        elif column == "#1" and texts:  # the row may begin with a negative number, and has text after it
+            # If the row -5,1+f() is read as one cell, its minus sign starts a formula. A leading space prevents that, because the
+            # sign is no longer the first character. An apostrophe would too, but it would turn -5 into text when the row is
+            # split correctly.
             starts_formula = f"{value} LIKE '-%' AND regexp_matches(concat({', '.join(texts)}), '{_CALL}')"
             value = f"if({starts_formula}, ' ', '') || {value}"
         if kind.id in ("double", "float"):  # the text -inf would be a formula

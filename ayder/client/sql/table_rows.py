@@ -43,6 +43,7 @@ _CHANGES: Final = "changes of table"
 _FLUSH_BYTES: Final = 32 << 20
 _ROW_OVERHEAD_BYTES: Final = 100
 _ROW_BYTES: Final = f"octet_length(_key) + strlen(json) + {_ROW_OVERHEAD_BYTES}"
+"""The SQL for the size of a row of the text table."""
 _MEMORY_SHARE: Final = 8
 """A table may have one eighth of DuckDB's memory. Its text, its columns, replaced rows and a join each need about that much."""
 _MIN_GARBAGE_BYTES: Final = 1 << 20
@@ -72,6 +73,7 @@ class TableRows:
         """The type of each column of the view."""
         self.schema_type: ValueType | None = None
         self.field_rules: Mapping[str, FieldRule] = {}
+        """How to fill in the fields that the schema has added or renamed since the table was created (``table_fields.py``)."""
         self.key = DeclaredKey(connection, self.name, declared.get("_key", "VARCHAR"))
         self.text_table = quoted(f"json of table {namespace}")
         self.has_pending = False
@@ -79,15 +81,16 @@ class TableRows:
         self.on_values: Callable[[list[bytes]], None] = lambda _: None
         """Called with the new values, once they are stored."""
 
-        self._field_types = {path: kind for path, kind in declared.items() if path != "_key"}
-        self.declared_fields = with_declared({}, self._field_types)
+        self._declared_sql_types = {path: kind for path, kind in declared.items() if path != "_key"}
+        self.declared_fields = with_declared({}, self._declared_sql_types)
+        """The user's declarations, in the same form as ``known_fields``."""
         self._connection = connection
         self._column_table = quoted(f"columns of table {namespace}")
         self._inference = TypeInference()
         self._earlier: Fields = {}
         """The types that the pipeline has already used."""
         self._assumed: Fields = {}
-        """The columns that a statement has named while no row had a field."""
+        """The columns that are assumed to exist, because a statement named them while the table was empty."""
         self._layout: _Layout | None = None
         """``None`` if the column table must be built again, whatever the types are."""
         self._pending: dict[str, bytes | None] = {}
@@ -139,7 +142,7 @@ class TableRows:
         if self._inferred_fields() or self._stored_bytes or name in self.known_fields:
             return False
         self._assumed[name] = "null"
-        self._widen_types({})
+        self._widen_types(rows={})  # adds the column to ``known_fields``
         self._build_columns()
         return True
 
@@ -148,7 +151,7 @@ class TableRows:
         """Infer the types again, starting from those of a schema. All rows must then be added again."""
         self.schema_type = kind
         self.field_rules = rules
-        self._inference = TypeInference(mixed_as_string(kind))
+        self._inference = TypeInference(schema_type=mixed_as_string(kind))
 
     def use_earlier_types(self, fields: Fields) -> None:
         """Keep these columns, with types at least this wide, from the next ``flush`` on."""
@@ -157,10 +160,10 @@ class TableRows:
             self.has_pending = True
 
     def with_declared_types(self, fields: Fields) -> Fields:
-        return with_declared(fields, self._field_types)
+        return with_declared(fields, self._declared_sql_types)
 
     def fields_of_rows(self) -> Fields:
-        """Return the types that the rows since the start need, whatever earlier runs have seen."""
+        """Return the types that the columns would have without those of earlier runs."""
         return self.with_declared_types(self._inferred_fields())
 
     def fields_to_store(self, needed: Collection[str] | None) -> Fields:
@@ -172,7 +175,7 @@ class TableRows:
         """Return a sentence for each declared field that is probably misspelt, and for a key of the wrong type."""
         if not self._stored_bytes:
             return self.key.warnings
-        absent = [path for path in self._field_types if not _may_have(self._inferred_fields(), path)]
+        absent = [path for path in self._declared_sql_types if not _may_have(self._inferred_fields(), path)]
         return self.key.warnings + [
             f"no row of {self.name} has the declared field {path!r}, so it is null; check its name and case" for path in absent
         ]
@@ -185,6 +188,7 @@ class TableRows:
         return fields
 
     def _widen_types(self, rows: dict[str, bytes]) -> None:
+        """Update ``known_fields`` to fit these new rows, by the rules in the module docstring."""
         values = list(rows.values())
         # The fast check may accept a time with a lower-case "t", or invalid UTF-8, neither of which DuckDB can read.
         needs_thorough_check = any_matches(values, LOWER_CASE_TIME) or not is_text(pa.array(values, pa.binary()))
@@ -202,7 +206,7 @@ class TableRows:
 
         DuckDB would silently read a value of another type as null, and round a decimal that is not in quotes.
         """
-        if not (self._field_types or may_contain_decimal(self.schema_type)):
+        if not (self._declared_sql_types or may_contain_decimal(self.schema_type)):
             return values
         types = ColumnTypes(self.known_fields, needed=None)
         readable = list(values)
@@ -228,7 +232,7 @@ class TableRows:
         differing = [None if value == text else value for value, text in zip(originals, readable, strict=True)]
         nulls = [None] * len(deleted)
         all_keys = pa.array([key.encode(errors="surrogateescape") for key in keys + deleted], pa.binary())
-        reads_unconverted_keys = "_key" in self.metadata and not self.key.sql
+        reads_unconverted_keys = "_key" in self.metadata and not self.key.sql  # ``key.sql`` casts keys to a declared type
         if reads_unconverted_keys and not is_text(all_keys[: len(keys)]):
             self.has_binary_keys = True
         texts = pa.array([*readable, *nulls], pa.string())
@@ -252,7 +256,7 @@ class TableRows:
         if "_key" in self.metadata:
             self.key.check(new_rows)
 
-        if self._garbage_bytes > max(self._stored_bytes, _MIN_GARBAGE_BYTES):
+        if self._garbage_bytes > max(self._stored_bytes, _MIN_GARBAGE_BYTES):  # copy both tables to free the deleted rows
             execute(f"CREATE OR REPLACE TABLE {self.text_table} AS FROM {self.text_table}")
             self._garbage_bytes = 0
             self._layout = None
@@ -273,7 +277,7 @@ class TableRows:
         execute = self._connection.execute
         execute(f"CREATE OR REPLACE TABLE {self._column_table} AS {self._select_columns(self.text_table)}")
         _key_of_row, *columns = map(quoted, self._connection.sql(f"FROM {self._column_table}").columns)
-        for position, kind in enumerate(self.known_fields.values()):
+        for position, kind in enumerate(self.known_fields.values()):  # the fields precede the metadata columns
             if kind == "null":  # a table may store such a column as integers, which would not fit every expression
                 columns[position] = f"NULL AS {columns[position]}"
         execute("CREATE SCHEMA IF NOT EXISTS kv")

@@ -90,16 +90,16 @@ LOWER_CASE_TIME: Final = r'[0-9]t[0-9]{2}:|[0-9]z"'
 class TypeInference:
     """Widens a type until it fits every value that it is shown."""
 
-    def __init__(self, declared: ValueType | None = None, needed: Collection[str] | None = None) -> None:
-        """Start from ``declared``, the type of the topic's schema, if it has one.
+    def __init__(self, schema_type: ValueType | None = None, needed: Collection[str] | None = None) -> None:
+        """Start from ``schema_type``, the type of the topic's schema, if it has one.
 
         ``needed`` has the lower-case names of the top-level fields that the caller will read, or is ``None`` for all fields. Only
         these are checked, so any other field may be missing from ``type``, or have a type that is too narrow.
         """
         self._needed = needed
         self.type: ValueType = {"struct": {}}
-        if isinstance(declared, dict) and "struct" in declared:
-            self.type = declared
+        if isinstance(schema_type, dict) and "struct" in schema_type:
+            self.type = schema_type
         self.has_timestamps = False
         """Whether any needed field is a timestamp, or contains one."""
         self._compile()
@@ -315,7 +315,7 @@ def _widened_scalar(known: str, value: Any) -> str:
     if isinstance(value, bool):
         return "boolean" if known in ("null", "boolean") else "mixed"
 
-    # The value is a number. Decimals and ``uint64`` are never inferred, but a schema may have declared them.
+    # The value is a number. Decimals and ``uint64`` are never inferred, but may come from a schema or from the user.
     if known.startswith("decimal"):
         return known
     if known == "uint64" and isinstance(value, int) and value in _UINT64:
@@ -383,7 +383,7 @@ def _joined_fields(earlier: dict[str, ValueType], current: dict[str, ValueType])
     if _has_case_clash(fields):
         # If two names differ only in case, such as "id" and "ID", SQL renames the second. The earlier fields are put first, so
         # that a column that is already in use keeps its name.
-        return earlier | fields
+        return earlier | fields  # the order of ``earlier``, with the types of ``fields``
     return fields
 
 
