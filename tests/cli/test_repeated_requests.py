@@ -137,7 +137,7 @@ NOT_SENT_TWICE = {
     "sending.produce": "a transaction with an idempotency key",
     "deployment._delete_schedule": "a deployment wants the schedule gone, whenever it was created",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
-    "pipeline._create": "the same request as Topic.create",
+    "pipeline_output._describe_or_create": "the same request as Topic.create",
     "pipeline._send": "a transaction whose condition fails the second time",
 }
 """The functions whose writes this file leaves out, with the reasons."""
