@@ -6,10 +6,11 @@ Only the fields that the statement reads (``Statement.needed``) get a type. Each
 2. The source's schema.
 3. The types that earlier runs have *stored* (``stored_types.py``). They are ignored if the source's schema has fields.
 4. A sample of records, from which types are *learned* before the first bind, if the source has no schema.
-5. The first later record in which the field is not null. That record *refines* the types, and the statement is bound again.
+5. For a field that has only been null so far, or a new one under ``SELECT *``, the first later record that has a value for it.
+   That record *refines* the types, and the statement is bound again.
 
-Once the statement is bound, no record can change a type that is known. For example, after the sample ``{"a": 1, "b": null}``,
-the record ``{"b": "x"}`` makes ``b`` a string, but ``{"a": "x"}`` fails with a ``Misfit``.
+Once the statement is bound, a struct can gain fields, but no known type is replaced. For example, after the sample
+``{"a": 1, "b": null}``, the record ``{"b": "x"}`` makes ``b`` a string, but ``{"a": "x"}`` fails with a ``Misfit``.
 
 The KV tables that the statement joins infer their own types (``table_rows.py``), which are stored together with the source's.
 
@@ -41,7 +42,7 @@ class CheckedRecords(NamedTuple):
     """The records at the start of a batch that can be processed with the current types."""
 
     end: int
-    """The index of the first record that needs other types, or else the length of the batch."""
+    """The index of the first record that is left for a later step, or else the length of the batch."""
     misfits: dict[int, Misfit]
     """The records before ``end`` that do not fit, by index."""
 
