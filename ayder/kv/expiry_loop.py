@@ -27,6 +27,7 @@ _TICK_MS: Final = 250
 """The interval between checks for expired keys, which is also the shortest interval between clock ticks."""
 _MAX_TICK_MS: Final = 10_000
 _TICKS_UNTIL_EXPIRY: Final = 16
+"""The time until the next key expires is divided by this, to give the interval between clock ticks."""
 _MAX_DUE: Final = 1_000
 """Maximum number of keys that one command removes."""
 _MAX_DUE_PER_COMMIT: Final = 8 * _MAX_DUE

@@ -12,6 +12,8 @@ Only the fields that the statement reads (``Statement.needed``) get a type. Each
 Once the statement is bound, a struct can gain fields, but no known type is replaced. For example, after the sample
 ``{"a": 1, "b": null}``, the record ``{"b": "x"}`` makes ``b`` a string, but ``{"a": "x"}`` fails with a ``Misfit``.
 
+A *metadata column*, such as ``_key``, describes the record itself. A field with the same name would hide it.
+
 The KV tables that the statement joins infer their own types (``table_rows.py``), which are stored together with the source's.
 
 A method that returns a ``Plan`` is a generator that yields its I/O. Call it with ``yield from``, as you would use ``await``.

@@ -146,7 +146,7 @@ class Output:
                 if statement.copies_record and self._accepts_stored_value(record, schema_name):
                     produce.value_b64 = record.value
                     produce.encode = False
-                elif statement.passes_on_objects:
+                elif statement.passes_on_objects:  # rows may contain whole objects, where the user would expect those fields
                     statement.warnings.log(_DROPS_FIELDS, statement.source, schema_name)
 
             key = record.key if row.key is None else row.key
@@ -161,7 +161,8 @@ class Output:
 
     def _accepts_stored_value(self, record: Record, schema_name: str) -> bool:
         """Return whether the bytes of a source record, which has the schema ``schema_name``, are valid in the output topic."""
-        if self.schema != self._source.opened_as.get("schema"):
+        source_schema = self._source.opened_as.get("schema")
+        if self.schema != source_schema:
             return False
         if self.schema["name"] != schema_name or self.schema["encoding"] != "binary":
             return False

@@ -3,6 +3,9 @@
 One row is enough to turn a column of numbers into text, or the keys into ``BLOB``. A join on that column would then fail for
 every source record, and dead-letter them all. Those records are not at fault, so such a row stops the pipeline instead.
 
+Other rows have values that SQL would change, such as a long integer that a ``DOUBLE`` rounds. A ``Reference`` (short for a
+referenced table) collects the fields with such values, so that the pipeline can report those that reach its output.
+
 A type, called ``kind`` in variables, is a name such as ``"int64"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
 ``{"map": type}``. The type ``"mixed"`` turns all scalars into text. A field gets it if its values have different types, as 1 and
 "a" do, or if the user declares it as ``VARCHAR``. A table has three sets of types:
@@ -34,46 +37,50 @@ class _TypeChange(NamedTuple):
 
 
 class TableCheck:
-    """Checks each change to the rows of one table. ``names`` are the lower-case words of the statement."""
+    """Checks each change to the rows of one table.
+
+    ``names`` are the lower-case words of the statement. A field whose name is not among them may have mixed types.
+    """
 
     def __init__(self, connection: duckdb.DuckDBPyConnection, rows: TableRows, names: Collection[str]) -> None:
         self.needs_bind = False
-        """Whether the statement must be compiled again, for new types or for new kinds of values that SQL may change."""
+        """Whether the statement must be compiled again, because the types have changed or ``reference`` has new findings."""
         self._connection = connection
         self._rows = rows
         self._names = names
         self._may_have_binary_keys = rows.has_binary_keys
-        self._as_text = _accepted_as_text(rows)
+        """Whether the keys were ``BLOB`` from the start, as when the user declares them so."""
+        self._expected = _expected_types(rows)
         self.reference = self._new_reference()
-        """Collects the table's values that SQL may change, such as numbers that it rounds."""
         rows.on_values = self._add
 
     def _new_reference(self) -> Reference:
         rows = self._rows
         # The advice is a template. Its ``{field}`` and ``{kind}`` are filled in for each message.
         declare = f"declare the field's type, as in --type {rows.name}.{{field}}="
-        time_advice = "" if rows.schema_type else declare + "{kind}"
+        time_advice = "" if rows.schema_type else declare + "{kind}"  # times decoded with a schema have no text to preserve
         reference = Reference(
-            f"table {rows.name}", rows.known_fields, rows.metadata, time_advice=time_advice, declared=self._as_text
+            f"table {rows.name}", rows.known_fields, rows.metadata, time_advice=time_advice, declared=self._expected
         )
         reference.value_advice = f"to keep the value, {declare}VARCHAR, or as DECIMAL(p,s)"
         return reference
 
     def _add(self, values: list[bytes]) -> None:
+        """Check the JSON values of rows that the table has just stored. Raises ``Invalid`` to stop the pipeline."""
         rows = self._rows
         if rows.has_binary_keys and not self._may_have_binary_keys:
             text = f"{rows.name} has a key that is not UTF-8; delete its row, or declare the type of {rows.name}._key as BLOB"
             raise Invalid(text, code="invalid_sql")
 
         self._reject_mixed_fields()
-        as_text = _accepted_as_text(rows)
-        have_types_changed = rows.known_fields != self.reference.fields or as_text != self._as_text
+        expected = _expected_types(rows)
+        have_types_changed = rows.known_fields != self.reference.fields or expected != self._expected
         if have_types_changed:  # the earlier rows must be checked again too
-            self._as_text = as_text
+            self._expected = expected
             self.reference = self._new_reference()
             self.reference.add_table(self._connection, rows.text_table)
             self.needs_bind = True
-        elif self.reference.add(values):
+        elif self.reference.add(values):  # true if SQL would change them in a way that was not seen before
             self.needs_bind = True
 
     def _reject_mixed_fields(self) -> None:
@@ -96,20 +103,23 @@ def _undeclared_mixed_paths(fields: Fields, declared: Fields, parents: tuple[str
             yield path
 
 
-def _accepted_as_text(rows: TableRows) -> Fields:
-    """Return the ``known_fields``, with ``"mixed"`` only where the user expects numbers to become text.
+def _expected_types(rows: TableRows) -> Fields:
+    """Return the types that tell a ``Reference`` where numbers may become text: in ``"mixed"``, but not in ``"string"``.
 
-    That is so if the field is declared as text, or is text only because of an earlier run. Any other ``"mixed"`` becomes
-    ``"string"``, in which a number counts as a changed value.
+    They are the ``known_fields``, in which a field can be ``"mixed"`` for three reasons:
+
+    * The user has declared it as text. It stays ``"mixed"``.
+    * Only the rows of an earlier run were mixed. It stays ``"mixed"``, and ``kept_text_warnings`` tells the user.
+    * The rows of this run are mixed. It becomes ``"string"``, so that its numbers count as changed values.
     """
 
-    def accepted(kind: Any, of_rows: Any, declared: Any) -> Any:
-        if isinstance(kind, dict):
-            return {name: accepted(inner, _part(of_rows, name), _part(declared, name)) for name, inner in kind.items()}
-        has_mixed_rows = kind == of_rows == "mixed" and declared != "mixed"
-        return "string" if has_mixed_rows else kind
+    def expected(known: Any, of_rows: Any, declared: Any) -> Any:
+        if isinstance(known, dict):  # either fields by name, or a container such as {"list": type}
+            return {key: expected(inner, _part(of_rows, key), _part(declared, key)) for key, inner in known.items()}
+        is_unexpectedly_mixed = known == of_rows == "mixed" and declared != "mixed"
+        return "string" if is_unexpectedly_mixed else known
 
-    fields: Fields = accepted(rows.known_fields, rows.fields_of_rows(), rows.declared_fields)
+    fields: Fields = expected(rows.known_fields, rows.fields_of_rows(), rows.declared_fields)
     return fields
 
 

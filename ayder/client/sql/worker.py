@@ -30,10 +30,11 @@ class Worker:
         return self._poll(self.start(work))
 
     def start(self, work: Callable[[], T]) -> Future[T]:
-        """Begin work that takes at most a fraction of a second. Get its result with ``result_of``."""
+        """Queue ``work`` for the worker thread, without waiting for it."""
         return self._executor.submit(work)
 
     def result_of(self, future: Future[T]) -> Plan[T]:
+        """Wait for work that ``start`` has queued. It must take at most a fraction of a second, because this may block."""
         if self._may_block:
             return future.result()
         return (yield from self._poll(future))

@@ -1,18 +1,21 @@
 """Tells a reader of a decoded table how to find the fields of the topic's current version in the table's rows.
 
 A *decoded table* is a KV namespace that a continuous query fills from a topic: it decodes each *record* of the topic, and stores
-it as a JSON *row*. The query keeps the schema version that it was created with, and writes every row under that version's
-names (``newer_versions.py``). Readers of the table, however, expect the fields of the current version.
+it as a JSON *row*. The query keeps the schema version that it was created with, and uses that version's field names where it
+can (``newer_versions.py``). Readers of the table, however, expect the fields of the current version.
 
-A row does not say which version its record had. A *rule* therefore lists the names that a field has in the rows of any version,
-newest first. The reader takes the first that a row has, or else the default::
+Rows can differ in *layout*: their records had different versions, and some were left by an earlier query or could not be
+converted. A row does not say which layout it has. A *rule* therefore lists the names that a field has in any layout. The reader
+takes the first that a row has, or else the default::
 
-    query's version    price: long
-    current version    unit_price: long (alias price)                 vat: int = 20
-    rules              unit_price: from price or unit_price           vat: from vat, or else 20
+    Query's version    Current version                   Rule
+    price: long        unit_price: long (alias price)    {"names": ["price", "unit_price"]}
+    (no such field)    vat: int = 20                     {"names": ["vat"], "default": "20"}
 
-That is not always the value that reading the record from the topic would give. If a default has changed, for example, a row may
-hold the old default or a real value. So each rule is tried on every *layout* that rows can have, by comparing two routes:
+A default is JSON text. So ``"null"`` is a default of null, whereas ``None`` means that a field has no default.
+
+A rule does not always give the value that reading the record from the topic would. If a default has changed, for example, a row
+may hold the old default or a real value. So each rule is tried on every layout, by comparing two routes:
 
 * from the topic: the current field takes its value from a field of the record (``in_record``);
 * from the table: the rule selects a field of the row (``in_row``), which took its value from a field of the record.
@@ -113,12 +116,20 @@ def _rules(target: Tree, layouts: list[_RowLayout], prefix: str, uncertain: set[
         if not is_plain_lookup:
             rules[field.name] = rule
 
-        # If the query has written the field under several names, a reader that still uses an old one misses some rows' values.
-        query_layouts = [layout for layout in layouts if layout.is_from_query]
-        written_names = set(_names_in_rows(field, query_layouts))
-        if len(written_names) > 1:
-            uncertain.update(prefix + name for name in written_names if name not in target.fields)
+        uncertain.update(prefix + name for name in _unreliable_old_names(field, target, layouts))
     return rules
+
+
+def _unreliable_old_names(field: Field, target: Tree, layouts: list[_RowLayout]) -> list[str]:
+    """Return the former names of a field under which only some of the query's rows have its value.
+
+    Only current names get rules. A reader that still uses a former name therefore misses the values of the other rows.
+    """
+    query_layouts = [layout for layout in layouts if layout.is_from_query]
+    written_names = set(_names_in_rows(field, query_layouts))
+    if len(written_names) <= 1:
+        return []
+    return [name for name in written_names if name not in target.fields]
 
 
 def _rule(field: Field, layouts: list[_RowLayout], path: str, uncertain: set[str]) -> dict[str, Any]:
@@ -176,5 +187,5 @@ def _row_agrees_with_topic(field: Field, layout: _RowLayout, *, in_record: Field
     if in_record is None:  # the row has the default that the query filled in, which must be the current one
         return in_row.default == (field.default or "null")
 
-    # The value must survive both steps: from the record to the row, and from the row to the current version.
+    # The row's type must be able to hold every value of the record's type unchanged, and the current type those of the row's.
     return in_row.tree.holds(in_record.tree) and field.tree.holds(in_row.tree)

@@ -15,6 +15,9 @@ The *watermark* is the event time up to which the input is assumed to be complet
 
 A group without a window stays open forever.
 
+A *session* is a window that ends after a gap in its group's records. Once it is emitted, its end time stays stored for a while,
+so that a late record cannot start a session that overlaps it.
+
 ``Grouping`` holds the open groups in memory, ``GroupState`` stores them, and ``GroupRows`` builds their rows. This module decides
 what goes into each step.
 """
@@ -53,9 +56,14 @@ _MAX_STEP_GROUP_BYTES: Final = 4 << 20
 
 
 class GroupingQuery(QueryOperator):
-    """A ``ContinuousMachine`` (``steps.py``) that holds the open groups and the changes that have not been committed yet."""
+    """Holds the open groups and the changes that have not been committed yet.
 
-    takes_keys = False
+    The base class decodes and filters records, and passes them to ``_add_record`` until ``_is_step_full``. ``_take_effects`` then
+    builds the step. Its size is governed by ``max_changes``, which the caller lowers if a step does not fit in a log entry.
+    ``ContinuousMachine`` (``steps.py``) documents the public interface.
+    """
+
+    takes_keys = False  # groups are formed from fields, so record keys need not be read
     merges_by_timestamp = False
 
     def __init__(self, spec: StreamQuery, codec: Codec, limits: StateLimits | None = None) -> None:
@@ -72,7 +80,7 @@ class GroupingQuery(QueryOperator):
         self._topic_gets_final_results = self._has_topic and not writes_running_results(spec)
 
         self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=spilling_accumulator_factory)
-        self._count_values_skipped_by(self._grouping)
+        self._count_values_skipped_by(self._grouping)  # to warn of values that an aggregate cannot use, such as text in a sum
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._rows = GroupRows(spec)
 
@@ -85,7 +93,7 @@ class GroupingQuery(QueryOperator):
         """By partition, the highest event time in a sample of the records that the filter dropped."""
 
         # The sizes of the groups at the start of this step, to measure how much they have grown.
-        self._long_value_bytes_before = 0
+        self._shown_bytes_before = 0
         self._memory_bytes_before = 0
         # The last result of ``_bytes_to_rewrite``, and the number of changed groups that it covers.
         self._cached_rewrite_bytes = 0
@@ -137,8 +145,8 @@ class GroupingQuery(QueryOperator):
             return True
 
         # Even a few groups can make a large step, if they hold long or many values.
-        new_long_value_bytes = grouping.shown_bytes - self._long_value_bytes_before
-        if new_long_value_bytes >= _MAX_STEP_GROUP_BYTES:
+        new_shown_bytes = grouping.shown_bytes - self._shown_bytes_before  # of long strings and numbers that rows will show
+        if new_shown_bytes >= _MAX_STEP_GROUP_BYTES:
             return True
         new_memory_bytes = grouping.memory_bytes - self._memory_bytes_before
         if new_memory_bytes >= self.max_changes * _GROWTH_PER_CHANGE:
@@ -225,7 +233,7 @@ class GroupingQuery(QueryOperator):
     @property
     def has_effects(self) -> bool:
         has_changed_groups = bool(self._grouping.changed or self._grouping.absorbed)
-        has_entries_to_delete = bool(self._state.garbage)
+        has_entries_to_delete = bool(self._state.garbage)  # separately stored values of groups that no longer exist
         return self._is_closing or has_changed_groups or has_entries_to_delete
 
     def _take_effects(self) -> Effects:
@@ -239,7 +247,7 @@ class GroupingQuery(QueryOperator):
         return effects
 
     def _reset_growth(self) -> None:
-        self._long_value_bytes_before = self._grouping.shown_bytes
+        self._shown_bytes_before = self._grouping.shown_bytes
         self._memory_bytes_before = self._grouping.memory_bytes
 
     def _delete_merged_sessions(self, effects: Effects) -> None:
@@ -266,11 +274,12 @@ class GroupingQuery(QueryOperator):
                 break
 
             self._closed.popleft()
-            to_topic = self._topic_gets_final_results
             if has_changed:
                 del changed[group.number]
                 # ``_save_changed`` will not see this group now, so a topic of running results must get its last change here.
                 to_topic = self._has_topic
+            else:
+                to_topic = self._topic_gets_final_results
             row_bytes += self._write_row(group, effects, to_topic=to_topic)
 
             self._rows.forget(group)
@@ -300,7 +309,7 @@ class GroupingQuery(QueryOperator):
 
     def _delete_unused_state(self, effects: Effects) -> None:
         if self._session_gap_ms is not None and self.watermark.value is not None:
-            # A closed session's end is kept to reject records that overlap it. One gap later, those are late anyway.
+            # One gap after a session's end, any record that overlaps it is late anyway, so the end need not stay stored.
             until_ms = self.watermark.value - self._session_gap_ms
             self._state.expire_session_ends(until_ms, self.max_changes, effects.state)
         self._state.collect_garbage(self.max_changes, effects.state)
