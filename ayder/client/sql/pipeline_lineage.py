@@ -60,6 +60,7 @@ class Lineage:
         self._columns = {name.lower(): name for name in columns}
         self._tables = {source.lower()} | _table_names(query)
         self._references = _reference_aliases(query, source.lower()) - self._fields.keys()
+        """The aliases of references. If the source also has a field ``r``, then ``r.rate`` may be a part of that field."""
         self._passed = set[str]()
         """The names of the columns that may be passed on."""
         self._passed_from_references = set[str]()
@@ -67,17 +68,15 @@ class Lineage:
 
         without_copies = self._extract_copies(query, source.lower())
         self._note_passed(without_copies)
-        if has_star(query):  # an output column that the select list does not name may come from a star
-            selected = query.get("select_list", [])
-            named = [*self.copied, *(item["alias"] for item in selected), *_replaced(selected)]
-            self._passed |= self._columns.keys() - set(map(str.lower, named))
-        # An item of the select list can refer to a copy by its alias.
-        self._passed |= {field.lower() for column, field in self.copied.items() if column.lower() in self._passed}
-        self._passed |= set(map(_name_before_renaming, self._passed))
-        self._passed_from_references |= set(map(_name_before_renaming, self._passed_from_references))
+        if has_star(query):
+            self._note_star_columns(query)
+        self._note_original_names()
 
     def passes_on(self, path: Sequence[str], *, is_source: bool = True) -> bool:
-        """Return whether the value at a path of field names, in the source or in a reference, may be passed on."""
+        """Return whether the value at a path of field names, in the source or in a reference, may be passed on.
+
+        Any name on the path counts: the value at ``user.id`` is passed on by itself, or as a part of ``user``.
+        """
         passed = self._passed
         if not is_source:
             passed = passed | self._passed_from_references
@@ -130,6 +129,13 @@ class Lineage:
         if _hides_column_names(node, is_in_select_list=is_in_select_list):
             self._passed.add(_ANY_COLUMN)
 
+        self._note_name_in(node)
+        for part, child in node.items():
+            if part not in _CONDITIONS:
+                self._note_passed(child, is_in_select_list=part == "select_list")
+
+    def _note_name_in(self, node: Node) -> None:
+        """Note the column that a node names. Most nodes name none, and ``name`` is then empty."""
         # In ``tags.list_sort()``, the column is parsed as the function's schema.
         dotted_name = node.get("column_names") or [node.get("schema", "")]
         *qualifiers, name = map(str.lower, dotted_name)
@@ -140,9 +146,18 @@ class Lineage:
         elif name:
             self._passed.add(name)
 
-        for part, child in node.items():
-            if part not in _CONDITIONS:
-                self._note_passed(child, is_in_select_list=part == "select_list")
+    def _note_star_columns(self, query: Node) -> None:
+        """Note the output columns that the select list neither copies nor names, because a star may have passed them on."""
+        selected = query.get("select_list", [])
+        named = [*self.copied, *(item["alias"] for item in selected), *_replaced(selected)]
+        self._passed |= self._columns.keys() - set(map(str.lower, named))
+
+    def _note_original_names(self) -> None:
+        """For each noted name that is a copy's alias or was generated, also note the field that it stands for."""
+        # ``select a as x, [x] as y`` passes on ``x``, and therefore ``a``.
+        self._passed |= {field.lower() for column, field in self.copied.items() if column.lower() in self._passed}
+        self._passed |= set(map(_name_before_renaming, self._passed))
+        self._passed_from_references |= set(map(_name_before_renaming, self._passed_from_references))
 
     def _computes(self, node: Node) -> bool:
         """Return whether a node computes a new value, and so passes on none of its operands."""
@@ -165,7 +180,8 @@ def _hides_column_names(node: Node, *, is_in_select_list: bool) -> bool:
         return has_star(node)
     if node.get("aliases"):  # with t(a, b) as ...
         return True
-    return bool(node.get("column_name_alias")) and node["type"] != "TABLE_FUNCTION"  # from orders t(a, b)
+    # ``from orders t(a, b)`` renames by position. So does ``from unnest(tags) t(a)``, but it names its input as an argument.
+    return bool(node.get("column_name_alias")) and node["type"] != "TABLE_FUNCTION"
 
 
 def _name_before_renaming(column: str) -> str:

@@ -39,6 +39,7 @@ _SPARE_FIELDS: Final = 50_000
 """A value may read this many fields, plus one per payload byte. This limits unions, which reread fields for each branch."""
 _MAX_SHOWN_CHARACTERS: Final = 256
 _NUMBER_FOR_DECIMAL: Final = "; Avro JSON writes a decimal as its bytes, not its digits, so convert the value with /encode"
+_TOO_MANY_DEFAULTS: Final = f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults"
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 
@@ -109,13 +110,18 @@ class JsonReader:
         self._work = 0
         """Number of array items, map entries and failed union branches."""
         self._defaults_used = 0
+        """Number of missing fields that took their default. The limit is ``MAX_NODES``, the size of the largest schema."""
         self._fields_left = 0
+        """How many more record fields may be read."""
 
         self._defaults: dict[int, tuple[Read, Any]] = {}
         """The read function and JSON value of each default, keyed by ``id(field)``. Empty without ``apply_defaults``."""
         self._default_costs: dict[int, _Cost] = {}
-        """The cost of each default that has been validated, keyed by ``id(field)``. Cleared once the reader is built."""
+        """The cost of each default that has been validated, keyed by ``id(field)``."""
+        self._is_compiling = True
+        """While this is true, the only values that are read are the schema's own defaults, in order to validate them."""
         self._read = self._compile(schema)
+        self._is_compiling = False
         self._default_costs.clear()
 
     def read(self, value: Any, payload_bytes: int) -> Any:
@@ -214,23 +220,29 @@ class JsonReader:
         if not self._apply_defaults or "default" not in field:
             raise _Mismatch("the field is missing", (path, name))
 
-        # Defaults can nest: a record's default of {} uses the defaults of all its fields. The constructor validates the inner
-        # ones first, and reading them again at each level would take quadratic time. So it only counts their known cost.
-        # For a payload, ``known_cost`` is always ``None``, and the default is read.
-        known_cost = self._default_costs.get(id(field))
-        self._defaults_used += 1
-        if known_cost is not None:
-            self._defaults_used += known_cost.defaults_used
-        if self._defaults_used > MAX_NODES:
-            raise _WorkLimitExceeded(f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults", path)
-        if known_cost is not None:
-            self._add_work(known_cost.work)
+        if self._is_compiling:
+            self._count_nested_default(field, path)
             return None  # validation does not use the result
 
+        self._defaults_used += 1
+        if self._defaults_used > MAX_NODES:
+            raise _WorkLimitExceeded(_TOO_MANY_DEFAULTS, path)
         default = read(field["default"], (path, f"{name} (its default)"))
         if self._wrap_bytes is not None:  # the caller wants only the payload's own strings
             return None
         return default
+
+    def _count_nested_default(self, field: dict[str, Any], path: Path) -> None:
+        """Add the cost of a field's default to that of the outer default that is being validated.
+
+        A record's default of ``{}`` uses the defaults of all its fields. Those have already been validated, and reading them
+        again at each level would take quadratic time.
+        """
+        cost = self._default_costs[id(field)]
+        self._defaults_used += 1 + cost.defaults_used
+        if self._defaults_used > MAX_NODES:
+            raise _WorkLimitExceeded(_TOO_MANY_DEFAULTS, path)
+        self._add_work(cost.work)
 
     def _array(self, item: Read) -> Read:
         def read(value: Any, path: Path) -> list[Any]:
@@ -300,7 +312,7 @@ class JsonReader:
                 result = first_fitting(value, path)
             finally:
                 self._is_strict = was_strict
-            if type(result) is _NoBranch and not was_strict:
+            if type(result) is _NoBranch and not was_strict:  # try again, now allowing unknown fields and aliases
                 result = first_fitting(value, path)
             if type(result) is _NoBranch:
                 raise _Mismatch(f"{_described_type(value)} matches no branch of the union", path, result.advice)

@@ -7,8 +7,11 @@
 2. With the schema whose id is in the value's Confluent header, if it has one. Such a value is called *framed*.
 3. As plain JSON.
 
-The decoded value is then encoded as JSON. Two kinds of schema need slower encoders, which are used once such a schema has been
-seen. With floats, NaN must not become ``null``. With very long field names, the size of the JSON must be checked first.
+The decoded value is then encoded as JSON, by the fastest function that is safe for all the schemas seen so far:
+
+* ``_encode_finite`` is the default.
+* ``_encode`` is for Avro schemas with floats, whose NaN must not become ``null``.
+* ``_encode_if_small`` is for schemas with very long field names. It checks the size of the JSON before it calls ``_encode``.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ _NAME_DELIMITERS: Final = re.compile('[";]')
 _OPTIONS: Final = ReadOptions(unknown_fields=False, proto_names=True, marks_unknown_fields=True)
 _NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
 _validate_json = msgspec.json.Decoder(msgspec.Raw).decode
-_encode_plain = msgspec.json.Encoder(decimal_format="number").encode
+_msgspec_encode = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def registered_for(registry: Schemas, schema: TopicSchema) -> Registered:
@@ -101,7 +104,7 @@ class TopicValues:
         if topic.schema is not None:
             reader = registered_for(self._usable_schemas, topic.schema)
             decode = topic_decode(topic.schema, reader)
-        self._records = RecordCodecs(registry, VersionCodecs(self._usable_schemas), topic.topic_id, reader, decode, _OPTIONS)
+        self._codecs = RecordCodecs(registry, VersionCodecs(self._usable_schemas), topic.topic_id, reader, decode, _OPTIONS)
         self._by_period: dict[Period | None, FirstFit | None] = {}
         """The candidates for each recently used period, or ``None`` for a period without a usable schema."""
         self._framed_codecs: CodecCache[int, _FramedCodec | None] = CodecCache()
@@ -113,25 +116,27 @@ class TopicValues:
 
     async def has_schema_since(self, log_time_ms: int) -> bool:
         """Return whether the topic has had a schema at any point since this time, so that even its JSON must be decoded."""
-        history = await self._records.history(self._records.topic_id)
-        return self._records.reader is not None or any(log_time_ms < setting.until_ms for setting in history.ended)
+        history = await self._codecs.history(self._codecs.topic_id)
+        return self._codecs.reader is not None or any(log_time_ms < setting.until_ms for setting in history.ended)
 
     async def to_json(self, value: bytes, log_time_ms: int, origin: Origin | None = None) -> bytes:
         """Return a record's value as one line of JSON, or raise ``Undecodable`` with the first decoder's reason.
 
         ``origin`` is the one in the record's headers, if it has one. Callers must skip erased records.
         """
-        topic_id = self._records.topic_id
+        topic_id = self._codecs.topic_id
         if origin is not None:  # a dead letter is decoded like the record that it was copied from
             topic_id, log_time_ms = origin
-        period = self._records.period(topic_id, log_time_ms)
+        period = self._codecs.period(topic_id, log_time_ms)  # ``None`` until ``_codec_for`` has loaded the topic's history
         if period in self._by_period:
             codec = self._by_period[period]
         else:
             codec = await self._codec_for(Origin(topic_id, log_time_ms))
 
         reason = ""
+        # In a period that prefers plain JSON, a value that is a valid JSON object skips the candidates.
         if codec is not None and not codec.is_left_to_plain_json(value):
+            # If the topic itself uses Confluent framing, a candidate reads the header too, and may use the schema in it.
             may_be_framed = value.startswith(b"\0\0")  # the header's zero byte, and the high byte of a schema id
             if may_be_framed and value[:HEADER_BYTES] not in self._seen_headers:
                 self._adapt_encoder_to_header(value)
@@ -139,7 +144,7 @@ class TopicValues:
                 try:
                     return await self._convert(candidate.codec, value, candidate.writer.name)
                 except Undecodable as error:
-                    if candidate.rules_out_others(error):
+                    if candidate.rules_out_others(error):  # this version wrote the value, so another would misread it
                         reason = str(error)
                         break
                     reason = reason or str(error)
@@ -160,9 +165,9 @@ class TopicValues:
     async def _convert(self, codec: Codec, value: bytes, schema_name: str) -> bytes:
         """Decode a value with one codec, and encode the result as JSON. Raises ``Undecodable``."""
         text: bytes | None
-        # A large payload may have proportionally more items, each of which repeats the names.
-        has_short_names = scaled_limit(self._longest_name, len(value)) <= _LONG_NAME_CHARACTERS
-        if has_short_names:
+        # Each item repeats the names. A large payload is allowed more items, so the names count for more by the same factor.
+        weighted_name_length = scaled_limit(self._longest_name, len(value))
+        if weighted_name_length <= _LONG_NAME_CHARACTERS:
             text = await decode_any_size(codec, value, self._encoder)
         else:
             text = await decode_any_size(codec, value, _encode_if_small)
@@ -178,7 +183,7 @@ class TopicValues:
     async def _codec_for(self, origin: Origin) -> FirstFit | None:
         """Build and cache the codec for an origin's period. Return ``None`` if it has no usable schema."""
         try:
-            codec = await self._records.codec_for(origin)
+            codec = await self._codecs.codec_for(origin)
         except SpecRefused:
             codec = None
         if codec is not None:
@@ -189,7 +194,7 @@ class TopicValues:
 
         if len(self._by_period) >= _CACHED_PERIODS:
             self._by_period.clear()
-        self._by_period[self._records.period(*origin)] = codec
+        self._by_period[self._codecs.period(*origin)] = codec
         return codec
 
     async def _framed_codec(self, value: bytes) -> _FramedCodec | None:
@@ -218,13 +223,13 @@ class TopicValues:
     def _adapt_encoder(self, schema_text: str) -> None:
         """Switch to a slower JSON encoder if the values of this schema need it."""
         self._longest_name = max(self._longest_name, *map(len, _NAME_DELIMITERS.split(schema_text)))
-        if '"float"' in schema_text or '"double"' in schema_text:
+        if '"float"' in schema_text or '"double"' in schema_text:  # only Avro: Protobuf's NaN is decoded as a string
             self._encoder = _encode
 
 
 def _encode_finite(value: object) -> bytes:
     """Encode a decoded value that has no NaN or infinity. This is the fastest encoder."""
-    text = _encode_plain(value)
+    text = _msgspec_encode(value)
     return PartialJson(text) if isinstance(value, PartialMessage) else text
 
 

@@ -28,7 +28,10 @@ _MAX_VALUES: Final = 200_000
 
 
 def field_keys(content: SchemaContent, *, with_aliases: bool) -> set[str]:
-    """Return what identifies a schema's fields in other versions: their names in Avro, and their numbers in Protobuf."""
+    """Return what identifies a schema's fields in other versions: their names in Avro, and their numbers in Protobuf.
+
+    Registration uses these to find old versions that had a field's name or number, and so should be tried as writers.
+    """
     if content.type == "proto":
         messages = messages_by_name(content.compiled)
         return {f"{name}.{field.number}" for name, message in messages.items() for field in message.field}
@@ -63,8 +66,10 @@ async def value_changes(reader: SchemaContent, earlier: Sequence[Registered], *,
 
     for writer in writers:
         if reader.type == "avro":
+            # Comparing with what the newest version reads also shows changed defaults of fields that the writer lacks.
             changes = avro_changes(reader.text, writer.content.text, newest.text, max_values)
         else:
+            # The other versions tell a renamed field from a new one that reuses its number.
             changes = protobuf_changes(reader, writer.content, contents, max_values, tries_json=tries_json)
         # ``changes`` is a generator, so the samples are tried in the worker thread that consumes it.
         await in_worker(partial(collect, changes, writer.version))

@@ -21,7 +21,10 @@ from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.plan import Input, stored_inputs
 
 SKIP_LOST: Final = "records that retention took are skipped"
-"""The ``reason`` of a running query that may skip records deleted by retention. It is stored and compared: never reword it."""
+"""The ``reason`` in the command that resumes a query with ``--skip-lost``. While a query has it, lost records do not fail it.
+
+It is stored and compared: never reword it.
+"""
 SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --skip-lost (skip_lost=1)"
 _MAX_ATTEMPTS: Final = 10
 
@@ -40,29 +43,38 @@ def count_lost(state: StateMachine, stream: Stream) -> int:
 
 
 async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: SetStreamState) -> StreamChanged:
-    """Apply the command ``resume``, and move its query past any deleted records that it has not read. Raises ``AyderError``."""
+    """Apply the command ``resume``, and move its query past any deleted records that it has not read.
+
+    These are two commands, so the first can succeed alone. The ``AyderError`` then says that the outcome is unknown, because any
+    other error would tell the client that nothing has changed.
+    """
     resumed = proposer.propose(resume)
     try:
         # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
-        is_stored = await _skip(state, proposer, resume.name)
+        has_skipped = await _skip(state, proposer, resume.name)
     except AyderError:
-        is_stored = False  # it is retried below, if ``resume`` itself has succeeded
+        has_skipped = False  # it is retried below, if ``resume`` itself has succeeded
     result, _ = await resumed.result()
     assert isinstance(result, StreamChanged), result
 
     for _ in range(_MAX_ATTEMPTS):
         stream = state.streams.by_name.get(resume.name)
-        if is_stored or stream is None:  # a deleted query has nothing to skip
+        if has_skipped or stream is None:  # a deleted query has nothing to skip
             return result
         if stream.state != RUNNING and count_lost(state, stream):  # it has stopped again, so a skip would be rejected
-            break
+            raise _resumed_without_skip()
         try:
-            is_stored = await _skip(state, proposer, resume.name)
+            has_skipped = await _skip(state, proposer, resume.name)
         except AyderError as error:
             if error.code.outcome is Outcome.UNKNOWN:
                 raise
-            break  # this error would claim that nothing has happened, but the query has been resumed
-    raise AyderError(
+            raise _resumed_without_skip() from None
+    raise _resumed_without_skip()
+
+
+def _resumed_without_skip() -> AyderError:
+    """Return the error, with an unknown outcome, for a query that was resumed but may not have skipped its lost records."""
+    return AyderError(
         ErrorCode.COMMIT_TIMEOUT,
         "the query was resumed, but its skip over lost records may not be stored; send the request again",
     )
