@@ -5,7 +5,7 @@ A page is a sequence of *frames*, each with some consecutive records. A frame ha
 ===========  =======================  ==========================================================
 Part         Size                     Present
 ===========  =======================  ==========================================================
-header       ``FRAME.size``           always
+``_Frame``   ``FRAME.size``           always
 value ends   4 bytes for each record  always
 key ends     4 bytes for each record  with the flag ``HAS_KEYS``
 header ends  4 bytes for each record  with the flag ``HAS_HEADERS``
@@ -13,7 +13,7 @@ timestamps   8 bytes for each record  with the flag ``HAS_TIMES``
 data         the rest                 all the keys, then all the headers, and then all the values
 ===========  =======================  ==========================================================
 
-The *ends* say where each record's bytes end. They count from a *start* in the frame's header, which need not be 0: with the start
+The *ends* say where each record's bytes end. They count from a *start* in the ``_Frame``, which need not be 0: with the start
 10, the keys ``ab`` and ``c`` have the ends 12 and 13. Arrow lays out a binary column in nearly the same way, so the ends only
 need to be shifted. ``records.py`` decodes the same format record by record.
 """
@@ -42,6 +42,9 @@ _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
 _ONLY_FOR: Final = b"\x0eayder-only-for"
 """Marks a *redriven* record: a dead letter that was appended to its topic again, for one group."""
 _TOMBSTONE: Final = b"\x0fayder-tombstone"
+
+_FIRST_WRITTEN: Final = b"ayder-first-written"
+"""The name, without its length, of the header that marks a dead letter."""
 
 
 def _integers(values: list[int]) -> pa.Array:
@@ -211,7 +214,7 @@ class PageColumns:
 
     def may_have_dead_letters(self) -> bool:
         """Return whether the page may have dead letters, which are decoded with the schema of their original topic."""
-        return any(b"ayder-first-written" in headers for headers in self._headers.data)
+        return any(_FIRST_WRITTEN in headers for headers in self._headers.data)
 
     @cached_property
     def tombstones(self) -> set[int]:

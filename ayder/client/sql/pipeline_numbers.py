@@ -1,6 +1,7 @@
 """Finds the long numbers that the statement of a SQL pipeline has rounded, and restores those that came from ``_value``.
 
-The column ``_value`` has the JSON text of a record, and a *long* number has more digits than a double can hold.
+A *pipeline* runs a SQL statement on the records of a topic, and writes the resulting rows to another topic. The column
+``_value`` has the JSON text of a record. A *long* number has more digits than a double can hold.
 
 DuckDB's JSON functions read every fraction as a double, so ``_value ->> 'amount'`` rounds 1234567890123.1234567891. They leave
 strings alone. A record with such a number is therefore run a second time with the number in quotes, and the results are compared:
@@ -23,7 +24,6 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final
 
@@ -43,7 +43,10 @@ _encode = msgspec.json.Encoder().encode
 
 
 class QuotedNumbers:
-    """A record's JSON with quotes around the numbers that DuckDB's JSON functions would round."""
+    """A record's JSON with quotes around the numbers that DuckDB's JSON functions would round.
+
+    If ``numbers`` is not empty, the caller runs the statement again on ``value``, and passes both results to ``restore``.
+    """
 
     def __init__(self, value: bytes) -> None:
         self.numbers = set[str]()
@@ -57,18 +60,13 @@ class QuotedNumbers:
     def _quoted(self, token: re.Match[bytes]) -> bytes:
         """Return a token in quotes, and add it to ``numbers``, if it is a number that would be rounded."""
         text = token["number"]
-        if text is None or not _MAY_BE_LONG.search(text):
+        if text is None or not _MAY_BE_LONG.search(text) or not _would_be_rounded(text):
             return token[0]
-        if text.lstrip(b"-").isdigit():  # the JSON functions keep integers exact
-            return token[0]
-        with suppress(ArithmeticError):  # an exponent that is too large even for a Decimal
-            if loss_of_number("double", Decimal(text.decode())) in (None, Loss.NOTATION):
-                return token[0]
         self.numbers.add(text.decode().lstrip("-"))
         return b'"%b"' % text
 
     def restore(self, rows: list[Row], second_rows: list[Row]) -> bool:
-        """Put the exact numbers from the second run into the record's rows. Return whether no digits can be missing."""
+        """Put the exact numbers from the second run into ``rows``. Return ``False`` if a rounded number may remain."""
         if len(rows) != len(second_rows):
             return False
         for row, second in zip(rows, second_rows, strict=True):
@@ -107,6 +105,18 @@ class QuotedNumbers:
         return first
 
 
+def _would_be_rounded(number: bytes) -> bool:
+    """Return whether DuckDB's JSON functions would change the value of a JSON number."""
+    if number.lstrip(b"-").isdigit():  # they keep integers exact
+        return False
+    try:
+        loss = loss_of_number("double", Decimal(number.decode()))
+    except ArithmeticError:  # the exponent is too large even for a Decimal
+        return True
+    # A change of notation is harmless: 0.10000000000000001 is just another way to print the double 0.1.
+    return loss not in (None, Loss.NOTATION)
+
+
 def _text_of(value: Any) -> str:
     return value if isinstance(value, str) else _encode(value).decode()
 
@@ -119,7 +129,10 @@ def _are_close(first: str, second: str) -> bool:
 
 
 def rounded_to_double(row: bytes, numbers: Collection[Decimal]) -> Iterator[Decimal]:
-    """Yield those of ``numbers`` that a row has as the closest double, as when a ``BIGINT`` shares a column with a ``DOUBLE``."""
+    """Yield those of the input's ``numbers`` that appear rounded in an output row.
+
+    For example, 9007199254740993 is yielded if the row has 9007199254740992.0, unless that is also one of ``numbers``.
+    """
     exact = set(numbers)
     by_double = {float(number): number for number in numbers}
     for text in _fractions_in(row):
@@ -136,4 +149,5 @@ def has_huge_double(row: bytes) -> bool:
 
 def _fractions_in(row: bytes) -> list[bytes]:
     """Return the JSON numbers that have a point or an exponent."""
-    return [text for text in _TOKEN.findall(row) if text and not text.lstrip(b"-").isdigit()]
+    numbers = filter(None, _TOKEN.findall(row))  # for a string, the group ``number`` is empty
+    return [number for number in numbers if not number.lstrip(b"-").isdigit()]

@@ -38,7 +38,7 @@ def time_paths(kind: ValueType, path: Path = ()) -> Iterator[Path]:
             yield from time_paths(inner, (*path, name))
     elif "list" in kind:
         yield from time_paths(kind["list"], path)
-    elif any(time_paths(kind["map"], path)):
+    elif any(time_paths(kind["map"], path)):  # the map's values contain a time
         yield path
 
 

@@ -32,7 +32,7 @@ class DeclaredKey:
         except duckdb.Error:
             self.warnings.append(f"the type of {table}._key has no effect, because SQL has no type {declared!r}")
             return
-        if kind.id not in ("varchar", "blob"):
+        if kind.id not in ("varchar", "blob"):  # these also have aliases, such as TEXT
             self.sql = _exact_cast(str(kind), kind.id)
 
     def check(self, rows: str) -> None:

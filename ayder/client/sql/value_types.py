@@ -12,6 +12,9 @@ because the current type is compiled to a msgspec decoder, and only the values t
 
 ``TypeInference`` runs that loop. The rest of the file has the functions that widen a type to fit a value (``widened``) or another
 type (``joined``), and that translate a type for msgspec (``struct_type``) and for DuckDB (``sql_type``).
+
+msgspec reads ``{"a": 1, "a": "x"}`` as ``{"a": "x"}``, but DuckDB takes the first value, which need not fit the inferred type.
+``without_repeated_fields``, at the end of the file, makes the two agree.
 """
 
 from __future__ import annotations
@@ -105,7 +108,7 @@ class TypeInference:
         self._compile()
 
     def needed_fields(self) -> StructFields:
-        """Return the known fields whose names are in ``needed``. The result is empty if ``needed`` is ``None``."""
+        """Return the known fields that the caller has asked for by name. With ``needed=None``, it has named none."""
         fields = struct_fields(self.type)
         needed = self._needed or ()
         return {name: field for name, field in _with_attributes(fields).items() if name.lower() in needed}
@@ -114,12 +117,25 @@ class TypeInference:
         """Build the decoder for the current type, and update ``has_timestamps``."""
         if self._needed is not None and isinstance(self.type, dict) and "struct" in self.type:
             fields = self.needed_fields()
-            msgspec_type = _partial_struct_type(self.type["struct"], fields, self._needed)
+            msgspec_type = self._struct_that_checks(fields)
             self.has_timestamps = any(_contains_timestamp(kind) for _attribute, kind in fields.values())
         else:
             msgspec_type = _msgspec_type(self.type)
             self.has_timestamps = _contains_timestamp(self.type)
         self._decoder = msgspec.json.Decoder(msgspec_type)
+
+    def _struct_that_checks(self, fields: StructFields) -> Any:
+        """Return a msgspec struct that checks the types of the needed ``fields``, but only the JSON syntax of the others."""
+        assert self._needed is not None
+        has_seen_all_needed = set(self._needed) == set(map(str.lower, fields))
+        msgspec_allows_names = all(map(is_supported, fields))
+        if has_seen_all_needed and msgspec_allows_names:
+            return struct_type(fields, is_complete=False)  # skips all other fields
+
+        # The struct will lack a needed field. It must reject unknown fields, so that a value with that field is inspected.
+        # It therefore lists every known field. Those that are not needed get the type that fits anything.
+        unchecked: dict[str, ValueType] = dict.fromkeys(struct_fields(self.type), "json")
+        return struct_type(_with_attributes(unchecked) | fields)
 
     def decode(self, values: Sequence[bytes]) -> list[Any] | None:
         """Return the values as structs, or ``None`` unless they all fit the current type."""
@@ -171,21 +187,6 @@ class TypeInference:
         return rejected
 
 
-def _partial_struct_type(known_names: Collection[str], needed_fields: StructFields, needed_names: Collection[str]) -> Any:
-    """Return a msgspec struct that checks the types of ``needed_fields``, but only the JSON syntax of the other fields.
-
-    ``known_names`` are all the fields seen so far. ``needed_names`` may also include fields that have not been seen yet.
-    """
-    has_seen_all_needed = set(needed_names) == set(map(str.lower, needed_fields))
-    if has_seen_all_needed and all(map(is_supported, needed_fields)):
-        return struct_type(needed_fields, is_complete=False)
-
-    # A field that the struct lacks may be a needed one. The decoder must reject a value that has it, so that the value is
-    # inspected. All the other known fields are therefore listed too, with the type that fits anything.
-    unchecked: dict[str, ValueType] = dict.fromkeys(known_names, "json")
-    return struct_type(_with_attributes(unchecked) | needed_fields)
-
-
 # -- the parts of a type ------------------------------------------------------------------------------------------
 def struct_fields(kind: ValueType | None) -> dict[str, ValueType]:
     """Return the fields of a struct type. Any other type has none."""
@@ -223,33 +224,6 @@ def _item_types(container: dict[str, Any]) -> list[ValueType]:
     if "struct" in container:
         return list(container["struct"].values())
     return list(container.values())
-
-
-# -- repeated fields ----------------------------------------------------------------------------------------------
-def without_repeated_fields(values: list[bytes]) -> list[bytes]:
-    """Return JSON values in which a repeated field has only its last value. DuckDB would take the first, unlike other readers."""
-    # Repeated fields are rare, so first check all the values in one call. Getting the same object back means there are none.
-    as_array = b"[%b]" % b",".join(values)
-    with suppress(*REJECTED):
-        if _drop_repeated_fields(as_array) is as_array:
-            return values
-
-    rewritten = []
-    for value in values:
-        try:
-            rewritten.append(_drop_repeated_fields(value))
-        except REJECTED:
-            rewritten.append(value)
-    return rewritten
-
-
-def _drop_repeated_fields(text: bytes) -> bytes:
-    """Return JSON without its repeated fields, or the same object if it has none. Raises one of ``REJECTED``."""
-    reencoded = msgspec.json.encode(_decode_exactly(text))
-    # Decoding keeps only the last value of a repeated field. Each field has a colon, so the result then has fewer colons than
-    # the original. The escape ``\u003a`` counts as a colon in the original, because re-encoding turns it into one.
-    original_colons = text.count(b":") + text.lower().count(b"\\u003a")
-    return reencoded if reencoded.count(b":") < original_colons else text
 
 
 # -- widening a type to fit a value -------------------------------------------------------------------------------
@@ -429,7 +403,10 @@ def _with_attributes(fields: dict[str, ValueType]) -> StructFields:
 
 
 def struct_type(fields: StructFields, *, is_complete: bool = True) -> Any:
-    """Define a msgspec struct whose fields all default to ``None``. If ``is_complete``, unknown fields are errors."""
+    """Define a msgspec struct whose fields all default to ``None``. If ``is_complete``, unknown fields are errors.
+
+    A field whose name msgspec does not allow is left out, and so counts as unknown.
+    """
     supported = {name: field for name, field in fields.items() if is_supported(name)}
     json_names = {attribute: name for name, (attribute, _) in supported.items()}
     definitions = [(attribute, _nullable(kind), None) for attribute, kind in supported.values()]
@@ -483,3 +460,30 @@ def quoted(name: str) -> str:
     """Quote an SQL identifier."""
     escaped = name.replace('"', '""')
     return f'"{escaped}"'
+
+
+# -- repeated fields ----------------------------------------------------------------------------------------------
+def without_repeated_fields(values: list[bytes]) -> list[bytes]:
+    """Return JSON values in which a repeated field has only its last value. DuckDB would take the first, unlike other readers."""
+    # Repeated fields are rare, so first check all the values in one call.
+    as_array = b"[%b]" % b",".join(values)
+    with suppress(*REJECTED):
+        if _drop_repeated_fields(as_array) == as_array:
+            return values
+
+    rewritten = []
+    for value in values:
+        try:
+            rewritten.append(_drop_repeated_fields(value))
+        except REJECTED:
+            rewritten.append(value)
+    return rewritten
+
+
+def _drop_repeated_fields(text: bytes) -> bytes:
+    """Return JSON without its repeated fields, or unchanged if it has none. Raises one of ``REJECTED``."""
+    reencoded = msgspec.json.encode(_decode_exactly(text))
+    # Decoding keeps only the last value of a repeated field. Each field has a colon, so the result then has fewer colons than
+    # the original. The escape ``\u003a`` counts as a colon in the original, because re-encoding turns it into one.
+    original_colons = text.count(b":") + text.lower().count(b"\\u003a")
+    return reencoded if reencoded.count(b":") < original_colons else text

@@ -21,7 +21,7 @@ from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
 WELL_KNOWN: Final = "google.protobuf."
 """The prefix of the *well-known types*, such as ``Timestamp``, which come with the library."""
 _MESSAGE_OVERHEAD_FIELDS: Final = 4
-"""The cost of a message itself, as a number of fields."""
+"""The memory that a parsed message needs for itself, as a number of fields."""
 File = descriptor_pb2.FileDescriptorProto
 
 
@@ -67,7 +67,8 @@ def pool_of(files: Sequence[File]) -> descriptor_pool.DescriptorPool:
 def message_classes(file: descriptor.FileDescriptor) -> dict[str, type[message.Message]]:
     """Return a class for each message type that a file defines or uses from its imports, keyed by full name.
 
-    ``message_factory`` recurses through field types, and would exceed the recursion limit on a long chain of references.
+    ``message_factory`` recurses through field types, and would exceed the recursion limit on a long chain of references. It is
+    therefore used only for imported types.
     """
     metaclass: Any = type(File)  # the metaclass of all message classes, which builds one from its DESCRIPTOR
     classes: dict[str, type[message.Message]] = {}
@@ -144,6 +145,14 @@ def _messages_in(scope: Any) -> Any:
     return scope.message_type if isinstance(scope, File) else scope.nested_type
 
 
+def _count_nodes(messages: Any) -> int:
+    """Count the types, fields and enums in these messages."""
+    count = len(messages)
+    for message_type in messages:
+        count += len(message_type.field) + len(message_type.enum_type) + _count_nodes(message_type.nested_type)
+    return count
+
+
 def _count_symbols(scope: Any) -> int:
     """Count the enum symbols in a file or message."""
     return sum(len(enum.value) for enum in scope.enum_type) + sum(map(_count_symbols, _messages_in(scope)))
@@ -161,7 +170,10 @@ def message_levels(messages: Any) -> int:
 
 
 def widest(messages: Any) -> int:
-    """Return the largest number of fields in any of these messages or their nested ones, plus a message's overhead."""
+    """Return the largest number of fields in any of these messages or their nested ones, plus a message's overhead.
+
+    The library allocates all fields even for an empty message, so this bounds the memory for each message in a payload.
+    """
     most = _MESSAGE_OVERHEAD_FIELDS
     for message_type in messages:
         own_fields = _MESSAGE_OVERHEAD_FIELDS + len(message_type.field)
@@ -176,11 +188,3 @@ def _full_names(prefix: str, scope: Any) -> Iterator[str]:
     for message_type in _messages_in(scope):
         yield prefix + message_type.name
         yield from _full_names(f"{prefix}{message_type.name}.", message_type)
-
-
-def _count_nodes(messages: Any) -> int:
-    """Count the types, fields and enums in these messages."""
-    count = len(messages)
-    for message_type in messages:
-        count += len(message_type.field) + len(message_type.enum_type) + _count_nodes(message_type.nested_type)
-    return count

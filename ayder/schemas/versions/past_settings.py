@@ -4,7 +4,7 @@ A *setting* (``TopicSchema``) is the name, version, encoding and framing of a to
 the records that were written under them (``history.py``). *Log time* is the timestamp of a log entry. For example::
 
     [[20, ["orders", 0, "json", "none", true]],    the topic had no schema until time 20
-     [40, ["orders", 0, "json", "none"]]]          it then had this setting until time 40
+     [40, ["orders", 0, "json", "none"]]]          it then had this setting until time 40 (version 0 means the latest)
 
 The entry for the time before the first schema is optional. It repeats the first setting, with a fifth element that is true.
 This form keeps the list readable by release 0.5.0, which ignores that element. That release then applies the first setting to

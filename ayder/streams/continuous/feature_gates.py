@@ -6,7 +6,10 @@ member supports them. The functions take the query's specification as decoded JS
 A cluster's *feature level* is a number that is raised only when all members run a release that supports it. For example, the
 aggregate ``list`` needs level 7. The field ``rules``, which selects a version of the query semantics, can also need a level.
 
-The features that release 0.2.0 added have no level, so ``gated_features`` finds them separately.
+The handler makes two checks:
+
+* ``features_by_level`` finds the features added in release 0.3.0 or later. Every member must support their levels.
+* ``gated_features`` finds those added in release 0.2.0, which have no level. No member may still run release 0.1.0.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ _SOURCES: Final = ("source", "left", "right")
 """The fields that describe an input topic: the first in a query, and the others in a join."""
 _FIELDS_SINCE_0_2: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
 _VALUES_SINCE_0_2: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
-"""The fields, and the values of fields, that release 0.1.0 lacks."""
+"""The fields, and the values of fields, that release 0.2.0 added."""
 _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 """Fields whose contents are user data rather than query keywords."""
 
@@ -47,10 +50,10 @@ def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
 
 
 def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid query specification that release 0.2.0 rejects, possibly repeated."""
+    """Yield the keywords in a valid specification that need level 2 (release 0.3.0), possibly repeated."""
     yield from _rules_needing(STREAMS_LEVEL, definition)
     aggregate = definition.get("aggregate", {})
-    yield from aggregate.keys() & {"order_by", "limit"}  # release 0.2.0 rejects these fields even if they are empty
+    yield from aggregate.keys() & {"order_by", "limit"}  # older releases reject these fields even if they are empty
     if _compares_fields(definition.get("filter")):
         yield "value_field"
     for measure in aggregate.get("measures", ()):
@@ -59,31 +62,31 @@ def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
 
 
 def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid specification that release 0.3.0 rejects, possibly repeated."""
+    """Yield the keywords in a valid specification that need level 3 (release 0.4.0), possibly repeated."""
     yield from _rules_needing(LEVEL_3, definition)
     yield from _decode_options(definition, ("fallback", "proto_names"))
 
 
 def features_of_level_4(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid specification that release 0.4.0 rejects."""
+    """Yield the keywords in a valid specification that need level 4 (release 0.5.0)."""
     yield from _rules_needing(LEVEL_4, definition)
     yield from definition.get("join", {}).keys() & {"include_without_key"}
 
 
 def features_of_level_5(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid specification that release 0.5.0 rejects, possibly repeated."""
+    """Yield the keywords in a valid specification that need level 5 (release 0.6.0), possibly repeated."""
     yield from _rules_needing(LEVEL_5, definition)
     yield from definition.get("into", {}).keys() & {"by_record_key"}
     yield from _decode_options(definition, ("follow",))
 
 
 def features_of_level_6(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid specification that release 0.6.0 rejects."""
+    """Yield the keywords in a valid specification that need level 6 (release 0.7.0)."""
     yield from _rules_needing(LEVEL_6, definition)
 
 
 def features_of_level_7(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid specification that release 0.8.0 rejects, possibly repeated."""
+    """Yield the keywords in a valid specification that need level 7 (release 0.9.0), possibly repeated."""
     yield from _rules_needing(LEVEL_7, definition)
     yield from definition.keys() & {"skip_tombstones"}
     yield from definition.get("into", {}).keys() & {"changes", "decoded"}
@@ -121,7 +124,7 @@ def _is_framed_json(decode: Any) -> bool:
 
 
 def gated_features(definition: Any) -> Iterator[str]:
-    """Yield the keywords and wildcard paths in a specification that release 0.1.0 does not support, possibly repeated.
+    """Yield the keywords and wildcard paths in a specification that need release 0.2.0, possibly repeated.
 
     They can be at any depth, so this calls itself for each nested value.
     """

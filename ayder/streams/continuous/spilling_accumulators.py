@@ -7,7 +7,12 @@ changes. These two accumulators keep every value, so storing all of them again f
 written again, and sets the accumulator's ``inline`` to an empty list. From then on, ``dump`` returns only the values that have
 been added since. All values remain in memory, because they are needed for the result.
 
-``add`` returns the number of bytes by which the accumulator has grown.
+The other methods work as follows:
+
+* ``add`` takes one value, and returns the number of bytes by which the accumulator has grown.
+* ``load`` adds stored values to those already in memory, so a group can be restored from several entries.
+* ``merge`` absorbs another accumulator when two session windows become one. ``GroupState`` transfers the other's spills, so
+  ``inline`` needs only the values that neither accumulator has spilled.
 """
 
 from __future__ import annotations
@@ -63,7 +68,8 @@ class _SpillingPercentile(Percentile, gc=False):
     """A percentile whose ``dump`` omits the values that have already been saved in separate KV entries.
 
     Its result is needed after every update, so all numbers are kept in order. Inserting into one long list would be slow,
-    so ``sorted_lists`` holds several short *runs*. Each continues where the previous one ends, as in ``[[1, 4], [4, 9], [12]]``.
+    so the inherited ``sorted_lists`` holds several short *runs*. Unlike in the base class, each continues where the previous one
+    ends, as in ``[[1, 4], [4, 9], [12]]``.
     """
 
     inline: list[Any] | None = None
@@ -104,7 +110,8 @@ class _SpillingPercentile(Percentile, gc=False):
         # It is faster to insert the smaller set of numbers into the larger. ``other`` is discarded afterwards.
         if len(other.sorted_lists or ()) > len(self.sorted_lists or ()):
             self.sorted_lists, other.sorted_lists = other.sorted_lists, self.sorted_lists
-        self.load(Percentile.dump(other))
+        numbers = Percentile.dump(other)  # unlike ``other.dump()``, this includes the spilled ones
+        self.load(numbers)
 
     def dump(self) -> Any:
         if self.inline is None:
