@@ -6,6 +6,8 @@ A *stored key* is the namespace, with the high bit of its last byte set, followe
 that bit marks the end of the namespace at no extra cost. Distinct (namespace, key) pairs never collide (guarantee K-6), and a
 namespace's keys sort together. For example, key ``x`` in namespace ``ab`` is stored as the bytes ``61 e2 78``.
 
+The store's *revision* counts its changes. A key's *version* is the revision at which it was last written.
+
 Command bodies, little-endian:
 
 * Put: i64 expected version (-1: any), u64 ttl_ms (0: none), u16 key length, 6 zero bytes, key, value.

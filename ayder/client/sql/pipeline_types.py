@@ -1,15 +1,19 @@
 """The column types of the topic that a SQL pipeline reads. They must stay the same from batch to batch.
 
 Types are *learned* from a sample, in which an integer may still become a double and a date may become text. After that they
-can only be *refined*: a field that has been absent or null takes the type of its first value. A value of another type is a
-``Misfit``. For example, after the sample ``{"a": 1, "b": null}``, the record ``{"b": "x"}`` refines ``b`` to a string, but
-``{"a": "x"}`` is a misfit.
+can only be *refined*: a field that has always been null takes the type of its first value, and so does a new field if the
+statement reads every field. A value of another type is a ``Misfit``. For example, after the sample ``{"a": 1, "b": null}``, the
+record ``{"b": "x"}`` refines ``b`` to a string, but ``{"a": "x"}`` is a misfit.
 
 A type, called ``kind`` in variables, is a name such as ``"int64"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
 ``{"map": type}`` (see ``value_types.py``). Two types are ``VARCHAR`` in SQL:
 
 * ``"mixed"``: the user has declared the field as ``VARCHAR``, and so has asked for its numbers to become text.
-* ``"string"``: any other text field. If it holds a number, the pipeline must not silently turn that into text.
+* ``"string"``: any other text field. A number in it is no misfit here; ``pipeline_values.py`` finds it later, so that it does
+  not silently become text.
+
+Type inference (``widened``) also returns ``"mixed"``, for any field with scalars of several types. So that this is not taken for
+a declaration, ``mixed_as_string`` is applied to its results.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class ColumnTypes:
     @cached_property
     def _decoder(self) -> msgspec.json.Decoder[Any]:
         """A decoder that accepts only values that fit. It is much faster than checking them in Python."""
+        # A field's name need not be a Python identifier, so the struct's attributes are called f0, f1 and so on.
         attributes = {name: (f"f{position}", kind) for position, (name, kind) in enumerate(self.fields.items())}
         # With ``is_complete``, the decoder rejects records with unknown fields, so that they are inspected in Python. That is
         # needed if the statement reads every field, and to check fields whose names msgspec cannot represent.
@@ -116,31 +121,42 @@ class ColumnTypes:
 
         The fields named in ``fixed`` keep any type that they already have, instead of being widened.
         """
-        # Only the values that the decoder rejects are inspected, so it must reject every value with a new field. It therefore
-        # also knows the fields that the statement does not use, with the type that fits anything.
-        types = ColumnTypes(dict(self.fields), needed=None)
+        # For speed, values that the types so far accept are skipped. With ``needed=None``, they accept no unknown field.
+        so_far = ColumnTypes(dict(self.fields), needed=None)
         unused = Fields()
         for value in values:
-            try:
-                types._decoder.decode(value)
-            except REJECTED:
-                pass
-            else:  # the value fits, so there is nothing to learn from it
+            if so_far._accepts(value):
                 continue
-            fields = dict(types.fields)
+
+            fields = dict(so_far.fields)
             for name, item in _items(value):
-                if self._needed is not None and name.lower() not in self._needed:
-                    unused[name] = "json"
+                if not self._is_needed(name):
+                    unused[name] = "json"  # the type that fits anything
                 elif name in fields or len(fields) < MAX_COLUMNS:
-                    with suppress(Misfit):  # the record fails later, when it is processed
+                    with suppress(Misfit):  # the field keeps its type, and the record fails later, when it is processed
                         fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=name not in fixed)
+
+            # The unused fields are included only so that later values with them can be skipped too.
             if len(unused) < _MAX_UNUSED_FIELDS:
                 fields |= unused
-            if fields != types.fields:
-                with suppress(Misfit):  # a value that would exceed the limits is left out of the sample
-                    _check_limits(fields, unused=len(unused))
-                    types = ColumnTypes(fields, needed=None)
-        return ColumnTypes(types.fields, self._needed)
+            if fields == so_far.fields:
+                continue
+            try:
+                _check_limits(fields, unused=len(unused))
+            except Misfit:
+                continue  # learn nothing from this value
+            so_far = ColumnTypes(fields, needed=None)
+        return ColumnTypes(so_far.fields, self._needed)  # this drops the unused fields again
+
+    def _accepts(self, value: bytes) -> bool:
+        try:
+            self._decoder.decode(value)
+        except REJECTED:
+            return False
+        return True
+
+    def _is_needed(self, name: str) -> bool:
+        return self._needed is None or name.lower() in self._needed
 
 
 def _check_limits(fields: Fields, *, unused: int = 0) -> None:
@@ -158,10 +174,7 @@ def is_storable(fields: Fields) -> bool:
 
 
 def mixed_as_string(kind: Any, declared: Any = None) -> Any:
-    """Replace ``"mixed"`` with ``"string"`` throughout a type, except where the type ``declared`` has it too.
-
-    Type inference returns ``"mixed"`` for any field with scalars of several types, but here only a declaration may choose it.
-    """
+    """Replace ``"mixed"`` with ``"string"`` throughout a type, except where the type ``declared`` has it too."""
     if isinstance(kind, dict):
         declared_parts = declared if isinstance(declared, dict) else {}
         return {name: mixed_as_string(inner, declared_parts.get(name)) for name, inner in kind.items()}
@@ -208,7 +221,9 @@ def _without_special_text(kind: ValueType, value: object, may_widen: bool) -> ob
 
 def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
     """Raise ``Misfit`` unless the field at ``path`` may change from the type ``old`` to ``new``."""
-    if old in ("null", new) or (old, new) == ("string", "mixed"):  # "string" and "mixed" are both VARCHAR in SQL
+    had_no_type = old == "null"
+    stays_varchar = old == "string" and new == "mixed"
+    if old == new or had_no_type or stays_varchar:
         return
     if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():  # two structs, two lists or two maps
         [(container, contents)] = old.items()

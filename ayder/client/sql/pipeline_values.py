@@ -99,7 +99,10 @@ def to_inspect(types: ColumnTypes, values: list[bytes]) -> Iterable[int]:
 
 
 class Inspection:
-    """Compares a JSON object with the types of its fields. Raises ``Misfit`` if a number does not fit its ``DECIMAL``."""
+    """Compares a JSON object with the types of its fields. Raises ``Misfit`` if a number does not fit its ``DECIMAL``.
+
+    One pass over the object both collects its ``inexact`` values and builds ``for_duckdb``, the copy that DuckDB will parse.
+    """
 
     def __init__(self, fields: Fields, value: bytes) -> None:
         self.inexact = set[Inexact]()
@@ -129,21 +132,21 @@ class Inspection:
         if item is None:
             return None
 
-        size = decimal_size(kind)
-        if size and isinstance(item, str) and DECIMAL_TEXT.fullmatch(item):  # a number in quotes
+        precision_and_scale = decimal_size(kind)  # ``None`` unless the type is a DECIMAL
+        if precision_and_scale and isinstance(item, str) and DECIMAL_TEXT.fullmatch(item):  # a number in quotes
             item = Decimal(item)
-        if isinstance(item, str):
-            loss = _loss_of_text(kind, item)
-        else:
-            if _is_long(kind, item):
-                self.long_numbers.append((path, Decimal(item)))
-            if size:
-                precision, scale = size
-                if not _fits_decimal(Decimal(item), precision, scale):
-                    raise Misfit(f"field {'.'.join(path)!r} has a number that is not {sql_type(kind)}")
-                return f"{Decimal(item):.{scale}f}"
-            loss = loss_of_number(kind, item)
+        is_text = isinstance(item, str)
+        if not is_text and _is_long(kind, item):
+            self.long_numbers.append((path, Decimal(item)))
 
+        # A DECIMAL is never inexact: either the record fails, or DuckDB gets every digit, in quotes.
+        if precision_and_scale and not is_text:
+            precision, scale = precision_and_scale
+            if not _fits_decimal(Decimal(item), precision, scale):
+                raise Misfit(f"field {'.'.join(path)!r} has a number that is not {sql_type(kind)}")
+            return f"{Decimal(item):.{scale}f}"
+
+        loss = _loss_of_text(kind, item) if is_text else loss_of_number(kind, item)
         if loss and kind == "mixed":  # the user has declared the field as text, which can keep every digit
             return str(item)
         if loss:
@@ -152,7 +155,7 @@ class Inspection:
 
 
 def _loss_of_text(kind: ValueType, text: str) -> Loss | None:
-    if kind == "double":  # NaN or an infinity
+    if kind == "double":  # the only strings that fit this type are those for NaN and the infinities
         return Loss.VALUE
     if kind not in TIMES:
         return None
@@ -161,9 +164,9 @@ def _loss_of_text(kind: ValueType, text: str) -> Loss | None:
     if _FIRST_OR_LAST_DAY.search(text):
         try:
             datetime.fromisoformat(text).astimezone(UTC)
-        except (OverflowError, ValueError):
+        except (OverflowError, ValueError):  # in UTC, it is outside the years 1 to 9999
             return Loss.VALUE
-        loss = Loss.NOTATION
+        loss = Loss.NOTATION  # the same instant can be written in UTC
     if _NANOSECONDS.search(text):
         return Loss.NANOSECONDS
     return loss
@@ -195,10 +198,11 @@ def loss_of_number(kind: ValueType, item: int | Decimal) -> Loss | None:
     if Decimal(f"{double:.{len(digits)}g}") == number:
         return Loss.NOTATION
 
-    # Some libraries print a double with a last digit that is not the closest one. A whole number is more likely an ID.
+    # Some libraries print a double with a last digit that is not the closest one. That is only worth a warning, unless the
+    # number looks like an ID: a whole number with all its digits written out, unlike 1.5e30.
     is_in_range = sys.float_info.min <= abs(double) < math.inf
-    is_whole = int(exponent) <= 0 and number == number.to_integral_value()
-    if is_in_range and not is_whole:
+    looks_like_id = int(exponent) <= 0 and number == number.to_integral_value()
+    if is_in_range and not looks_like_id:
         return Loss.LAST_DIGITS
     return Loss.VALUE
 

@@ -98,6 +98,7 @@ def _plain_limit(parser: Parser, select: Node, parameters: object) -> int | None
         return None
     if any(node.get("type") == "SUBQUERY" for node in nodes(select["select_list"])):
         return None
+    # Only scalar functions are certain to turn one record into one row, and ``unnest`` gives none for an empty list.
     if any(kind != "scalar" or name in ("unnest", "unlist") for kind, name in parser.calls(select["select_list"])):
         return None
     counts = [parser.evaluate("{}::BIGINT", modifier[part], parameters) for part in ("limit", "offset") if modifier[part]]

@@ -49,24 +49,26 @@ def ambiguity_warning(new_text: str, old_texts: Mapping[int, str]) -> str | None
 def misread_fields(new_text: str, old_text: str) -> list[str]:
     """Return the top-level fields that were found to be wrong when the new schema accepts a value of the old one."""
     try:
-        as_new = AvroCodec(new_text)
-        accepted = {}
-        for value in _samples(old_text):
-            decoded = _fields(as_new, value)
-            if decoded is not None:
-                accepted[value] = decoded
-        if not accepted:
+        # Decode the old samples as if the new version had written them. Those that it rejects do no harm.
+        naive_codec = AvroCodec(new_text)
+        naive_results = {}
+        for sample in _samples(old_text):
+            naive = _fields(naive_codec, sample)
+            if naive is not None:
+                naive_results[sample] = naive
+        if not naive_results:
             return []
-        as_old = AvroCodec(new_text, writer_schema_text=old_text)
-    except SchemaRefused:
+        # This codec knows that the old version wrote them, and converts them to the new one.
+        correct_codec = AvroCodec(new_text, writer_schema_text=old_text)
+    except SchemaRefused:  # without both codecs, there is nothing to compare
         return []
 
     wrong: dict[str, None] = {}  # an ordered set
-    for value, misread in accepted.items():
-        meant = _fields(as_old, value) or {}
-        for name in misread:
+    for sample, naive in naive_results.items():
+        correct = _fields(correct_codec, sample) or {}  # if the sample should have been rejected, every field is wrong
+        for name in naive:
             # The values are compared as text, because one may be NaN.
-            if name not in meant or repr(misread[name]) != repr(meant[name]):
+            if name not in correct or repr(naive[name]) != repr(correct[name]):
                 wrong[name] = None
     return list(wrong)
 

@@ -1,7 +1,10 @@
 """Selects the branch of a reader's union that reads a writer's type, for schema resolution and compatibility checks.
 
-A branch of the same type is preferred to a promotion: ``["double", "int"]`` reads an ``int`` with its second branch, and a
-``long`` with its first. For a record, enum or fixed type called ``shop.Order``, the order of preference is:
+The *writer* is the schema with which a value was encoded, and the *reader* is the one into which it is decoded. A type's *kind*
+is a word such as ``int``, ``array`` or ``record``. A *promotion* is a change of kind that Avro allows, as from int to double.
+
+A branch of the same kind is preferred to a promotion: ``["double", "int"]`` reads an ``int`` with its second branch, and a
+``long`` with its first. For a *named type* (a record, enum or fixed type) called ``shop.Order``, the order of preference is:
 
 1. a branch with the name ``shop.Order``, and then one with that alias;
 2. a branch with the name ``Order`` in any namespace, and then one with such an alias.
@@ -32,12 +35,21 @@ class _Branch(NamedTuple):
     schema: Any
 
 
+class _UnionIndex(NamedTuple):
+    """The branches of one union."""
+
+    named: dict[int, _Branch]
+    """The named types, by ``id``."""
+    unnamed: dict[str, _Branch]
+    """The other types, by kind."""
+
+
 class ReaderUnions:
     """Finds the types in a reader's Avro schema that can read a writer's type. ``readers`` are that schema's named types."""
 
     def __init__(self, readers: Definitions) -> None:
         self._readers = readers
-        self._indexes: dict[int, dict[str | int, _Branch]] = {}
+        self._indexes: dict[int, _UnionIndex] = {}
         """Results of ``_index``, keyed by ``id(union)``."""
         # Both are keyed by kind and name, such as ("record", "Order"), because a record never matches an enum.
         self._by_full_name: defaultdict[tuple[str, str], _Ranks] = defaultdict(dict)
@@ -63,25 +75,27 @@ class ReaderUnions:
             index = self._indexes[id(union)] = self._index(union)
         kind = kind_of(writer)
         if not is_named(writer):
-            if kind in index:
-                return index[kind].schema
-            promotions = [index[promoted] for promoted in PROMOTIONS.get(kind, ()) if promoted in index]
+            if kind in index.unnamed:
+                return index.unnamed[kind].schema
+            promotions = [index.unnamed[promoted] for promoted in PROMOTIONS.get(kind, ()) if promoted in index.unnamed]
             return min(promotions).schema if promotions else None
 
+        # Find the matching types in the reader's whole schema, and choose among those that are branches of this union.
         with_full_name = self._by_full_name.get((kind, writer["name"]), {})
         with_short_name = self._by_short_name.get((kind, unqualified(writer["name"])), {})
         for ranks in (with_full_name, with_short_name):
-            in_this_union = ranks.keys() & index.keys()
+            in_this_union = ranks.keys() & index.named.keys()
             if in_this_union:
-                _, best = min((ranks[type_id], index[type_id]) for type_id in in_this_union)
+                _, best = min((ranks[type_id], index.named[type_id]) for type_id in in_this_union)
                 return best.schema
         return None
 
-    def _index(self, union: list[Any]) -> dict[str | int, _Branch]:
-        """Return a union's branches, keyed by ``id`` for named types and by kind for others."""
-        index: dict[str | int, _Branch] = {}
+    def _index(self, union: list[Any]) -> _UnionIndex:
+        index = _UnionIndex(named={}, unnamed={})
         for position, branch in enumerate(union):
             schema = resolved(branch, self._readers)
-            key = id(schema) if is_named(schema) else kind_of(schema)
-            index.setdefault(key, _Branch(position, schema))
+            if is_named(schema):
+                index.named.setdefault(id(schema), _Branch(position, schema))
+            else:
+                index.unnamed.setdefault(kind_of(schema), _Branch(position, schema))
         return index

@@ -28,7 +28,7 @@ class FieldAliases:
             if isinstance(alias, str):
                 self.new_names[name] = alias
             else:
-                self.new_names[name] = name
+                self.new_names[name] = name  # the key chooses between ``user_id`` and ``userId``
                 self.spellings[name] = alias
 
     def check(self, message_types: list[Descriptor]) -> None:

@@ -30,6 +30,7 @@ MAX_EXACT_VALUES: Final = 100
 """Number of distinct values up to which they are kept and counted exactly, so that small groups stay small."""
 _MAX_EXACT_BYTES: Final = 16 << 10
 _EXACT_VALUE_BYTES: Final = 100
+"""Estimated memory overhead of each value that is kept."""
 
 # Percentiles. Bucket ``_BUCKET_OF_ONE + n`` counts the numbers above ``_GAMMA ** (n - 1)`` and up to ``_GAMMA ** n``.
 # A negative number has the negated bucket of its absolute value, and 0 has bucket 0. Buckets therefore sort as their numbers do.
@@ -44,6 +45,7 @@ _INFINITE_BUCKET: Final = 2 * _BUCKET_OF_ONE
 _MAX_EXPONENT: Final = 999_999
 """Numbers with a higher power of ten count as infinite, and those with one below its negative as 0."""
 _BUCKET_BYTES: Final = 100
+"""Estimated memory of each bucket in use."""
 _FOUR_DIGITS: Final = Context(prec=4, Emax=2 * _MAX_EXPONENT, Emin=-2 * _MAX_EXPONENT, traps=[])
 _decode_buckets: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 
@@ -96,7 +98,7 @@ class DistinctSketch(msgspec.Struct, gc=False):
 
     def merge(self, other: DistinctSketch) -> None:
         if other.registers is None:
-            self.load(other.dump())
+            self.load(other.dump())  # loading exact values adds them to those already here
         elif self.registers is None:
             self._use_registers(other.registers)
         else:
