@@ -1,7 +1,7 @@
 """Removes the nulls that SQL adds to nested objects on their way through a pipeline.
 
 A nested object becomes a struct with the fields of *all* records. If one record has ``{"name": "Ann"}`` and another
-``{"mail": null}``, SQL writes the first as ``{"name": "Ann", "mail": null}``, which in a merge patch means "clear the address".
+``{"mail": null}``, SQL writes the first as ``{"name": "Ann", "mail": null}``, which in a merge patch means "delete ``mail``".
 
 To tell an added null from one that the producer wrote, each object in an output row is compared with its *original* in the source
 record. How the original is found depends on the column (see ``pipeline_lineage.py``):
@@ -11,7 +11,12 @@ record. How the original is found depends on the column (see ``pipeline_lineage.
   the record's objects that have values in the same fields. A null is removed if all of those lack the field. If they disagree,
   or there are none, or the object has become text, the null stays and the caller warns.
 
+For example, ``unnest`` turns ``[{"id": 1}, {"id": 2, "mail": null}]`` into two rows with a null ``mail``. The first matches only
+``{"id": 1}``, so it loses the null. The second keeps it.
+
 Nulls that the statement itself writes, as in ``{'name': name, 'mail': null}``, always stay.
+
+A ``ValueType`` is the name of a scalar type, or one of ``{"list": type}``, ``{"map": type}`` and ``{"struct": {name: type}}``.
 """
 
 from __future__ import annotations
@@ -51,7 +56,7 @@ class AddedNulls:
         self._lineage = lineage
         self._fields = fields
         self._uses_value = uses_value
-        self._copied = {column: name for column, name in lineage.copied.items() if any(_structs_in(fields[name], (name,)))}
+        self._copied = {column: name for column, name in lineage.copied.items() if _has_struct(fields[name])}
         """The source field of each copied column that contains a struct."""
 
         self._passed_fields = set[str]()
@@ -116,32 +121,41 @@ class AddedNulls:
         if not self._passed_fields:
             return
         for path, original in _objects_in(document, {"struct": self._fields}, ()):
-            if self._uses_value or self._lineage.passes_on(path):
+            if self._uses_value or self._lineage.passes_on(path):  # ``_value`` is the whole record, with all its objects
                 yield original
 
     def _remove_by_match(self, value: Any, originals: _Originals) -> bool:
         """Remove the added nulls from a value of unknown origin, in place. Return whether none can remain."""
-        # A null cannot be removed from an object that has become text.
-        texts = [item for item in _nested_values(value) if isinstance(item, str)]
-        is_certain = all(originals.missing.isdisjoint(_NULL_IN_TEXT.findall(text)) for text in texts)
-        for item in _nested_objects(value):
-            nulls = {name for name, inner in item.items() if inner is None and name.lower() not in self._assigned}
-            if nulls.isdisjoint(self._passed_fields):
-                continue
-            is_built_by_statement = frozenset(map(str.lower, item)) in self._built
-            if is_built_by_statement:
-                continue
-            matches = originals.fields_of_matches(item)
-            if not matches:
-                is_certain = False
-                continue
-            for name in nulls:
-                has_field = [name in fields for fields in matches]
-                if not any(has_field):
-                    del item[name]
-                elif not all(has_field):
+        is_certain = True
+        for item in _nested_values(value):
+            if isinstance(item, dict):
+                is_certain &= self._remove_from_object(item, originals)
+            elif isinstance(item, str):  # it may be an object that has become text, from which nothing can be removed
+                null_fields = _NULL_IN_TEXT.findall(item)
+                if originals.added_fields.intersection(null_fields):
                     is_certain = False
         return is_certain
+
+    def _remove_from_object(self, item: _Object, originals: _Originals) -> bool:
+        """Remove each null field that all possible originals of ``item`` lack. Return whether no added null can remain."""
+        nulls = {name for name, inner in item.items() if inner is None and name.lower() not in self._assigned}
+        if nulls.isdisjoint(self._passed_fields):
+            return True
+        is_built_by_statement = frozenset(map(str.lower, item)) in self._built
+        if is_built_by_statement:
+            return True
+        matches = originals.fields_of_matches(item)
+        if not matches:
+            return False
+
+        originals_agree = True
+        for name in nulls:
+            has_field = [name in fields for fields in matches]
+            if not any(has_field):
+                del item[name]
+            elif not all(has_field):
+                originals_agree = False
+        return originals_agree
 
 
 class _Originals:
@@ -151,10 +165,10 @@ class _Originals:
         self._assigned = assigned
         self._index = defaultdict[object, set[tuple[_Names, _Names]]](set)
         """For each of the ``_keys``, the matching objects as pairs: their own field names, and those that they have in SQL."""
-        self.missing = set[str]()
+        self.added_fields = set[str]()
         """The names of the fields that SQL adds to any of them."""
         for value, struct_fields in originals:
-            self.missing |= struct_fields - value.keys()
+            self.added_fields |= struct_fields - value.keys()
             for key in self._keys(value):
                 self._index[key].add((frozenset(value), struct_fields))
 
@@ -173,7 +187,10 @@ class _Originals:
     def fields_of_matches(self, item: _Object) -> list[_Names]:
         """Return the field names of the originals that ``item`` may have come from."""
         for key in self._keys(item):
-            if matches := [names for names, struct_fields in self._index.get(key, ()) if struct_fields <= item.keys()]:
+            candidates = self._index.get(key, ())
+            # SQL writes every field of a struct, so ``item`` cannot have come from a struct with a field that it lacks.
+            matches = [own_fields for own_fields, struct_fields in candidates if struct_fields <= item.keys()]
+            if matches:
                 return matches
         return []
 
@@ -209,6 +226,10 @@ def _nested_values(value: Any) -> list[Any]:
 
 def _nested_objects(value: Any) -> list[_Object]:
     return [item for item in _nested_values(value) if isinstance(item, dict)]
+
+
+def _has_struct(kind: ValueType) -> bool:
+    return next(_structs_in(kind, ()), None) is not None
 
 
 def _structs_in(kind: ValueType, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], _Names]]:

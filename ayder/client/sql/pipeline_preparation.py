@@ -53,7 +53,7 @@ def prepare(database: Database, query: str, source: str | None, parameters: obje
     source = _choose_source(topics, requested=source)
     rules = Rules(database.parser, source)
     yield from database.run(partial(rules.check, root))
-    yield from database.run(partial(rules.check_indirect_reads, root))
+    yield from database.run(partial(rules.check_indirect_reads, root))  # the source may be read only by its plain name
 
     yield from _download(database, set(topics) - {source}, query)
     yield from _copy_references(database, root, rules)

@@ -10,7 +10,7 @@ Until that first transaction, a partition's start is chosen as follows:
 
 * If it has records, its start is *provisional*, and moves to the first record that is read. It is no loss if retention deletes
   old records just as the pipeline begins.
-* If it is empty, its start is fixed. Every record that arrives later must be processed.
+* If it is empty, its start is final. Every record that arrives later must be processed.
 
 A method that returns a ``Plan`` is a generator that yields its I/O. Call it with ``yield from``, as you would use ``await``.
 """
@@ -71,16 +71,92 @@ class Batch(NamedTuple):
         return Batch(self.records[part], self.values[part], self.errors[part], self.unknown_to_schema[part])
 
 
+class _Position:
+    """The next offset that the group has to process in each partition. It does no I/O."""
+
+    def __init__(self) -> None:
+        self.committed: dict[int, int] = {}
+        """The last processed offset of each partition that has one."""
+        self._starts: dict[int, int] = {}
+        """Where a new group starts in each partition, until its first transaction."""
+        self._provisional: set[int] = set()
+        """Partitions whose start will be set to the first record that is read, because retention may delete more until then."""
+        self._initially_empty: set[int] = set()
+        """The partitions that were empty when a new group first looked at them."""
+
+    def next_offset(self, partition: int) -> int:
+        """Return the offset of the first record that the group has yet to process."""
+        if partition in self.committed:
+            return self.committed[partition] + 1
+        return self._starts.get(partition, 0)
+
+    def choose_starts(self, partitions: list[dict[str, Any]]) -> None:
+        """If the group has no committed offsets, start it at the oldest retained offset of each partition.
+
+        This is called each time the source is opened. A partition that was empty on an earlier call keeps its start, so that
+        the deletion of records that arrived later is noticed.
+        """
+        self._provisional = set()
+        if self.committed:
+            self._starts = {}
+            self._initially_empty = set()
+            return
+        for partition in partitions:
+            number = partition["partition"]
+            if number not in self._initially_empty:
+                self._starts[number] = partition["log_start_offset"]
+                if partition["log_start_offset"] == partition["high_watermark"]:
+                    self._initially_empty.add(number)
+                else:
+                    self._provisional.add(number)
+
+    def partition_with_lost_records(self, partitions: list[dict[str, Any]]) -> dict[str, Any] | None:
+        """Return the description of a partition in which records were deleted before the group had processed them."""
+        for partition in partitions:
+            if self.next_offset(partition["partition"]) < partition["log_start_offset"]:
+                return dict(partition)
+        return None
+
+    def has_gap(self, records: list[Record], partition_count: int) -> bool:
+        """Return whether any offset is missing between the group's position and the last of these records."""
+        expected = {number: self.next_offset(number) for number in range(partition_count)}
+        for record in records:
+            if record.offset > expected[record.partition]:
+                return True
+            expected[record.partition] = record.offset + 1
+        return False
+
+    def note_read(self, records: list[Record]) -> None:
+        """Make each provisional start final, at the first of these records in its partition."""
+        if not self._provisional:
+            return
+        for record in records:
+            if record.partition in self._provisional:
+                self._provisional.remove(record.partition)
+                self._starts[record.partition] = record.offset
+
+    def advance(self, records: Sequence[Record]) -> None:
+        """Note that these records have been committed."""
+        self.committed |= self.offsets_after(records)
+        self._starts = {}
+        self._provisional = set()
+        self._initially_empty = set()
+
+    def offsets_after(self, records: Sequence[Record]) -> dict[int, int]:
+        """Return the offsets to commit, by partition."""
+        # A committed offset is that of the last processed record, so a new group commits the offset before its start.
+        starts = {number: start - 1 for number, start in self._starts.items() if start}
+        return starts | {record.partition: record.offset for record in records}
+
+
 class Source:
     """A topic and a group's position in it. Its attributes are valid after ``open``."""
 
     def __init__(self, policy: RetryPolicy, topic: str, group: str, *, skips_tombstones: bool) -> None:
-        self.committed: dict[int, int] = {}
-        """The last processed offset of each partition that has one."""
         self.schema_fields: Fields = {}
         """The fields of the topic's schema."""
         self.opened_as: dict[str, Any] = {}
-        """The topic's description from before any of the buffered records were read."""
+        """The topic's description at ``open``. With it, a transaction checks that no record has been erased since then."""
         self._policy = policy
         self._topic = topic
         self._group = group
@@ -88,15 +164,15 @@ class Source:
         self._path = f"/broker/topics/{path_segment(topic)}"
         self._sampled: deque[Batch] = deque()
         """Batches that have been read for a sample, and are the next to be processed."""
-        self._starts: dict[int, int] = {}
-        """Where a new group starts in each partition, until its first transaction."""
-        self._provisional: set[int] = set()
-        """Partitions whose start will be set to the first record that is read, because retention may delete more until then."""
-        self._initially_empty: set[int] = set()
-        """The partitions that were empty when a new group first looked at them."""
+        self._position = _Position()
         self._info: dict[str, Any] = {}
         """The topic's latest description."""
         self._reader = self._new_reader(start=None, follow=False)
+
+    @property
+    def committed(self) -> dict[int, int]:
+        """The last processed offset of each partition that has one."""
+        return self._position.committed
 
     @property
     def partitions(self) -> int:
@@ -126,55 +202,24 @@ class Source:
             raise NotFound(text, code="topic_made_anew", details={"topic": self._topic})
         self._info = info
 
-    def _next_offset(self, partition: int) -> int:
-        """Return the offset of the first record that the group has yet to process."""
-        if partition in self.committed:
-            return self.committed[partition] + 1
-        return self._starts.get(partition, 0)
-
-    def _choose_starts(self) -> None:
-        """If the group has no committed offsets, start it at the oldest retained offset of each partition.
-
-        A partition that was empty keeps its earlier start, so that the deletion of records that arrived later is noticed.
-        """
-        self._provisional = set()
-        if self.committed:
-            self._starts = {}
-            self._initially_empty = set()
-            return
-        for partition in self._info["partitions"]:
-            number = partition["partition"]
-            if number not in self._initially_empty:
-                self._starts[number] = partition["log_start_offset"]
-                if partition["log_start_offset"] == partition["high_watermark"]:
-                    self._initially_empty.add(number)
-                else:
-                    self._provisional.add(number)
-
-    def _partition_with_lost_records(self) -> dict[str, Any] | None:
-        """Return the description of a partition in which records were deleted before the group had processed them."""
-        for partition in self._info["partitions"]:
-            if self._next_offset(partition["partition"]) < partition["log_start_offset"]:
-                return dict(partition)
-        return None
-
     def open(self, *, follow: bool) -> Plan[None]:
         """Start to read at the group's position. Raises ``Refused`` if the records there have been deleted."""
         yield from self._describe()
         self.opened_as = self._info
-        self.committed = {}
+        self._position.committed = {}
         self._sampled.clear()
         with suppress(NotFound):  # the group is new
             group = yield from self._get(f"/broker/groups/{path_segment(self._group)}")
             for status in group["partitions"]:
                 if status["topic"] == self._topic and status["committed_offset"] not in (None, _NO_COMMIT):
-                    self.committed[status["partition"]] = status["committed_offset"]
-        self._choose_starts()
-        if lost := self._partition_with_lost_records():
+                    self._position.committed[status["partition"]] = status["committed_offset"]
+        self._position.choose_starts(self._info["partitions"])
+        if lost := self._position.partition_with_lost_records(self._info["partitions"]):
             number = lost["partition"]
+            first_lost = self._position.next_offset(number)
             start = lost["log_start_offset"]
             raise Refused(
-                f"offsets {self._next_offset(number)} to {start - 1} of partition {number} of {self._topic!r} were deleted "
+                f"offsets {first_lost} to {start - 1} of partition {number} of {self._topic!r} were deleted "
                 "before the pipeline read them. To go on without them, run: "
                 f"ayder group seek {self._group} {self._topic} earliest -p {number}",
                 code="offset_out_of_range",
@@ -191,9 +236,9 @@ class Source:
         return fields
 
     def sample(self) -> Plan[list[Batch]]:
-        """Return the first records that the group has yet to process, or the newest ones if there are none."""
+        """Return records from which to infer column types: the first unprocessed ones, or the newest if there are none."""
         ends = {partition["partition"]: partition["high_watermark"] for partition in self._info["partitions"]}
-        has_backlog = any(self._next_offset(number) < end for number, end in ends.items())
+        has_backlog = any(self._position.next_offset(number) < end for number, end in ends.items())
         reader = self._reader if has_backlog else self._new_reader("tail:1000", follow=False)
         batches = []
         records = 0
@@ -224,20 +269,11 @@ class Source:
 
         if batch is None:  # the reader may have found nothing because retention has deleted the rest
             yield from self._describe()
-        # A gap is no proof of a loss: a reader also skips the dead letters that were appended again for other groups.
-        may_have_lost_records = batch is None or self._has_gap(batch.records)
-        if may_have_lost_records and self._partition_with_lost_records():
+        # A gap is no proof of a loss: a reader also skips records that are meant only for other groups.
+        may_have_lost_records = batch is None or self._position.has_gap(batch.records, self.partitions)
+        if may_have_lost_records and self._position.partition_with_lost_records(self._info["partitions"]):
             raise RecordsDeleted
         return batch
-
-    def _has_gap(self, records: list[Record]) -> bool:
-        """Return whether any offset is missing between the group's position and the last of these records."""
-        expected = {number: self._next_offset(number) for number in range(self.partitions)}
-        for record in records:
-            if record.offset > expected[record.partition]:
-                return True
-            expected[record.partition] = record.offset + 1
-        return False
 
     def _read(self, reader: Reader[Record]) -> Plan[Batch | None]:
         """Return a reader's next records, without waiting for more once there are some."""
@@ -252,20 +288,14 @@ class Source:
             size += sum(len(record.value) for record in page)
         if records:  # the topic may have been recreated, or have gained partitions or a schema
             yield from self._describe()
-        if self._provisional and reader is self._reader:  # any other reader only samples the newest records
-            self._fix_provisional_starts(records)
+        if reader is self._reader:  # any other reader only samples the newest records
+            self._position.note_read(records)
         batch = yield from self._decoded(records)
         if records:  # the schema is read after decoding, so that it is at least as new as the one that decoded the records
             schema_fields = yield from self._fetch_schema_fields()
             if schema_fields != self.schema_fields:
                 raise SchemaChanged
         return batch
-
-    def _fix_provisional_starts(self, records: list[Record]) -> None:
-        for record in records:
-            if record.partition in self._provisional:
-                self._provisional.remove(record.partition)
-                self._starts[record.partition] = record.offset
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
         """Return the records with their values as JSON objects. Values in other formats are decoded by a topic export."""
@@ -316,23 +346,14 @@ class Source:
         if "topic_id" in self._info:
             common["topic_id"] = self._info["topic_id"]
         operations = []
-        for number, offset in self._positions_after(records).items():
-            expected = self.committed.get(number, _NO_COMMIT)
+        for number, offset in self._position.offsets_after(records).items():
+            expected = self._position.committed.get(number, _NO_COMMIT)
             operations.append({"commit": {**common, "partition": number, "offset": offset, "expected_offset": expected}})
         return operations
 
     def advance(self, records: Sequence[Record]) -> None:
         """Note that these records have been committed."""
-        self.committed |= self._positions_after(records)
-        self._starts = {}
-        self._provisional = set()
-        self._initially_empty = set()
-
-    def _positions_after(self, records: Sequence[Record]) -> dict[int, int]:
-        """Return the offsets to commit, by partition."""
-        # A committed offset is that of the last processed record, so a new group commits the offset before its start.
-        starts = {number: start - 1 for number, start in self._starts.items() if start}
-        return starts | {record.partition: record.offset for record in records}
+        self._position.advance(records)
 
 
 def is_tombstone(record: Record) -> bool:

@@ -4,8 +4,8 @@ The payload's size is no guide, because a single byte can decode to many nested 
 either, but we can count its *reads*: each number, length or string that it takes from the payload.
 
 ``max_reads`` therefore finds the most values that one read can produce under a schema. In an array of records with one ``int``,
-each read produces that number and a record, which counts as three values. A limit of 50,000 values then allows 12,500 reads, and
-``LimitedReader`` enforces that.
+each read produces four values: one for the number, and three for the record, which is slower to decode. A limit of 50,000 values
+then allows 12,500 reads, and ``LimitedReader`` enforces that.
 """
 
 from __future__ import annotations

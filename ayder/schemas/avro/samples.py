@@ -103,13 +103,14 @@ class _BoundarySeries:
     def __init__(self, known: Definitions) -> None:
         self._known = known
         self._lengths: dict[int, int] = {}
+        """The lengths so far, by the ``id`` of the type, because dicts and lists are not hashable."""
 
     def length(self, schema: Any) -> int:
         schema = resolved(schema, self._known)
         if isinstance(schema, str):
             return len(_scalars(schema))
         if id(schema) not in self._lengths:
-            self._lengths[id(schema)] = max(1, self._compute_length(schema))
+            self._lengths[id(schema)] = max(1, self._compute_length(schema))  # ``sample`` divides by it
         return self._lengths[id(schema)]
 
     def _compute_length(self, schema: Any) -> int:
@@ -161,7 +162,7 @@ class _BoundarySeries:
                 yield from self.sample(branch, number)
                 return
             number -= self.length(branch)
-            yield b""
+            yield b""  # skipping a branch counts towards the limit too
 
 
 def _scalars(schema: Any) -> list[bytes]:

@@ -7,6 +7,8 @@ The derived schema has the newer version's fields and types under the reader's n
     reader    qty: int                    note: string = ""
     newer     amount: long (alias qty)                         tax: long
     derived   qty: long (alias amount)    note: string = ""    tax: long
+
+``removed_paths`` finds the paths of a query that a newer version no longer has.
 """
 
 from __future__ import annotations

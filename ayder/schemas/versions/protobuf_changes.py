@@ -45,7 +45,7 @@ class _Version:
     def __init__(self, content: SchemaContent) -> None:
         files = files_of(content.compiled)
         pool = pool_of(files)
-        file = pool.FindFileByName(files[-1].name)
+        file = pool.FindFileByName(files[-1].name)  # the earlier files are its imports
         self._classes = message_classes(file)
         self.types: dict[str, Any] = {name: message_class.DESCRIPTOR for name, message_class in self._classes.items()}
         root_name = content.message or next(iter(file.message_types_by_name))
@@ -55,7 +55,7 @@ class _Version:
 
     def fields_of(self, message: Any) -> dict[str, Any]:
         """Return a message as a query sees it, by the fields' JSON names."""
-        self._plain.begin_payload(size_bytes=0)
+        self._plain.begin_payload(size_bytes=0)  # resets the count of values, which is limited for each message
         convert = self._plain.of_type(message.DESCRIPTOR)
         fields: dict[str, Any] = convert(message)
         return fields

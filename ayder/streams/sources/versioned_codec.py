@@ -7,6 +7,8 @@ A topic may have held plain JSON at first, then Avro of schema version 1, and th
         await codec.prepare(batch)
     # ``codec.decode`` now decodes the first ``count`` values of the batch
 
+The caller is the query scheduler (``scheduler.py``). It also moves values that are slow to decode to a worker thread.
+
 A record's period follows from its *origin*: the topic to which it was first appended, and the log time at which that happened.
 Only a *dead letter*, a record that was moved here because its consumers failed on it, has an origin in another topic.
 
@@ -58,14 +60,15 @@ class _ByHeader:
 
     period: Period | None
     _decoders: dict[bytes, Callable[[bytes], object]] = attrs.Factory(dict)
+    """The ``decode`` function for each header that a quick value has had."""
     _quick_headers: set[bytes] = attrs.Factory(set)
-    """The headers with which every small value is quick to decode."""
+    """Those of the headers with which every small value is quick, so that only its size has to be checked."""
 
     def decode(self, value: bytes, /) -> object:
         return self._decoders[value[:HEADER_BYTES]](value)
 
-    def count_quick(self, values: list[bytes], choice_for: Callable[[bytes], _Choice | None]) -> int:
-        """Return how many values at the start of the list are quick, and make ``decode`` ready for them."""
+    def admit_quick(self, values: list[bytes], choice_for: Callable[[bytes], _Choice | None]) -> int:
+        """Make ``decode`` ready for the quick values at the start of the list, and return their number."""
         headers = {value[:HEADER_BYTES] for value in values}
         if headers <= self._quick_headers and not has_large(values):
             return len(values)
@@ -101,7 +104,11 @@ _Key = tuple[Period | None, int | None]
 
 
 class VersionedCodec(SwitchingCodec):
-    """Decodes the values of the batch that was last selected."""
+    """Decodes the values of the batch that was last selected.
+
+    The inherited ``switch_to`` takes the two fields of a ``_Choice``, and stores them as ``selected`` and ``parts``. From then
+    on, ``decode`` is that of ``selected``.
+    """
 
     def __init__(
         self, registry: SchemaRegistry, topic: str, records: RecordCodecs, default: Codec, stops: StopConditions | None
@@ -109,7 +116,7 @@ class VersionedCodec(SwitchingCodec):
         """``default`` decodes the records for which ``records`` has no codec. Only a continuous query passes ``stops``."""
         super().__init__(default)
         self._registry = registry
-        self._records = records
+        self._record_codecs = records
         self._default = default
         self._is_continuous = stops is not None
         self._guard: VersionGuard | None = None
@@ -133,7 +140,7 @@ class VersionedCodec(SwitchingCodec):
         # directly, which is wrong for the two wrappers below, because they must examine each value themselves.
         selected = self.selected
         if isinstance(selected, OldRulesCodec) and not selected.trusts_old:
-            return None
+            return None  # it decodes each value twice, to check that a query with older semantics does not misread it
         if isinstance(selected, FallbackCodec):
             may_be_plain_json = isinstance(selected.preferred, FirstFit) and selected.preferred.prefers_plain_json
             if may_be_plain_json:
@@ -148,11 +155,14 @@ class VersionedCodec(SwitchingCodec):
 
         Return 0 if that codec has not been built yet. The caller must then await ``prepare``, and call this again.
         """
-        first_log_ms = batch.arrivals[0]
+        first_log_ms = batch.arrivals[0]  # ``arrivals`` has the log time of each record
         has_dead_letters = bool(batch.origins)
-        if self._is_continuous and self._records.forget_if_outdated():  # schemas have changed while the query was running
+        have_schemas_changed = self._is_continuous and self._record_codecs.forget_if_outdated()
+        if have_schemas_changed:
             self._choices.clear()
-        elif first_log_ms >= self._selected_since_ms and not has_dead_letters:
+            self._selected_since_ms = math.inf
+        can_keep_codec = first_log_ms >= self._selected_since_ms and not has_dead_letters
+        if can_keep_codec:
             return len(batch.values)
 
         self._selected_since_ms = math.inf
@@ -165,7 +175,7 @@ class VersionedCodec(SwitchingCodec):
 
         self.switch_to(*self._choices[key])
         if not has_dead_letters:
-            last_period_since_ms = self._records.last_period_since_ms()
+            last_period_since_ms = self._record_codecs.last_period_since_ms()
             if first_log_ms >= last_period_since_ms:
                 self._selected_since_ms = last_period_since_ms
         return count
@@ -190,7 +200,7 @@ class VersionedCodec(SwitchingCodec):
         if same_version_count < len(values):
             if self._by_header.period != period:
                 self._by_header = _ByHeader(period)
-            quick_count = self._by_header.count_quick(values, choice_for)
+            quick_count = self._by_header.admit_quick(values, choice_for)
             if quick_count > same_version_count:
                 self.switch_to(self._by_header, [])  # without parts, the scheduler looks for no slow values
                 return quick_count
@@ -201,8 +211,8 @@ class VersionedCodec(SwitchingCodec):
         """Build the codec of the first record. Raises ``AyderError`` (schema_mismatch) if the query must stop."""
         self._by_header = _ByHeader(period=None)  # its codecs may be outdated, or about to be evicted
         origin = Origin(*self._origin(batch, 0))
-        await self._records.history(origin.topic_id)  # loads that topic's periods
-        reader = self._records.reader
+        await self._record_codecs.history(origin.topic_id)  # loads that topic's periods
+        reader = self._record_codecs.reader
         if self._is_continuous and reader is not None:
             subject = self._registry.directory().subjects.get(reader.name)
             newer = () if subject is None else subject.versions[reader.version :]  # versions count from 1
@@ -210,8 +220,8 @@ class VersionedCodec(SwitchingCodec):
 
         key = self._first_key(batch)
         _, schema_id = key
-        codec = await self._records.codec_for(origin, schema_id)
-        self.warning = self._records.warning
+        codec = await self._record_codecs.codec_for(origin, schema_id)
+        self.warning = self._record_codecs.warning
         schema_texts = []  # the cache estimates a codec's memory from these
         if codec is None:
             choice = _Choice(self._default, [self._default])
@@ -240,15 +250,15 @@ class VersionedCodec(SwitchingCodec):
     def _origin(self, batch: Batch, index: int) -> tuple[int, int]:
         """Return the topic id and the log time of a record's origin."""
         # Older query semantics decode a dead letter like any other record of its current topic.
-        if batch.origins and not self._records.has_old_rules:
+        if batch.origins and not self._record_codecs.has_old_rules:
             origin = batch.origins[index]
             if origin is not None:
                 return origin
-        return self._records.topic_id, batch.arrivals[index]
+        return self._record_codecs.topic_id, batch.arrivals[index]
 
     def _period(self, batch: Batch, index: int) -> Period | None:
         topic_id, log_ms = self._origin(batch, index)
-        return self._records.period(topic_id, log_ms)
+        return self._record_codecs.period(topic_id, log_ms)
 
     def _first_key(self, batch: Batch) -> _Key:
         """Return the key of the codec for the batch's first record."""
