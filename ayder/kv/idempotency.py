@@ -1,22 +1,22 @@
 """Idempotency keys for KV puts and deletes: a retried request changes nothing and returns the original result.
 
-The deduplication state is kept in *internal items*: keys of the store that clients cannot see. It is thus saved and replicated
-like any other key. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the
+The deduplication state is kept in *internal items*: KV items that clients cannot see. It is thus saved and replicated
+like any other item. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the
 client was told that the request failed (guarantee API-0).
 
 A KV_ONCE command wraps a put or delete together with its *identity*: the namespace followed by the idempotency key. Identities
 are compared in full, never by hash alone (guarantee I-1). Each namespace remembers a *window* of recent identities, which are
 numbered in order of arrival. The ``_retries`` namespace contains:
 
-* ``k`` + hash of the identity → its first use (``Remembered``). A retry looks this up.
+* ``k`` + hash of the identity → its *first use*: a digest of that request, and its result (``Remembered``). A retry looks it up.
 * ``o`` + namespace + sequence number → that hash. Eviction finds the oldest identity here.
-* ``w`` + namespace → the window's *bounds*: the sequence numbers of its oldest identity and of the next one to arrive.
+* ``w`` + namespace → the window's *head*, which holds its *bounds*: the sequence numbers of the oldest and the next identity.
 
 Adding an identity evicts the oldest ones that exceed the window's limits. A KV_FORGET command evicts without adding one.
 A ``namespace`` in this module is the prefix of its stored keys: the ASCII name, with the high bit of the last byte set.
 
 The window's limits are part of each command, so eviction depends only on the log (I-2). One command evicts a bounded number
-of keys, and requests without an idempotency key incur no cost. See guarantees I-1 to I-7 and ADR 0011.
+of identities, and requests without an idempotency key incur no cost. See guarantees I-1 to I-7 and ADR 0011.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ _BOUNDS: Final = struct.Struct("<QQ")
 _SEQUENCE: Final = struct.Struct(">Q")
 
 _RETRIES: Final = namespace_prefix("_retries")
-_USES: Final = _RETRIES + b"k"
+_FIRST_USES: Final = _RETRIES + b"k"
 _ORDER: Final = _RETRIES + b"o"
 HEADS: Final = _RETRIES + b"w"
-"""Key prefix of the internal items that hold the bounds of each namespace's deduplication window."""
+"""Key prefix of the windows' heads. Scanning it finds every namespace that has a window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
 """Matches the namespace at the start of an identity."""
 
@@ -118,7 +118,7 @@ class _Once(NamedTuple):
 
 
 class Use(NamedTuple):
-    """One request's idempotency key (``identity``), the digest of that request, and the fields of its ``WindowLimits``."""
+    """An incoming request's identity and digest, and the fields of its ``WindowLimits``. It may be a first use or a retry."""
 
     identity: bytes
     digest: bytes
@@ -148,7 +148,7 @@ class Remembered(NamedTuple):
     first_value: int
     second_value: int
     identity: bytes
-    """The namespace and idempotency key as one stored key. For a transaction, the encoded outcome follows it."""
+    """For a transaction, the identity is followed by the encoded outcome; ``as_transaction`` separates the two."""
 
     def as_transaction(self) -> tuple[bytes, bytes]:
         """Return the identity and the encoded outcome of a transaction."""
@@ -236,7 +236,7 @@ def apply_once(store: InternalItems, payload: bytes, position: int, length: int,
         return first_use.result_for(once.identity, once.digest)
     result = store.apply(once.tag, payload, once.position, once.length, entry)
     use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
-    remember(store, use, _encode_result(result), once.identity, entry)
+    remember(store, use, _encode_result(result), details=once.identity, entry=entry)
     return result
 
 
@@ -256,7 +256,7 @@ def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_tim
 
 def find(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> Remembered | None:
     """Return the first use of an idempotency key, or ``None`` if there is none within the window at ``log_time_ms``."""
-    kept = store.recall(_USES + _hash(identity))
+    kept = store.recall(_FIRST_USES + _hash(identity))
     if kept is None:
         return None
     first_use = _decode_first_use(kept)
@@ -278,13 +278,14 @@ def _hash(identity: bytes) -> bytes:
 
 def remember_transaction(store: InternalItems, use: Use, encoded_outcome: bytes, entry: LogEntry) -> None:
     """Record a transaction's idempotency key in the form that ``Remembered.as_transaction`` reads."""
-    remember(store, use, (TRANSACTION, len(use.identity), 0), use.identity + encoded_outcome, entry)
+    encoded_result = (TRANSACTION, len(use.identity), 0)
+    remember(store, use, encoded_result, details=use.identity + encoded_outcome, entry=entry)
 
 
 def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int], details: bytes, entry: LogEntry) -> None:
     """Record the first use of an idempotency key and its result.
 
-    ``encoded_result`` is a row of the table in ``Remembered``. ``details`` is the identity, and then a transaction's outcome.
+    ``encoded_result`` is a row of the table in ``Remembered``. ``details`` is stored as ``Remembered.identity``.
     """
     match = _NAMESPACE.match(use.identity)
     if match is None:
@@ -292,13 +293,13 @@ def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int
     namespace = match[0]
 
     first, end = _bounds(store, namespace)
-    window = WindowLimits(use.window_entries, use.window_ms, use.minimum_s)
-    first = _evict(store, namespace, first, end, window, now_ms=entry.log_time_ms, max_keys=MAX_EVICTIONS)
+    limits = WindowLimits(use.window_entries, use.window_ms, use.minimum_s)
+    first = _evict(store, namespace, first, end, limits, now_ms=entry.log_time_ms, max_keys=MAX_EVICTIONS)
 
     sequence = end
     hashed = _hash(use.identity)
     fixed_fields = _FIRST_USE.pack(use.digest, sequence, entry.index, entry.log_time_ms, *encoded_result)
-    store.keep(_USES + hashed, fixed_fields + details)
+    store.keep(_FIRST_USES + hashed, fixed_fields + details)
     store.keep(_ORDER + namespace + _SEQUENCE.pack(sequence), hashed)
     store.keep(HEADS + namespace, _BOUNDS.pack(first, end + 1))
 
@@ -312,16 +313,16 @@ def _bounds(store: InternalItems, namespace: bytes) -> tuple[int, int]:
     return first, end
 
 
-def _use_at(store: InternalItems, hashed: bytes, sequence: int) -> Remembered | None:
-    """Return the stored request for the idempotency key with hash ``hashed``, if it has this sequence number.
+def _first_use_at(store: InternalItems, hashed: bytes, sequence: int) -> Remembered | None:
+    """Return the first use of the idempotency key with hash ``hashed``, if it has this sequence number.
 
     Otherwise return ``None``: the key expired, and a later request has used it again.
     """
-    kept = store.recall(_USES + hashed)
+    kept = store.recall(_FIRST_USES + hashed)
     if kept is None:
         return None
-    use = _decode_first_use(kept)
-    return use if use.sequence == sequence else None
+    first_use = _decode_first_use(kept)
+    return first_use if first_use.sequence == sequence else None
 
 
 def _encode_result(result: KvResult) -> tuple[int, int, int]:
@@ -336,9 +337,9 @@ def _encode_result(result: KvResult) -> tuple[int, int, int]:
 
 
 def _evict(
-    store: InternalItems, namespace: bytes, first: int, end: int, window: WindowLimits, *, now_ms: int, max_keys: int
+    store: InternalItems, namespace: bytes, first: int, end: int, limits: WindowLimits, *, now_ms: int, max_keys: int
 ) -> int:
-    """Evict up to ``max_keys`` idempotency keys that exceed the limits in ``window``, and return the new value of ``first``.
+    """Evict up to ``max_keys`` idempotency keys that exceed ``limits``, and return the new value of ``first``.
 
     The namespace's keys have the sequence numbers ``first`` to ``end - 1``.
     """
@@ -348,11 +349,11 @@ def _evict(
         order_key = _ORDER + namespace + _SEQUENCE.pack(first)
         hashed = store.recall(order_key)
         assert hashed is not None, (namespace, first)
-        oldest = _use_at(store, hashed, first)
+        oldest = _first_use_at(store, hashed, first)
         if oldest is not None:  # otherwise the key was used again, and only its old sequence number is removed
-            if window.keeps(held=end - first, age_ms=now_ms - oldest.log_time_ms):
+            if limits.keeps(held=end - first, age_ms=now_ms - oldest.log_time_ms):
                 break
-            store.keep(_USES + hashed, None)
+            store.keep(_FIRST_USES + hashed, None)
         store.keep(order_key, None)
         first += 1
     return first
@@ -374,7 +375,7 @@ def oldest_index(store: InternalItems, namespace: bytes) -> int | None:
     hashed = store.recall(_ORDER + namespace + _SEQUENCE.pack(first))
     if hashed is None:
         return None
-    oldest = _use_at(store, hashed, first)
+    oldest = _first_use_at(store, hashed, first)
     if oldest is None:  # a later use has overwritten the record, so its index is unknown
         return 0
     return oldest.log_index
@@ -389,11 +390,16 @@ def can_forget(store: InternalItems, namespace: bytes, window: WindowLimits, now
     hashed = store.recall(_ORDER + namespace + _SEQUENCE.pack(first))
     if hashed is None:
         return False
-    oldest = _use_at(store, hashed, first)
+    oldest = _first_use_at(store, hashed, first)
     if oldest is None:  # the key was used again, so its old sequence number can go
         return True
-    # ``keeps`` reserves a slot for a new key. None is being added, so count one key less.
-    return not window.keeps(held=end - first - 1, age_ms=now_ms - oldest.log_time_ms)
+    limits = _without_new_key(window)
+    return not limits.keeps(held=end - first, age_ms=now_ms - oldest.log_time_ms)
+
+
+def _without_new_key(limits: WindowLimits) -> WindowLimits:
+    """Adjust limits for a KV_FORGET command. ``keeps`` leaves room for a new key, but none is added, so one more may stay."""
+    return limits._replace(entries=limits.entries + 1)
 
 
 def encode_forget(namespace: bytes, window: WindowLimits, max_keys: int) -> bytes:
@@ -408,8 +414,8 @@ def apply_forget(store: InternalItems, payload: bytes, position: int, length: in
     maximum_ms, entries, max_keys, minimum_s = _FORGET_HEADER.unpack_from(payload, position)
     namespace = payload[position + _FORGET_HEADER.size : position + length]
     first, end = _bounds(store, namespace)
-    window = WindowLimits(entries + 1, maximum_ms, minimum_s)  # ``keeps`` reserves a slot for a new key, but none is being added
-    new_first = _evict(store, namespace, first, end, window, now_ms=entry.log_time_ms, max_keys=max_keys)
+    limits = _without_new_key(WindowLimits(entries, maximum_ms, minimum_s))
+    new_first = _evict(store, namespace, first, end, limits, now_ms=entry.log_time_ms, max_keys=max_keys)
     if new_first != first:
         store.keep(HEADS + namespace, _BOUNDS.pack(new_first, end))
     return KvExpired(removed=new_first - first)

@@ -141,8 +141,8 @@ def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Rem
     first_use = find(store, use.identity, use.window_ms, log_time_ms)
     if first_use is None:
         return None
-    identity, encoded_outcome = first_use.as_transaction()
+    identity, stored_bytes = first_use.as_transaction()
     if identity != use.identity:  # ``find`` looks up only the identity's hash
         return None
-    stored = _decode_outcome(encoded_outcome)
+    stored = _decode_outcome(stored_bytes)
     return first_use, KvDecided(stored.outcome, stored.versions, first_use.log_index, first_use.log_time_ms, duplicate=True)

@@ -55,10 +55,10 @@ def first_violations(violations: Iterable[Violation]) -> list[Violation]:
 
 
 class _Checker:
-    """Collects the errors in one rejected request, whose type is ``request``."""
+    """Collects the errors in one rejected request."""
 
-    def __init__(self, request: Any) -> None:
-        self._request = request
+    def __init__(self, request_type: Any) -> None:
+        self._request_type = request_type
         self._guesses = 0
         self._examined_items = 0
 
@@ -108,7 +108,7 @@ class _Checker:
         self._guesses += 1
         if self._guesses > _MAX_GUESSES:
             return ""
-        everywhere = _field_paths(self._request)
+        everywhere = _field_paths(self._request_type)
         if name in everywhere:  # the name is right, but in the wrong place
             return f"; did you mean {everywhere[name]}?"
         siblings = {sibling: prefix + sibling for sibling in known}

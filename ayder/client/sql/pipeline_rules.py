@@ -121,6 +121,7 @@ class Rules:
             is_function = table["type"] == "TABLE_FUNCTION"
             if is_function and name in ("query", "query_table"):
                 raise self._rejection(f"`{name}`, which can read the source")
+            # ``main`` and ``memory`` are the names of DuckDB's default schema and database.
             is_local = not is_function and table["schema_name"].lower() in ("", "main", "memory")
             if is_local and name == self._source.lower() and id(table) not in direct:
                 advice = "use `with` instead, or name another topic as the source"
@@ -133,6 +134,7 @@ class Rules:
         asked. Each streaming ``SELECT`` temporarily gets a clause that uses its first input column (``#1``). If it aggregates,
         DuckDB then complains that the column is not in ``GROUP BY``. ``tree`` must have passed ``check``.
         """
+        # QUALIFY is evaluated after aggregation and adds no column. It requires a window function, hence ``lag``.
         clause = query_of(self._parser.parse("FROM t QUALIFY lag(#1) OVER () IS NULL"))["qualify"]
         for select in self._selects:
             select["qualify"] = clause
@@ -206,12 +208,9 @@ class Rules:
             is_per_record = join["join_type"] in _JOINS_WITH_SOURCE_ON_LEFT
         else:
             source_side = join["right"]
-            # An ASOF join would choose one of several source records.
-            is_per_record = join["join_type"] in _JOINS_WITH_SOURCE_ON_RIGHT and join["ref_type"] in (
-                "REGULAR",
-                "CROSS",
-                "NATURAL",
-            )
+            # This excludes an ASOF join, which would choose one of several source records.
+            is_ordinary_join = join["ref_type"] in ("REGULAR", "CROSS", "NATURAL")
+            is_per_record = is_ordinary_join and join["join_type"] in _JOINS_WITH_SOURCE_ON_RIGHT
         if not is_per_record:
             raise self._rejection("a join that keeps or selects the rows of the other table (put the source on the left)")
         self.check(source_side, scope)

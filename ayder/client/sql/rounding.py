@@ -1,7 +1,8 @@
 """Finds the fields whose values a one-off query rounds, so that it can warn about them.
 
 A ``DOUBLE`` rounds long numbers, and a timestamp has no nanoseconds. Parsing every record in Python would be too slow, so a
-regular expression first selects those that may have such a value. A pipeline has stricter rules (``pipeline_values.py``).
+regular expression first selects those that may have such a value. A caller without timestamp fields can skip even that, if
+``may_have_long_numbers`` is false for a whole page of records. A pipeline has stricter rules (``pipeline_values.py``).
 
 Variables named ``kind`` hold a type: a name such as ``"double"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
 ``{"map": type}``. The type ``"mixed"`` holds different scalars as text, and ``"json"`` holds anything (``value_types.py``).
@@ -24,8 +25,13 @@ from ayder.client.sql.value_types import REJECTED, ValueType, sql_type
 _DOUBLE_DIGITS: Final = 17
 """The number of significant digits that identifies any double. A fraction with no more is taken to have been one."""
 _NANOSECONDS: Final = re.compile(r":\d\d\.\d{6}0*[1-9]")
-_MAY_BE_ROUNDED: Final = r"[:,\[\s-]([0.]*[1-9](\.?\d){17}|\d{16}|[\d.]+[eE][-+]?\d{3})|" + _NANOSECONDS.pattern
-"""Matches a number with 18 significant digits, 16 before its point, or 3 in its exponent, and a time with nanoseconds."""
+_BEFORE_DIGITS: Final = r"[:,\[\s-]"
+_LONG_NUMBER: Final = (
+    r"[0.]*[1-9](\.?\d){17}"  # 18 significant digits
+    r"|\d{16}"  # 16 digits before the point, which may exceed 2**53
+    r"|[\d.]+[eE][-+]?\d{3}"  # 3 digits in the exponent
+)
+_MAY_BE_ROUNDED: Final = f"{_BEFORE_DIGITS}({_LONG_NUMBER})|{_NANOSECONDS.pattern}"
 _AS_ZEROS: Final = bytes.maketrans(b"123456789.+-E", b"000000000000e")
 _MAX_INSPECTED: Final = 100
 """Records to parse per page. Every record may match, for example because it has a long ID."""
@@ -67,6 +73,7 @@ def rounded_fields(fields: Mapping[str, ValueType], values: list[bytes]) -> dict
 
 def _rounded(kind: ValueType, item: Any) -> Iterator[object]:
     """Yield the numbers and times in ``item`` that its type rounds."""
+    # Where ``kind`` gives no type for the contents of an array or object, they are treated as "json".
     container = kind if isinstance(kind, dict) else {}
     if isinstance(item, list):
         for element in item:
@@ -90,9 +97,13 @@ def _becomes_double(kind: ValueType, item: object) -> bool:
 
 
 def _fits_double(number: Decimal) -> bool:
+    """Return whether converting a number to a double loses nothing that deserves a warning."""
     double = float(number)
     if Decimal(repr(double)) == number:
         return True
-    # The producer probably had a double, and printed it with other last digits. A whole number is more likely an ID.
-    is_fraction = number != number.to_integral_value()
-    return is_fraction and double != 0 and len(number.as_tuple().digits) <= _DOUBLE_DIGITS
+    if double == 0:  # too small for a double, like 1e-400
+        return False
+    if number == number.to_integral_value():  # probably an ID, in which every digit matters
+        return False
+    # Some producers print the double 0.1 as 0.10000000000000001. Reading that as a double restores what they had.
+    return len(number.as_tuple().digits) <= _DOUBLE_DIGITS

@@ -15,7 +15,7 @@ anything else                                 bytes                      bytes
 
 *Bytes* means that the string is kept as Avro JSON. *Text* means that the caller parses it as a number, and rejects it if it is
 none. The caller also says whether it expects Avro JSON. That encoding is always expected inside a union value that names its
-branch, such as ``{"bytes": "12"}``.
+branch, such as ``{"bytes": "12"}``, and bytes in such a value cause no warning.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ _MAY_HAVE_TEXT: Final = re.compile(rb'[0-9][.,][0-9]|"[-+]?[0-9]{2,}"')
 _SHORT_NUMBER: Final = re.compile(r"[-1-9]?[0-9]")
 """The table's second row: an integer from -9 to 99."""
 _SPELLS_NUMBER: Final = re.compile(r"[-+.,]?[0-9]+[.,]?")
+"""For short defaults: anything that resembles a number, including ``09``, ``.5`` and ``1.``."""
 _PRINTABLE: Final = re.compile(r"[ -~]*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 _ESCAPED_BYTE: Final = re.compile(r"\\x[0-9A-F]{2}")
@@ -121,9 +122,9 @@ class AmbiguousText:
             return True
         if self._expects_avro_json or _names_its_branch(string):
             return False
-        if len(string.text) in (1, 2):
+        if len(string.text) in (1, 2):  # of these, only the table's second row is text
             return bool(_SHORT_NUMBER.fullmatch(string.text))
-        return bool(_PRINTABLE.fullmatch(string.text))
+        return bool(_PRINTABLE.fullmatch(string.text))  # the third row
 
     def _doubt_about_bytes(self, string: _String) -> Doubt | None:
         """Return the warning for a string that is kept as bytes, if it looks like something else."""
@@ -151,7 +152,7 @@ def text_default_warnings(schema_text: str) -> list[str]:
 
     # Building a reader validates every default, which passes their strings to ``collect``.
     JsonReader(checked_schema(schema_text), tag=_no_tag, apply_defaults=True, wrap_bytes=collect)
-    texts = [string for string in strings if string.is_decimal and _looks_like_text(string.text)]
+    texts = [string for string in strings if string.is_decimal and _is_suspicious_default(string.text)]
     return [
         f"{path_text(string.path)}: the default {_meaning_of(string)}, because Avro reads a string as the bytes of a decimal. "
         'Write one character for each byte of the unscaled number, such as "\\u0000" for zero'
@@ -159,7 +160,8 @@ def text_default_warnings(schema_text: str) -> list[str]:
     ]
 
 
-def _looks_like_text(text: str) -> bool:
+def _is_suspicious_default(text: str) -> bool:
+    """Return whether a decimal's default deserves a warning. The module's table does not apply: a default is always bytes."""
     if len(text) <= 2:  # one or two bytes are often printable by chance
         return bool(_SPELLS_NUMBER.fullmatch(text))
     return bool(_PRINTABLE.fullmatch(text))

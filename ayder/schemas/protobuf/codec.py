@@ -42,25 +42,27 @@ from ayder.schemas.protobuf.values import Converter, PlainMessages
 
 _MAX_JSON_MESSAGES: Final = 101
 """Maximum message nesting in JSON, including the top level. Matches the library's limit for the binary encoding."""
+
+# Limits for binary payloads. ``_PayloadLimits`` has an example.
 _MAX_PARSED_BYTES: Final = 64 << 20
 """Maximum memory that the library may allocate for one payload."""
-_INLINE_SHARE: Final = 32
-"""A binary payload is slow if it may make the library allocate more than ``_MAX_PARSED_BYTES`` divided by this."""
 _FIELD_BYTES: Final = 8
 """The memory that the library allocates for each field of a message."""
-_MAX_INLINE_FIELDS: Final = 50_000
-"""Maximum work for decoding JSON on the event loop: the number of objects times the most fields that any message has.
+_INLINE_SHARE: Final = 32
+"""The largest accepted payload is this many times the size of the largest that may be decoded inline."""
 
-The library visits every field of each object. Payloads above the limit are decoded in a thread.
-"""
-_MAX_JSON_VALUES: Final = 5_000
-"""Number of values that a JSON payload of any size may have."""
-_JSON_VALUE_BYTES: Final = LARGE_PAYLOAD_BYTES // _MAX_JSON_VALUES
-"""A large JSON payload may have one value for this many bytes, as long as that stays within ``_MAX_JSON_FIELDS``."""
-_MAX_JSON_FIELDS: Final = 2_000_000
-"""Maximum work for a large JSON payload: the number of values times the most fields that any message has."""
+# Limits for JSON payloads.
 _SMALL_JSON_BYTES: Final = 10_000
-"""JSON payloads up to this size are accepted without counting their values."""
+"""Payloads up to this size are accepted without counting their values."""
+_MAX_JSON_VALUES: Final = 5_000
+"""Number of values that a payload of any size may have."""
+_JSON_VALUE_BYTES: Final = LARGE_PAYLOAD_BYTES // _MAX_JSON_VALUES
+"""A payload with more values must have this many bytes for each."""
+_MAX_JSON_FIELDS: Final = 2_000_000
+"""Maximum number of fields that the library may have to visit for such a payload."""
+_MAX_INLINE_FIELDS: Final = 50_000
+"""Maximum number of fields that it may have to visit inline. Beyond that, the payload is decoded in a thread."""
+
 _MAX_FLOAT: Final = 3.4028235e38
 _MAX_FLOAT_DIGITS: Final = b"3.4028235"
 LIBRARY_ERRORS: Final = (
@@ -80,8 +82,30 @@ class PartialMessage(dict[str, Any]):
     """A decoded message whose payload has, at some depth, fields that the schema lacks."""
 
 
+class _PayloadLimits:
+    """The limits for one schema. They assume the worst case, in which every message of a payload has ``max_fields`` fields.
+
+    If that is 100, a binary payload may have 168 kB, and is decoded inline up to 5 kB. A JSON payload may have 5,000 to 20,000
+    values, depending on its size, and is decoded inline up to 500 objects.
+    """
+
+    def __init__(self, max_fields: int) -> None:
+        # Every two bytes of a payload can be an empty message, for which the library allocates all fields.
+        memory_per_message = _FIELD_BYTES * max_fields
+        self.binary_bytes = 2 * _MAX_PARSED_BYTES // memory_per_message
+        self.inline_binary_bytes = self.binary_bytes // _INLINE_SHARE
+        self.inline_json_objects = _MAX_INLINE_FIELDS // max_fields
+        self._max_fields = max_fields
+
+    def json_values(self, payload_bytes: int) -> int:
+        """Return how many values a JSON payload of this size may have."""
+        allowed_by_size = payload_bytes // _JSON_VALUE_BYTES
+        allowed_by_schema = _MAX_JSON_FIELDS // self._max_fields
+        return max(_MAX_JSON_VALUES, min(allowed_by_size, allowed_by_schema))
+
+
 class ProtobufCodec:
-    """Decodes payloads of one schema. ``decode`` is synchronous and keeps no state between calls."""
+    """Decodes payloads of one schema. ``decode`` is synchronous, and its result does not depend on earlier calls."""
 
     def __init__(
         self,
@@ -106,13 +130,7 @@ class ProtobufCodec:
         self._pool = pool_of(files)
         self._file = self._pool.FindFileByName(own_file.name)
         self._writer_file = own_file if writer_descriptor_set is None else own_file_of(writer_descriptor_set)
-
-        max_fields = widest(own_file.message_type)
-        self._max_inline_objects = _MAX_INLINE_FIELDS // max_fields
-        self._max_large_json_values = _MAX_JSON_FIELDS // max_fields
-        # In the worst case, every two bytes of a payload are an empty message, for which the library allocates all fields.
-        memory_per_message = _FIELD_BYTES * max_fields
-        self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // memory_per_message
+        self._limits = _PayloadLimits(max_fields=widest(own_file.message_type))
 
         self._framed = framing == "confluent"
         self._json = encoding == "json"
@@ -123,7 +141,7 @@ class ProtobufCodec:
         self._header_selects_type = self._framed and message_name is None
         if self._header_selects_type and self._file.message_types_by_name:
             payload_types = list(self._file.message_types_by_name.values())
-        else:
+        else:  # this also rejects a schema without messages
             payload_types = [self._message_type_named(message_name)]
         self._classes = message_classes(self._file)
         self._class = self._classes[payload_types[0].full_name]
@@ -133,8 +151,8 @@ class ProtobufCodec:
 
         self._aliases = FieldAliases(field_aliases or {})
         # ``needs_default`` names the fields to fill in when proto3 omits them. It may use an alias, so add the real name too.
-        renamed = [name for name, new_name in self._aliases.new_names.items() if new_name in options.needs_default]
-        options = attrs.evolve(options, needs_default=options.needs_default.union(renamed))
+        real_names = [name for name, alias in self._aliases.new_names.items() if alias in options.needs_default]
+        options = attrs.evolve(options, needs_default=options.needs_default.union(real_names))
         self._plain = PlainMessages(self._pool, options, apply_defaults=apply_defaults)
         self._top_level_converters: dict[str, Converter] = {}
         """The converters for whole payloads, which also apply the aliases, keyed by full message name."""
@@ -148,13 +166,13 @@ class ProtobufCodec:
         if self._framed:
             payload, message_class = self._unframed(payload)
         value = message_class()
-        self._plain.begin_payload(len(payload))
+        self._plain.begin_payload(len(payload))  # the converters limit how many values one payload may produce
         try:
             if self._json:
                 self._parse_json(payload, value)
-            elif len(payload) > self._max_payload_bytes:
+            elif len(payload) > self._limits.binary_bytes:
                 raise Undecodable(
-                    f"the value has {len(payload)} bytes, but at most {self._max_payload_bytes} can be parsed with "
+                    f"the value has {len(payload)} bytes, but at most {self._limits.binary_bytes} can be parsed with "
                     "messages that have this many fields"
                 )
             else:
@@ -194,10 +212,9 @@ class ProtobufCodec:
         if len(payload) > LARGE_PAYLOAD_BYTES:
             return True
         if self._json:
-            return payload.count(b"{") > self._max_inline_objects
+            return payload.count(b"{") > self._limits.inline_json_objects
         # A payload above the maximum is not slow, because it is rejected without being parsed.
-        max_inline_bytes = self._max_payload_bytes // _INLINE_SHARE
-        return max_inline_bytes < len(payload) <= self._max_payload_bytes
+        return self._limits.inline_binary_bytes < len(payload) <= self._limits.binary_bytes
 
     def _parse_json(self, payload: bytes, value: message.Message) -> None:
         """Check a JSON payload against the limits, and parse it into the empty message ``value``."""
@@ -206,8 +223,7 @@ class ProtobufCodec:
         if nests_too_deeply(payload):
             raise Undecodable(TOO_DEEP)
         if len(payload) > _SMALL_JSON_BYTES:
-            allowed_by_size = min(len(payload) // _JSON_VALUE_BYTES, self._max_large_json_values)
-            max_values = max(_MAX_JSON_VALUES, allowed_by_size)
+            max_values = self._limits.json_values(len(payload))
             if _count_values(json_of(payload)) > max_values:
                 raise Undecodable(f"the payload has more than {max_values} values")
 

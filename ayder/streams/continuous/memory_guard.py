@@ -46,6 +46,7 @@ class MemoryGuard:
         return min(self._meter.limit_bytes * MARGIN_PERCENT // 100, MAX_MARGIN_BYTES)
 
     def _is_short(self) -> bool:
+        """Update the peak, and return whether less than the margin is left."""
         state_bytes = self._state_bytes()
         self._peak_state_bytes = max(self._peak_state_bytes, state_bytes)
         reuses_memory = state_bytes < self._peak_state_bytes

@@ -8,7 +8,8 @@ event time. A *pass* has two steps:
 2. Read the driving side in log order, and look up each record's partners in a cache of blocks (``WindowedJoin``). Whenever the
    cache lacks blocks for a record's time, pause to load them.
 
-A full join makes a second pass with the sides swapped, to find the right side's unmatched records.
+A full join makes a second pass with the sides swapped, to find the right side's unmatched records. ``machine.driver``
+still names the left side during that pass.
 
 A large result is returned in *pages*, one per request. To avoid indexing the same records for every page, the node caches the
 indexes of the last few unfinished joins. A node that lacks an index builds it again, and returns the same rows.
@@ -144,7 +145,7 @@ class JoinScan:
         await execute(operator, merge, self.scheduler, deadline, [side.decoder.codec for side in self.machine.sides])
 
     async def _run_pass(self, side: int, cursors: Sequence[Cursor]) -> None:
-        """Index the opposite side by event time, and then look up the matches of each record of ``side`` in it."""
+        """Index the opposite side by event time, and then look up the partners of each record of ``side`` in it."""
         machine = self.machine
         other_side = opposite(side)
         cache = WindowedJoin(self.indexes[other_side], machine.request.window.size_ms)
@@ -156,23 +157,24 @@ class JoinScan:
             merge = await merge_of(cursors, scale=_SCALE)
             await self._execute(machine, merge)
             while machine.stopped_by == NEEDS_BLOCKS:
-                # If the blocks fit in memory, this clears ``stopped_by``, and the machine continues.
+                # If the blocks fit in memory, this clears ``stopped_by``, and the machine continues. If not, the machine must
+                # still run once more, to report how much of its current batch it has consumed.
                 machine.stopped_by = await self._load(other_side, cache)
                 await self._execute(machine, merge)
         finally:
             with trio.move_on_after(CLEANUP_S, shield=True):  # even if the client has disconnected
                 await drain(cache.release(), self.scheduler)
 
-    async def _index(self, side: int, cache: WindowedJoin) -> str | None:
-        """Add the records of ``side`` that are not indexed yet to ``cache.index``. If a limit stops this, return its name."""
+    async def _index(self, indexed_side: int, cache: WindowedJoin) -> str | None:
+        """Add the records of a side that are not indexed yet to ``cache.index``. If a limit stops this, return its name."""
         machine = self.machine
         index = cache.index
-        is_first_pass = side != machine.driver
-        indexer = Indexer(machine.sides[side], cache, updates_statistics=is_first_pass)
-        scale = _SCALE if len(self.cursors[side]) <= _FEW_PARTITIONS else 1
+        is_first_pass = indexed_side != machine.driver  # a second pass must not count the same records again
+        indexer = Indexer(machine.sides[indexed_side], cache, updates_statistics=is_first_pass)
+        scale = _SCALE if len(self.cursors[indexed_side]) <= _FEW_PARTITIONS else 1
         # A full join ignores the deadline here. Its next page starts over, so a page without a row would make no progress.
         deadline = math.inf if machine.is_full_join else self.deadline
-        for original in self.cursors[side]:
+        for original in self.cursors[indexed_side]:
             # An earlier page may have indexed some or all of the partition.
             first_offset = index.ends.get(original.partition, self._start_offset(original))
             cursor = self._unlimited_cursor(original, first_offset, original.end_offset)
@@ -180,20 +182,24 @@ class JoinScan:
                 await self._execute(indexer, Merge([cursor], scale=scale), deadline)
                 index.ends[cursor.partition] = cursor.next_offset
                 original.deleted_count += cursor.deleted_count
-        index.seal()
+        index.seal()  # sorts the blocks for lookups by time
         return indexer.stopped_by
 
     async def _load(self, side: int, cache: WindowedJoin) -> str | None:
-        """Load the records of ``side`` around the time ``machine.needed_ms``. Return ``"memory"`` if they do not fit."""
+        """Load the blocks of ``side`` that may have partners for ``machine.needed_ms``. Return ``"memory"`` if they do not fit.
+
+        Besides those blocks, the cache keeps up to ``cache.spare_bytes`` of recently used ones. ``update_covered`` recomputes
+        the range of times whose partners are all cached. The machine pauses again at the first record outside that range.
+        """
         machine = self.machine
-        missing = cache.move_to(machine.needed_ms)
-        if not missing:
+        missing_blocks = cache.move_to(machine.needed_ms)  # also protects the needed blocks from eviction
+        if not missing_blocks:
             cache.update_covered()
             return None
 
         await drain(cache.evict(cache.spare_bytes), self.scheduler)
         originals = {cursor.partition: cursor for cursor in self.cursors[side]}
-        for block in missing:
+        for block in missing_blocks:
             original = originals[block.partition]
             cursor = self._unlimited_cursor(original, block.first_offset, block.end_offset)
             loader = BlockLoader(machine.sides[side], cache, block)

@@ -2,8 +2,9 @@
 
 The result contains the body of ``POST /broker/join``. Joins that this grammar cannot express are written in JSON.
 
-    join    TOPIC [left | right | full] join TOPIC on FIELD = FIELD [within TIME] select FIELD, ... [limit NUMBER]
+    join    TOPIC [KIND] join TOPIC on FIELD = FIELD [within TIME] select FIELD, ... [limit NUMBER]
             or as in SQL: select FIELD, ... from TOPIC join ...
+    KIND    inner (the default), left, right or full; ``outer`` may follow
     FIELD   TOPIC.PATH; after ``on`` the topic is optional, and the first field then belongs to the first topic
     TIME    10m, 1h, ...: the maximum time between the two records (default: unlimited)
 """

@@ -10,6 +10,10 @@ with. The query fails, without committing a record, in two cases:
 Resuming the query *accepts* the versions that existed when it stopped. Their highest id is part of the error message, which is
 stored as the query's ``reason``. A field that an accepted version lacks no longer stops the query, but
 ``streams/continuous/missing_fields.py`` warns of it.
+
+A record rarely says which version wrote it. Records with the same possible writers share a ``FirstFit`` codec, which has a
+``Candidate`` for each of these writers. ``candidate.result`` is the schema that its values have after decoding. Where possible,
+decoding undoes renames. Otherwise the values keep the writer's *own names*, and a renamed field counts as removed.
 """
 
 from __future__ import annotations
@@ -85,13 +89,15 @@ class VersionGuard:
 
         candidate = codec.candidates[0]
         writer = candidate.writer
-        removed = await self._removed_paths(reader, writer, read_as=candidate.result)
+        removed = await self._removed_paths(reader, writer, decoded_schema=candidate.result)
         unaccepted = await self._unaccepted_paths(removed, reader, candidate, newer_ids)
         if unaccepted:
             raise self._error(f"version {writer.version} has no field {unaccepted[0]!r}", "they are read without that field")
 
-        # A query that was resumed without a field reads records with their own version, whatever its rules.
-        if removed or not self._stops.has_old_rules:
+        if not self._stops.has_old_rules:
+            return None
+        if removed:
+            # An accepted version lacked these fields, so the query was resumed. It then uses ``codec`` despite its old rules.
             return None
         error = partial(self._error, "the query's rules would drop or misread them", "they are read with their own version")
         return OldRulesCodec(old=self._old_codec, correct=codec, error=error, trusts_old=writer.id == reader.id)
@@ -101,7 +107,7 @@ class VersionGuard:
     ) -> list[str]:
         """Return the paths in ``removed``, except those that an accepted version already lacked."""
         accepted_ids = [schema_id for schema_id in newer_ids if schema_id <= self._stops.accepted_id]
-        has_own_names = candidate.result is candidate.writer.content
+        has_own_names = candidate.result is candidate.writer.content  # values are decoded to the writer's schema itself
         for schema_id in reversed(accepted_ids):
             if not removed:
                 break
@@ -109,27 +115,31 @@ class VersionGuard:
             if accepted is None:
                 continue
             # Read it in the same way as the candidate, so that a renamed field counts as removed in both or in neither.
-            read_as = accepted.content if has_own_names else None
-            already_removed = await self._removed_paths(reader, accepted, read_as=read_as)
+            if has_own_names:
+                already_removed = await self._removed_paths(reader, accepted, decoded_schema=accepted.content)
+            else:
+                already_removed = await self._removed_paths(reader, accepted)
             removed = [path for path in removed if path not in already_removed]
         return removed
 
-    async def _removed_paths(self, reader: Registered, writer: Registered, *, read_as: SchemaContent | None) -> list[str]:
+    async def _removed_paths(
+        self, reader: Registered, writer: Registered, *, decoded_schema: SchemaContent | None = None
+    ) -> list[str]:
         """Return the needed paths that the reader has, but the writer's decoded records lack.
 
-        ``read_as`` is the schema of the decoded records. ``None`` stands for the writer's schema with the reader's field names.
+        ``decoded_schema`` is the schema of those records. It defaults to the writer's schema with its renames undone.
         """
 
         def find_removed() -> list[str]:
-            if read_as is not None:
-                decoded = read_as
+            if decoded_schema is not None:
+                decoded = decoded_schema
             elif is_same_schema(writer, reader):  # two versions of one schema
                 decoded = with_names_of(reader.content, writer.content)
             else:
                 decoded = writer.content
             return removed_paths(reader.content, decoded, self._stops.needed_paths)
 
-        has_own_names = read_as is writer.content
+        has_own_names = decoded_schema is writer.content
         key = (writer.id, has_own_names)
         if key not in self._removed_cache:
             self._removed_cache[key] = await run_schema_work(find_removed, reader.content.text, writer.content.text)
@@ -162,11 +172,14 @@ class OldRulesCodec:
         except Undecodable:
             self._correct.decode(value)  # if this raises too, the value is invalid, and is skipped as usual
             raise self._error() from None
-        try:
-            is_right = self.trusts_old or _is_part_of(decoded, self._correct.decode(value))
-        except Undecodable:
+        if self.trusts_old:
             return decoded
-        if not is_right:
+
+        try:
+            correct = self._correct.decode(value)
+        except Undecodable:  # nothing shows that the old result is wrong
+            return decoded
+        if not _is_part_of(decoded, correct):
             raise self._error()
         return decoded
 
