@@ -108,6 +108,7 @@ async def _versions_to_try(registry: SchemaRegistry, name: str, latest: int, con
 
         found_keys: set[str] = set()
         if keys_to_find:
+            # This version is the writer, and Avro ignores a writer's aliases.
             found_keys = keys_to_find & await _keys_of(version.content, with_aliases=False)
             keys_to_find -= found_keys
             searched_characters += len(version.content.text)

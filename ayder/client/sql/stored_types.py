@@ -1,8 +1,8 @@
 """Keeps the column types of a pipeline's source and tables in the KV store, so that they survive a restart.
 
-Types are written in the same transaction as the first rows that were computed with them. The source's key is ``GROUP/SOURCE``.
-Each table has a key of its own, ``GROUP/SOURCE/kv.NAME``. Its types cannot share the source's key, because release 0.9.0 would
-take them for fields of the source.
+Types are written in the same transaction as the first rows that were computed with them. The source's key is ``GROUP/SOURCE``,
+where ``GROUP`` is the pipeline's consumer group. Each table has a key of its own, ``GROUP/SOURCE/kv.NAME``. Its types cannot
+share the source's key, because release 0.9.0 would take them for fields of the source.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ class StoredTypes:
         """The version of that value, for compare-and-swap. It is 0 if the key does not exist."""
 
     def load(self, policy: RetryPolicy) -> Plan[None]:
+        """Read the stored types. A ``Plan`` is a generator that yields its requests for the caller to perform."""
         entry = yield from policy.execute(get_call(f"/kv/{NAMESPACE}", self._key))
         if entry:
             self.note_stored(json.loads(entry.value), version=entry.cas)

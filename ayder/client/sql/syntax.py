@@ -132,14 +132,14 @@ def query_of(tree: Node) -> Node:
 
 
 def nodes(tree: Any, stop_at: str = "") -> Iterator[Node]:
-    """Yield every node of a tree, in order. Nodes of type ``stop_at`` are yielded without the query that they contain."""
+    """Yield every node of a tree, in order. With ``stop_at="SUBQUERY"``, yield each subquery's node but skip its query."""
     pending = [tree]
     while pending:
         node = pending.pop()
         if isinstance(node, dict):
             yield node
-            skipped = "subquery" if node.get("type") == stop_at else None
-            pending += [child for name, child in reversed(node.items()) if name != skipped]
+            skipped_child = "subquery" if node.get("type") == stop_at else None
+            pending += [child for name, child in reversed(node.items()) if name != skipped_child]
         elif isinstance(node, list):
             pending += reversed(node)
 

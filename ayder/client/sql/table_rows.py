@@ -2,12 +2,15 @@
 
 ``add`` buffers changes, and ``flush`` applies them to two tables:
 
-* The *text table* has each row's key and JSON.
+* The *text table* has each row's ``_key`` and ``json``. If the JSON had to be rewritten for SQL, ``_value`` has the original.
 * The *column table* has a column for each field, so that a pipeline does not parse the JSON for each batch. The view reads it.
 
 Column types are inferred from the rows, starting from the schema of the topic that the table is made from, if there is one. They
 widen as rows arrive, for example from integer to double, and the column table is then built again from the text table. A pipeline
 also passes in the types of its earlier runs, so that they never narrow. A type that the user has *declared* overrides all these.
+
+A type, or ``kind``, is a name such as ``"int64"``, or a dict such as ``{"struct": {"id": "int64"}}`` (``value_types.py``). The
+type ``"null"`` means that no value has been seen yet. ``Fields`` maps the names of fields to their types.
 """
 
 # ruff: noqa: S608 - every name is quoted
@@ -63,34 +66,45 @@ class TableRows:
     def __init__(
         self, connection: duckdb.DuckDBPyConnection, namespace: str, metadata: Collection[str], declared: Mapping[str, str]
     ) -> None:
-        """``declared`` has SQL types by dotted path. Raises ``ValueError`` for an unknown one."""
+        """Call ``clear`` next, which creates the text table.
+
+        ``metadata`` names the metadata columns that the statement reads. ``declared`` has the user's SQL types by dotted path,
+        as in ``{"user.id": "BIGINT"}``. Raises ``ValueError`` for an unknown type.
+        """
         self.namespace = namespace
         self.name = f"kv.{namespace}"
         self.metadata = [column for column in ("_key", "_value") if column in metadata]
-        self.declared = declared
-        self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
-        self.known_fields: Fields = {}
-        """The type of each column of the view."""
-        self.schema_type: ValueType | None = None
-        self.field_rules: Mapping[str, FieldRule] = {}
-        """How to fill in the fields that the schema has added or renamed since the table was created (``table_fields.py``)."""
-        self.key = DeclaredKey(connection, self.name, declared.get("_key", "VARCHAR"))
-        self.text_table = quoted(f"json of table {namespace}")
         self.has_pending = False
         """Whether the view needs a ``flush``."""
         self.on_values: Callable[[list[bytes]], None] = lambda _: None
         """Called with the new values, once they are stored."""
 
+        # The user's declarations, split into that of the key and those of the fields.
+        self.declared = declared
+        self.key = DeclaredKey(connection, self.name, declared.get("_key", "VARCHAR"))
+        self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
         self._declared_sql_types = {path: kind for path, kind in declared.items() if path != "_key"}
         self.declared_fields = with_declared({}, self._declared_sql_types)
-        """The user's declarations, in the same form as ``known_fields``."""
-        self._connection = connection
-        self._column_table = quoted(f"columns of table {namespace}")
+        """``_declared_sql_types``, converted to ``Fields``."""
+
+        # The schema of the topic that the table is made from.
+        self.schema_type: ValueType | None = None
+        self.field_rules: Mapping[str, FieldRule] = {}
+        """How to fill in the fields that the schema has added or renamed since the table was created (``table_fields.py``)."""
+
+        # The column types.
         self._inference = TypeInference()
         self._earlier: Fields = {}
         """The types that the pipeline has already used."""
         self._assumed: Fields = {}
         """The columns that are assumed to exist, because a statement named them while the table was empty."""
+        self.known_fields: Fields = {}
+        """The type of each column of the view. ``_widen_types`` computes it from the three above and the declarations."""
+
+        # The storage.
+        self._connection = connection
+        self.text_table = quoted(f"json of table {namespace}")
+        self._column_table = quoted(f"columns of table {namespace}")
         self._layout: _Layout | None = None
         """``None`` if the column table must be built again, whatever the types are."""
         self._pending: dict[str, bytes | None] = {}
@@ -122,11 +136,7 @@ class TableRows:
         deleted = [key for key, value in self._pending.items() if value is None]
         rows = {key: value for key, value in self._pending.items() if value is not None}
         try:
-            current = rows
-            if self.field_rules:
-                current = {key: with_current_fields(value, self.field_rules) for key, value in rows.items()}
-            self._widen_types(current)
-            values = without_repeated_fields(list(current.values()))
+            values = self._prepare_values(rows)
             # The column ``_value`` shows a row without the fields that the rules have added.
             originals = list(rows.values()) if self.field_rules else values
             self._store(self._changes(keys=list(rows), values=values, originals=originals, deleted=deleted))
@@ -136,6 +146,13 @@ class TableRows:
         self._pending_bytes = 0
         self.has_pending = False
         self.on_values(values)
+
+    def _prepare_values(self, rows: dict[str, bytes]) -> list[bytes]:
+        """Return the rows' JSON with the fields of the current schema, and widen the column types to fit it."""
+        if self.field_rules:
+            rows = {key: with_current_fields(value, self.field_rules) for key, value in rows.items()}
+        self._widen_types(rows)
+        return without_repeated_fields(list(rows.values()))  # DuckDB would take the first of them, and other readers the last
 
     def add_unknown_field(self, name: str) -> bool:
         """If no row has had a field yet, add an untyped column, so that a statement can name it. Return whether it is new."""
@@ -229,7 +246,7 @@ class TableRows:
         To save memory, ``_value`` has the original only if that differs from ``json``.
         """
         readable = self._for_declared_types(keys, values)
-        differing = [None if value == text else value for value, text in zip(originals, readable, strict=True)]
+        differing = [None if original == text else original for original, text in zip(originals, readable, strict=True)]
         nulls = [None] * len(deleted)
         all_keys = pa.array([key.encode(errors="surrogateescape") for key in keys + deleted], pa.binary())
         reads_unconverted_keys = "_key" in self.metadata and not self.key.sql  # ``key.sql`` casts keys to a declared type
@@ -290,9 +307,11 @@ def _may_have(fields: Fields, path: str) -> bool:
     kind: Any = {"struct": fields}
     for name in split_path(path, fields):
         kind = without_lists(kind)
-        if kind == "json" or "map" in kind:
+        if isinstance(kind, str):
+            return kind == "json"
+        if "map" in kind:
             return True
-        if isinstance(kind, str) or name not in kind["struct"]:
+        if name not in kind["struct"]:
             return False
         kind = kind["struct"][name]
     return True

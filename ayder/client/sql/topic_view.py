@@ -32,7 +32,7 @@ def view_of(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
     ``is_parsed`` says that the table already has a column for each field, instead of the JSON text.
     """
     kind = copy.inference.type
-    has_too_many_fields = "struct" not in kind  # type inference has then chosen a map
+    has_too_many_fields = "struct" not in kind  # the type is then {"map": ...} instead of {"struct": ...}
     if has_too_many_fields and "_value" not in copy.metadata:
         text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
         raise Invalid(text, code="invalid_sql")

@@ -103,7 +103,7 @@ class _Validator:
                 return self._collection(item, kind, path)
             case str():
                 return self._reference(kind, f"{path}.type", namespace)
-            case _:
+            case _:  # a nested type, as in {"type": ["null", "int"]}, or an invalid one
                 return self.bounds(kind, f"{path}.type", namespace, depth + 1)
 
     def _collection(self, item: _Bounds, kind: str, path: str) -> _Bounds:
@@ -112,7 +112,7 @@ class _Validator:
                 "array items that take no bytes are not supported, because a tiny payload could hold any number of them",
                 f"{path}.items",
             )
-        if item.max_empty_parts > max(1, item.min_bytes):
+        if item.max_empty_parts > max(1, item.min_bytes):  # a map of nulls is allowed, because of that byte
             raise SchemaRefused(
                 "items with more zero-byte parts (such as null fields) than encoded bytes are not supported", path
             )

@@ -127,7 +127,7 @@ class _AvroWalk(_Walk):
         self._named_types = definitions(schema)
 
         # Get the defaults from the codec, by reading the schema with itself, so that they are exactly what a decoded value has.
-        resolution = Resolution(schema, schema, {})
+        resolution = Resolution(reader=schema, writer=schema, defaults={})
         self._defaults = plain_defaults(resolution, JsonReader(schema, resolution.tag, apply_defaults=True))
         """The default of each field that has one, by the ``id`` of the field's definition."""
 

@@ -105,7 +105,7 @@ class SchemaHistory:
         if newest is None:  # the records are older than every version, so the first is the closest
             return 1
         if is_pinned:
-            return min(setting.version, newest)
+            return min(setting.version, newest)  # records from a time without a schema may be older than the pinned version
         return newest
 
     def writers(self, reader: Registered, log_time_ms: int) -> list[tuple[str, int]]:

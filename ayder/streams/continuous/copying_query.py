@@ -2,6 +2,9 @@
 
 A row is the whole record, or the fields that the query selects. It goes to a topic, to a *table* (a KV namespace), or to both.
 
+The base class decodes and filters the records, and calls ``_add_record`` for each one that passes. The rows collect here until
+the caller takes them, as ``Effects``, and commits them atomically. Each such commit is a *step*.
+
 A row's key is built from the *key fields*, which the query lists in ``into.partition_by``. With ``["country", "city"]``, for
 example, a row may get the key ``DE|Berlin``. If the query has no key fields, the row keeps the record's own key, so that erasing
 that key also erases the row.
@@ -28,6 +31,9 @@ class CopyingQuery(QueryOperator):
     """A ``ContinuousMachine`` (``steps.py``) that holds nothing but the rows that have not been committed yet."""
 
     takes_tombstones = True
+    """Batches must say which records are tombstones, which mark their keys as deleted."""
+
+    # Without windows or groups, nothing depends on the time and there is no state to measure.
     waits_for_time = False
     watermark_ms = None
     memory_bytes = 0
@@ -43,8 +49,9 @@ class CopyingQuery(QueryOperator):
         self._rows = StepRows(to_topic=self._has_topic, to_table=self._has_table)
 
         self.takes_keys = spec.rules.keeps_record_keys and not self._key_getters
-        """Whether each row keeps its record's own key."""
+        """Whether batches must include the records' keys, because the rows keep them."""
         self.merges_by_timestamp = spec.rules.merges_inputs_by_timestamp and self._has_topic
+        """Whether the input partitions must be read in timestamp order, so that the output stays in that order."""
         self.copied_tombstones = Omissions(explain=False)
         """The tombstones that became ordinary rows, for a warning. A header marks a tombstone, and rows have no headers."""
 
@@ -69,21 +76,22 @@ class CopyingQuery(QueryOperator):
         if has_record_key and batch.keys is not None:
             key = batch.keys[index]
         else:
-            key = key_of(key_texts).encode()
+            key = key_of(key_texts).encode()  # joined with "|", and empty without key fields
 
-        table_key = None  # the row is not written to a table
-        if self._has_table:
-            lacks_key_field = any(part is MISSING or part is None for part in key_values)
-            if lacks_key_field and self._rules.distinguishes_empty_table_keys:
-                # The row would overwrite that of a record whose field is "" or "null".
-                self.counters.without_key += 1
-            elif len(key_texts) > 1 and self._rules.shortens_key_fields_separately:
-                table_key = table_key_of_fields(key_texts)
-            else:
-                table_key = table_key_of(key, self._rules)
-
+        table_key = self._table_key(key, key_values, key_texts) if self._has_table else None
         timestamp_ms = row_timestamp(batch.times[index], self._rules)
         self._rows.add(OutRow(key, value, batch.partition, table_key, has_record_key, timestamp_ms))
+
+    def _table_key(self, key: bytes, key_values: list[Any], key_texts: list[str]) -> bytes | None:
+        """Turn a row's key into a KV key, which must be short and not empty. Return ``None`` if the table must omit the row."""
+        if self._rules.distinguishes_empty_table_keys:
+            for part in key_values:
+                if part is MISSING or part is None:  # the row would overwrite that of a record whose field is "" or "null"
+                    self.counters.without_key += 1
+                    return None
+        if len(key_texts) > 1 and self._rules.shortens_key_fields_separately:
+            return table_key_of_fields(key_texts)  # shortens a long key by hashing its longest fields
+        return table_key_of(key, self._rules)  # shortens a long key by replacing its end with a hash
 
     @property
     def has_effects(self) -> bool:

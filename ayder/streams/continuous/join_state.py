@@ -49,7 +49,7 @@ def encode_event(event: BufferedEvent, rules: Rules) -> bytes:
         offset_and_key = Decimal(f"{event.offset}.1{key_digits}")
 
     fields = (event.side, event.written_key, event.time_ms, offset_and_key, event.body, event.matched)
-    if rules.joins_independently_of_read_order:
+    if rules.joins_independently_of_read_order:  # version 5 and later
         return pack((*fields, event.partition))
     return pack(fields)
 

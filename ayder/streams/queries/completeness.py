@@ -1,8 +1,8 @@
 """Decides whether the result of a one-off query or join is complete, and says so in the response.
 
-``truncated`` means that there is another page. ``incomplete`` is a message, and is present whenever the result is not what
-the caller asked for: a limit stopped a request that cannot be paged, or retention deleted input. The client, the CLI and the
-console show that message and do not decide for themselves.
+``truncated`` means that a limit ended the request early, which is normal if the caller reads in pages. ``incomplete`` is a
+message, and is present whenever the result is not what the caller asked for: a limit stopped a request that cannot be paged, or
+retention deleted input. The client, the CLI and the console show that message and do not decide for themselves.
 """
 
 from __future__ import annotations
