@@ -72,7 +72,7 @@ class TooManyDefaults(Undecodable):
 
 
 def scaled_limit(limit: int, payload_bytes: int, max_scale: int = 4) -> int:
-    """Return a limit on the number of values for a payload of this size. It grows in proportion for large payloads."""
+    """Scale ``limit``, the number of values allowed in a small payload, in proportion to the size of a large one."""
     if payload_bytes <= LARGE_PAYLOAD_BYTES:
         return limit
     return min(limit * payload_bytes // LARGE_PAYLOAD_BYTES, limit * max_scale)

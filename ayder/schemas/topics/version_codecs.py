@@ -3,9 +3,8 @@
 A stored value rarely says which version wrote it. ``record_codecs.py`` therefore lists the possible writers of a record,
 ``VersionCodecs`` builds a ``Candidate`` for each, and ``FirstFit`` tries the candidates in order.
 
-Results have the reader's fields wherever that is possible. Where it is not, a request that *follows the topic* gets the writer's
-fields. Such a request has left the choice of schema to the topic. If the reader is version 2 of ``order``, the first row that
-applies decides:
+Results normally have the reader's fields. A request that leaves the choice of schema to the topic *follows the topic*, and also
+accepts the writer's fields. If the reader is version 2 of ``order``, the first row that applies decides:
 
 ===  ================================================================  ============================================
 Row  Writer                                                            Schema of the result
@@ -18,8 +17,10 @@ Row  Writer                                                            Schema of
 6    any other schema                                                  none: the writer is not tried
 ===  ================================================================  ============================================
 
-In row 4, the reader may still fail on an Avro value, for example on an enum symbol that it lacks. With the option
-``falls_back_to_writer``, that value gets the writer's fields too.
+Row 2 keeps the newer version's types, because its values may not fit the older ones: a field may have grown to 64 bits.
+
+In row 4, the reader may still fail on an Avro value, for example on an enum symbol that it lacks. When following the topic,
+that value *falls back* to the writer's fields. The codec does this if it is built with ``ReadOptions.falls_back_to_writer``.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class VersionCodecs:
     """The source's place in the request, for ``SpecRefused`` errors."""
     is_continuous: bool = False
     falls_back_to_writer: bool = True
-    """Whether that option may be used. Continuous queries from older releases keep dropping such values instead."""
+    """False for continuous queries from older releases, which keep dropping the Avro values that the reader cannot read."""
     _built: CodecCache[object, Candidate | None] = attrs.field(factory=CodecCache)
 
     async def candidates(
@@ -159,9 +160,10 @@ class VersionCodecs:
             if follows_topic:
                 return await build(result=writer.content)  # row 5
 
+        # No codec converts this writer's values to the reader, so all of them fall back, if that is allowed.
         if options.falls_back_to_writer:
             with suppress(SpecRefused):
-                return await build(result=writer.content)  # row 4 has failed for all values
+                return await build(result=writer.content)
         return None  # row 6
 
     async def _build(self, writer: Registered, decode: Decode, options: ReadOptions, result: SchemaContent) -> Candidate:
@@ -169,7 +171,9 @@ class VersionCodecs:
         decode = structs.replace(decode, type=result.type, writer_schema_text=None)
         if needs_writer(decode) and result != writer.content:
             decode = structs.replace(decode, writer_schema_text=writer.content.text)
-        schemas = _WithReader(self.schemas, attrs.evolve(writer, content=result))
+        # ``result`` may not be a registered version, so it borrows the writer's name and id.
+        result_version = attrs.evolve(writer, content=result)
+        schemas = _WithReader(self.schemas, result_version)
         return Candidate(writer, await build_codec(decode, self.path, schemas, options), result)
 
 

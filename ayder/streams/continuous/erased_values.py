@@ -44,7 +44,7 @@ class ErasedKeys:
         """Return whether a field's value equals an erased key, either as written or in the normalised form that row keys use."""
         if value is None:
             return False
-        spellings = {text_of(value), stored_text_of(value, NEWEST)}
+        spellings = {text_of(value), stored_text_of(value, NEWEST)}  # such as "7.0" and "7"; the oldest rules use the first
         return any(self.matches(text.encode()) for text in spellings)
 
     def matches_any(self, values: Iterable[Any]) -> bool:
@@ -126,7 +126,7 @@ def clean_group(entry: Any, ops: Sequence[str], erased: ErasedKeys) -> Any:
 
     ``ops`` names the query's aggregate functions, such as ``["sum", "distinct"]``. The group has an accumulator for each.
     """
-    key_values, start_ms, end_ms, last_ms, count, accumulators, *rest = entry
+    key_values, start_ms, end_ms, last_ms, count, accumulators, *rest = entry  # ``rest`` only links to further entries
     if erased.matches_any(key_values):
         return None
     cleaned = [clean_accumulator(op, state, erased) for op, state in zip(ops, accumulators, strict=True)]

@@ -15,6 +15,9 @@ at the first event with unsent rows, and skips the rows of that event that were 
 every page searches all of the other side, so an event always gets the same rows. A full join cannot resume: for each page it
 starts from the beginning and skips all the rows that were sent.
 
+For example, the events A and B have 2 and 5 rows, and a page holds 4. The second page starts at B and skips 2 rows. In a full
+join, it starts at A and skips 4.
+
 Invariant: an event is returned as unmatched only if it has no partner in the whole of the other side.
 """
 
@@ -37,10 +40,10 @@ from ayder.streams.spec import JoinRequest
 SidePartition = tuple[int, int]
 """A ``(side, partition number)`` pair."""
 NEEDS_BLOCKS: Final = "blocks"
-"""The ``stopped_by`` of a ``JoinMachine`` that continues once the blocks around ``needed_ms`` are in memory."""
+"""The only ``stopped_by`` that is temporary: ``JoinScan`` loads the blocks around ``needed_ms``, clears it, and feeds again."""
 _PARTITION_SHIFT: Final = 64
-_LOG_TIME_SHIFT: Final = 80
-"""From high to low bits, ``Partner.arrival`` holds the log time, the partition (16 bits) and the offset (64 bits)."""
+_APPEND_TIME_SHIFT: Final = 80
+"""From high to low bits, ``Partner.arrival`` holds the time of appending, the partition (16 bits) and the offset (64 bits)."""
 _UNMATCHED: Final = (None,)
 """Stands for the partners of an unmatched event, which gets one row without a partner."""
 _arrival: Final = attrgetter("arrival")
@@ -50,7 +53,11 @@ class JoinMachine:
     """Turns the records of one side of a join into rows, by looking up their matches. Call ``start_pass`` before ``feed``."""
 
     def __init__(self, request: JoinRequest, left: Codec, right: Codec, *, row_limit: int | None = None) -> None:
-        """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another."""
+        """Create the operator.
+
+        ``row_limit`` is the ``limit`` clause of a one-line query. Its result is complete with that many rows, so the join stops
+        at once. In contrast, a join that has only filled a page (``emit.max_rows``) continues until it finds one more row.
+        """
         self.stopped_by: str | None = None
         self.rows = JsonArrayBuilder()
         self.sides = (JoinSide(request, LEFT, left, NEWEST), JoinSide(request, RIGHT, right, NEWEST))
@@ -76,7 +83,7 @@ class JoinMachine:
         # The position in the result.
         self._rows_passed = 0
         """Number of rows that have been added or skipped."""
-        self._rows_before_event = 0
+        self._rows_of_finished_events = 0
         """How many of those rows belong to finished events, which the next page does not read again."""
 
         # The current batch.
@@ -102,11 +109,14 @@ class JoinMachine:
         sent = max(self._rows_passed, self.request.emit.skip_rows)  # this page may have stopped while it was still skipping
         if self.is_full_join:
             return sent
-        return sent - self._rows_before_event
+        return sent - self._rows_of_finished_events
 
     @property
     def watermark_ms(self) -> int:
-        """The latest event time that both sides have reached, minus the allowed lateness. It is 0 while a side is empty."""
+        """The latest event time that both sides have reached, minus the allowed lateness, or 0 while a side is empty.
+
+        It is only reported in the response, and does not affect the rows.
+        """
         left, right = (side.newest_ms for side in self.sides)
         if left is None or right is None:
             return 0
@@ -172,6 +182,7 @@ class JoinMachine:
                 self.stopped_by = NEEDS_BLOCKS
                 yield  # ``JoinScan`` loads the blocks before it resumes this
                 first_ms, last_ms = cache.covered
+            # With ``include_without_key``, an outer join also returns records without a key, as unmatched.
             partners = () if key is None else partners_of(key, time_ms)
             if partners or is_outer:
                 self._finished_records = index
@@ -218,7 +229,7 @@ class JoinMachine:
                     yield  # if the response is full, ``feed`` never resumes this, and the event stays unfinished
         elif self._slice_ended():
             yield
-        self._rows_before_event = self._rows_passed
+        self._rows_of_finished_events = self._rows_passed
 
     def _deduplicate(self, time_ms: int, offset: int, partners: Sequence[Partner]) -> Generator[None, None, list[Partner]]:
         """Apply the ``dedupe_once`` option to the partners of the event at ``time_ms`` and ``offset``, and return those left.
@@ -306,13 +317,13 @@ class BlockLoader:
 
 def _partners_in(side: JoinSide, batch: Batch, events: Events) -> list[Partner]:
     """Convert a batch's decoded records to the form in which a join keeps them in memory."""
-    log_times = batch.arrivals
+    append_times = batch.arrivals
     partition = batch.partition
     partition_bits = partition << _PARTITION_SHIFT
     partners = []
     for index, time_ms, record in zip(events.indexes, events.times, events.records, strict=True):
         offset = batch.first_offset + index
-        arrival = (log_times[index] << _LOG_TIME_SHIFT) + partition_bits + offset
+        arrival = (append_times[index] << _APPEND_TIME_SHIFT) + partition_bits + offset
         partners.append(Partner(time_ms, arrival, offset, partition, side.body_of(record)))
     return partners
 

@@ -87,7 +87,7 @@ class Partner(Struct, frozen=True, order=True, gc=False):
 
     time_ms: int
     arrival: int
-    """Log time, partition and offset in one integer, which sorts in the order in which the records were appended."""
+    """Time of appending, partition and offset in one integer, which sorts in the order in which the records were appended."""
     offset: int
     partition: int
     body: bytes
@@ -112,7 +112,7 @@ class TimeIndex:
         self.blocks: list[JoinBlock] = []
         """After ``seal``, these are sorted by ``min_ms``."""
         self.ends: dict[int, int] = {}
-        """By partition, the offset up to which records have been indexed."""
+        """By partition, the offset up to which records have been indexed. ``JoinScan`` sets it, and resumes from it."""
         self.latest_ms: list[int] = []
         """For each block, the highest event time in it or in any block before it. Set by ``seal``.
 
@@ -177,7 +177,7 @@ class WindowedJoin:
         self.index = index
         self.memory_bytes = 0
         self.spare_bytes = SPARE_BYTES
-        """The memory allowed for blocks outside the current window."""
+        """The memory allowed for blocks outside the current window. Callers pass it to ``evict``, or 0 if memory is short."""
         self.covered: tuple[float, float] = (math.inf, -math.inf)
         """The first and last event time for which ``partners`` is complete. At first, this range is empty."""
         self._size_ms = size_ms
