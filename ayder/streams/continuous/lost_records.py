@@ -69,7 +69,9 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
             if error.code.outcome is Outcome.UNKNOWN:
                 raise
             raise _resumed_without_skip() from None
-    raise _resumed_without_skip()
+    if not has_skipped:
+        raise _resumed_without_skip()
+    return result
 
 
 def _resumed_without_skip() -> AyderError:

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from ayder.http.handlers.streams import continuous
-from ayder.streams.continuous import runner
+from ayder.streams.continuous import lost_records, runner
 from ayder.streams.continuous.join import ContinuousJoin
 from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, suspended, until_read
 from tests.support.in_process import running
@@ -69,6 +69,25 @@ async def test_a_skip_survives_a_failover():
         new = await cluster.settle()
         assert "warnings" not in await new.post("/streams/s/resume")
         await reads_one_more_record(new)
+
+
+@pytest.mark.parametrize(("rejections", "error", "lag"), [(10, None, 0), (11, "commit_timeout", 2)])
+async def test_the_last_retry_of_a_skip_decides_the_response(monkeypatch, rejections, error, lag):
+    skip = lost_records._skip
+    attempts = 0
+
+    async def reject_at_first(*arguments):
+        nonlocal attempts
+        attempts += 1
+        return attempts > rejections and await skip(*arguments)
+
+    monkeypatch.setattr(lost_records, "_skip", reject_at_first)
+    async with running() as client:
+        await lose_two_records(client)
+        async with suspended(client):
+            response = await client.call("POST", "/streams/s/resume?skip_lost=1")
+            assert (await client.get("/streams/s"))["lag"] == lag
+            assert response.json().get("error") == error
 
 
 async def test_records_that_are_lost_later_are_skipped_permanently():
