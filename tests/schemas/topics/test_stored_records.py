@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from ayder.model.commands import TopicSchema
+from ayder.schemas import registry
 from ayder.schemas.versions.history import EndedSetting
 from ayder.schemas.versions.past_settings import PastSettings
 from tests.schemas.evolving_topic import COPY, ORDER, PRICED, SWAPPED, check_every_path, create, exported, send
@@ -181,6 +182,36 @@ async def test_decode_fails_for_a_record_whose_schema_the_token_may_not_read():
             assert await decoded(client, topic, AVRO_ORDER) == ORDER
             assert "error" in await decoded(client.holding("reader"), topic, AVRO_ORDER)
         assert "topic 't'" in (await client.call("DELETE", "/schemas/s", ok=200)).json()["warnings"][0]
+
+
+async def create_former_users(client, topics):
+    await register(client, "s", PRICED)
+    for topic in topics:
+        await client.post("/broker/topics", {"name": topic, "partitions": 1, "schema": {"name": "s"}})
+        await client.call("DELETE", f"/broker/topics/{topic}/schema", ok=200)
+
+
+async def test_deleting_a_schema_warns_of_topics_beyond_the_first_page(monkeypatch):
+    monkeypatch.setattr(registry, "_SETTINGS_PAGE_KEYS", 2)
+    async with running() as client:
+        await create_former_users(client, ["a", "b", "c"])
+        warnings = (await client.call("DELETE", "/schemas/s", ok=200)).json()["warnings"]
+        assert [warning.split("'")[1] for warning in warnings] == ["a", "b", "c"]
+
+
+async def test_settings_of_deleted_topics_are_dropped_beyond_the_first_page(monkeypatch):
+    monkeypatch.setattr(registry, "_SETTINGS_PAGE_KEYS", 2)
+    async with running() as client:
+        await create_former_users(client, ["a", "t", "c", "d"])
+        schemas = client.node.schemas
+        for topic in ("d", "a"):  # the clean-up must also return to the first page
+            key = registry._SETTINGS + schemas.topic_id(topic).to_bytes(8)
+            assert schemas._get(key) is not None
+            await client.call("DELETE", f"/broker/topics/{topic}", ok=200)
+            await set_schema(client, encoding="json")
+            await set_schema(client, encoding="binary")
+            assert schemas._get(key) is None
+        assert schemas.had_schema(schemas.topic_id("c"))
 
 
 async def test_an_erased_record_is_not_decoded_into_zeros(tmp_path):
