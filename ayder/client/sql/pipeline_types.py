@@ -123,12 +123,13 @@ class ColumnTypes:
         """
         # For speed, values that the types so far accept are skipped. With ``needed=None``, they accept no unknown field.
         so_far = ColumnTypes(dict(self.fields), needed=None)
+        columns = self.fields
         unused = Fields()
         for value in values:
             if so_far._accepts(value):
                 continue
 
-            fields = dict(so_far.fields)
+            fields = dict(columns)
             for name, item in _items(value):
                 if not self._is_needed(name):
                     unused[name] = "json"  # the type that fits anything
@@ -136,17 +137,20 @@ class ColumnTypes:
                     with suppress(Misfit):  # the field keeps its type, and the record fails later, when it is processed
                         fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=name not in fixed)
 
+            if fields != columns:
+                try:
+                    _check_limits(fields)
+                except Misfit:
+                    continue  # learn nothing from this value
+                columns = fields
+
             # The unused fields are included only so that later values with them can be skipped too.
-            if len(unused) < _MAX_UNUSED_FIELDS:
-                fields |= unused
-            if fields == so_far.fields:
-                continue
-            try:
-                _check_limits(fields, unused=len(unused))
-            except Misfit:
-                continue  # learn nothing from this value
-            so_far = ColumnTypes(fields, needed=None)
-        return ColumnTypes(so_far.fields, self._needed)  # this drops the unused fields again
+            accepted = so_far.fields | columns
+            if len(unused) < _MAX_UNUSED_FIELDS and is_storable(unused):
+                accepted |= unused
+            if accepted != so_far.fields:
+                so_far = ColumnTypes(accepted, needed=None)
+        return ColumnTypes(columns, self._needed)
 
     def _accepts(self, value: bytes) -> bool:
         try:
@@ -159,10 +163,10 @@ class ColumnTypes:
         return self._needed is None or name.lower() in self._needed
 
 
-def _check_limits(fields: Fields, *, unused: int = 0) -> None:
-    """Raise ``Misfit`` if the fields cannot be compiled and stored. ``unused`` counts those that do not become columns."""
+def _check_limits(fields: Fields) -> None:
+    """Raise ``Misfit`` if the fields cannot be compiled and stored."""
     encoded = msgspec.json.encode(fields)
-    if len(fields) - unused > MAX_COLUMNS or len(encoded) > _MAX_TYPES_BYTES:
+    if len(fields) > MAX_COLUMNS or len(encoded) > _MAX_TYPES_BYTES:
         raise Misfit(f"the source would have more than {MAX_COLUMNS:,} different fields, or their names would be too long")
     if rb"\u0000" in encoded:
         raise Misfit("SQL does not allow a NUL character in the name of a field")
