@@ -324,6 +324,16 @@ def test_lost_nanoseconds_get_one_warning_for_each_field(pipe, ayder, caplog):
 
 
 @pytest.mark.slow
+def test_an_earlier_statement_reads_the_source_as_a_reference(pipe, caplog):
+    pipe.send(b'{"n":1,"rate":1.000000000000000001,"since":"2026-03-01T10:00:00.123456789Z"}')
+    pipe.run("create table earlier as from SRC; select e.rate, e.since from SRC join earlier e using (n)")
+    about_rate, about_since = caplog.messages
+    assert re.search(r"'rate'.*would change", about_rate)
+    assert "loses its nanoseconds" in about_since
+    assert "declare" not in about_since  # declared types do not apply to a reference
+
+
+@pytest.mark.slow
 def test_a_field_of_a_reference_topic_is_not_mistaken_for_one_of_the_source(pipe, ayder):
     ayder.topic(f"{pipe.name}_rates").send(b'{"n":1,"rate":2,"fee":1.000000000000000001}')
     pipe.send(b'{"n":1,"rate":1.000000000000000001}')
