@@ -35,6 +35,7 @@ MAX_STORED_KEY_BYTES: Final = 511
 FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
 UNCHECKED_ROWS: Final = "_unchecked"
+"""Holds reports of how many rows of a query's table an erasure could not check, because their keys are shortened."""
 
 _PUT: Final = struct.Struct("<qQH6x")
 _DELETE: Final = struct.Struct("<qH6x")

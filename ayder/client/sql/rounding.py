@@ -23,7 +23,7 @@ import pyarrow.compute as pc
 from ayder.client.sql.value_types import REJECTED, ValueType, sql_type
 
 _DOUBLE_DIGITS: Final = 17
-"""The number of significant digits that identifies any double. A fraction with no more is taken to have been one."""
+"""Any double can be printed in this many significant digits, so a fraction with no more was probably a double already."""
 _NANOSECONDS: Final = re.compile(r":\d\d\.\d{6}0*[1-9]")
 _BEFORE_DIGITS: Final = r"[:,\[\s-]"
 _LONG_NUMBER: Final = (

@@ -127,17 +127,20 @@ class TopicValues:
         topic_id = self._codecs.topic_id
         if origin is not None:  # a dead letter is decoded like the record that it was copied from
             topic_id, log_time_ms = origin
-        period = self._codecs.period(topic_id, log_time_ms)  # ``None`` until ``_codec_for`` has loaded the topic's history
+        # The period is ``None`` until the topic's history is loaded. That is a cache miss, and ``_codec_for`` then loads it.
+        period = self._codecs.period(topic_id, log_time_ms)
         if period in self._by_period:
             codec = self._by_period[period]
         else:
             codec = await self._codec_for(Origin(topic_id, log_time_ms))
 
         reason = ""
-        # In a period that prefers plain JSON, a value that is a valid JSON object skips the candidates.
+        # JSON text can fit a binary schema by chance. So a JSON object skips the candidates if the topic has no schema now,
+        # and did not require binary or framed values when it was written.
         if codec is not None and not codec.is_left_to_plain_json(value):
-            # If the topic itself uses Confluent framing, a candidate reads the header too, and may use the schema in it.
-            may_be_framed = value.startswith(b"\0\0")  # the header's zero byte, and the high byte of a schema id
+            # A candidate may decode a framed value to the schema in its header, so the encoder must be safe for that schema too.
+            # Many unframed Avro values start with one zero byte. Testing for two saves most of them the lookup.
+            may_be_framed = value.startswith(b"\0\0")  # the header's zero byte, and the high byte of an id below 2**24
             if may_be_framed and value[:HEADER_BYTES] not in self._seen_headers:
                 self._adapt_encoder_to_header(value)
             for candidate in codec.candidates:  # one at a time, because each decides whether it needs a thread
@@ -153,6 +156,7 @@ class TopicValues:
 
     async def _with_fallbacks(self, value: bytes, reason: str) -> bytes:
         """Try the schema in the value's header, and then plain JSON. ``reason`` is the first error so far, or empty."""
+        # Every header starts with a zero byte. Testing for one is enough here, because plain JSON never starts with it.
         if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
             try:
                 return await self._convert(framed.codec, value, framed.schema_name)
@@ -165,7 +169,8 @@ class TopicValues:
     async def _convert(self, codec: Codec, value: bytes, schema_name: str) -> bytes:
         """Decode a value with one codec, and encode the result as JSON. Raises ``Undecodable``."""
         text: bytes | None
-        # Each item repeats the names. A large payload is allowed more items, so the names count for more by the same factor.
+        # The JSON's size grows with the number of items times the length of their names. The codecs use ``scaled_limit`` to allow
+        # a large payload more items. Twice the items cost as much as names twice as long, so scale the length in the same way.
         weighted_name_length = scaled_limit(self._longest_name, len(value))
         if weighted_name_length <= _LONG_NAME_CHARACTERS:
             text = await decode_any_size(codec, value, self._encoder)
@@ -214,7 +219,7 @@ class TopicValues:
         return self._framed_codecs.get(schema_id)
 
     def _adapt_encoder_to_header(self, value: bytes) -> None:
-        """Adapt the encoder to the schema in a value's header. The result has that schema if the topic's cannot read it."""
+        """Make the encoder safe for the schema whose id is in a value's header, if that id is registered."""
         with suppress(Undecodable):
             if registered := self._usable_schemas.with_id(schema_id_of(value)):
                 self._adapt_encoder(registered.content.text)

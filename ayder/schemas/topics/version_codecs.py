@@ -14,7 +14,8 @@ Row  Writer                                                            Schema of
 3    ``order`` 1 in Protobuf's JSON, when following the topic          the writer
 4    any ``order``, or another Avro schema that the reader can read    the reader
 5    any other schema, when following the topic                        the writer
-6    any other schema                                                  none: the writer is not tried
+6    no codec could be built above, and values may fall back           the writer
+7    any other schema                                                  none: the writer is not tried
 ===  ================================================================  ============================================
 
 Row 2 keeps the newer version's types, because its values may not fit the older ones: a field may have grown to 64 bits.
@@ -114,7 +115,10 @@ class VersionCodecs:
     """The source's place in the request, for ``SpecRefused`` errors."""
     is_continuous: bool = False
     falls_back_to_writer: bool = True
-    """False for continuous queries from older releases, which keep dropping the Avro values that the reader cannot read."""
+    """Whether ``candidates`` may set ``ReadOptions.falls_back_to_writer``, which turns the fallback on for a single codec.
+
+    False for continuous queries from older releases, which keep dropping the Avro values that the reader cannot read.
+    """
     _built: CodecCache[object, Candidate | None] = attrs.field(factory=CodecCache)
 
     async def candidates(
@@ -163,8 +167,8 @@ class VersionCodecs:
         # No codec converts this writer's values to the reader, so all of them fall back, if that is allowed.
         if options.falls_back_to_writer:
             with suppress(SpecRefused):
-                return await build(result=writer.content)
-        return None  # row 6
+                return await build(result=writer.content)  # row 6
+        return None  # row 7
 
     async def _build(self, writer: Registered, decode: Decode, options: ReadOptions, result: SchemaContent) -> Candidate:
         """Build the candidate that decodes the writer's values to the schema ``result``. Raises ``SpecRefused``."""

@@ -5,7 +5,7 @@ with. The query fails, without committing a record, in two cases:
 
 * The writer lacks a field that the query needs. For example, the query sums ``total``, and version 2 has removed that field.
 * The query has *old rules*, meaning query semantics before version 5, and they would decode the record wrongly. Those rules do
-  not look up which version a record was written with.
+  not look up which version a record was written with. This case ends once the version is accepted, as described next.
 
 Resuming the query *accepts* the versions that existed when it stopped. Their highest id is part of the error message, which is
 stored as the query's ``reason``. A field that an accepted version lacks no longer stops the query, but
@@ -78,15 +78,18 @@ class VersionGuard:
     async def check(self, codec: FirstFit, reader: Registered, newer_ids: Iterable[int]) -> OldRulesCodec | None:
         """Raise ``AyderError`` (schema_mismatch) if the records that ``codec`` decodes lack a needed field.
 
-        Return a codec to use in its place if each record has to be checked as well, and otherwise ``None``.
+        Return an ``OldRulesCodec``, which checks each record for the module's second case, or ``None`` if the caller can use
+        ``codec`` itself. A query with old rules gets ``None`` too if it has accepted the change, and then decodes correctly.
 
         ``codec.candidates`` has the records' possible writers, the most likely one first. ``newer_ids`` has the ids of all
         versions after the reader, oldest first.
         """
         other_ids = [candidate.writer.id for candidate in codec.candidates if candidate.writer.id != reader.id]
-        if all(schema_id <= self._stops.accepted_id for schema_id in other_ids):
+        are_all_writers_accepted = all(schema_id <= self._stops.accepted_id for schema_id in other_ids)
+        if are_all_writers_accepted:
             return None
 
+        # Check only the most likely writer. The others are tried only for values that it cannot decode, and there may be none.
         candidate = codec.candidates[0]
         writer = candidate.writer
         removed = await self._removed_paths(reader, writer, decoded_schema=candidate.result)
@@ -95,7 +98,7 @@ class VersionGuard:
             raise self._error(f"version {writer.version} has no field {unaccepted[0]!r}", "they are read without that field")
 
         if not self._stops.has_old_rules:
-            return None
+            return None  # newer rules decode each record with its own version
         if removed:
             # An accepted version lacked these fields, so the query was resumed. It then uses ``codec`` despite its old rules.
             return None
@@ -107,7 +110,8 @@ class VersionGuard:
     ) -> list[str]:
         """Return the paths in ``removed``, except those that an accepted version already lacked."""
         accepted_ids = [schema_id for schema_id in newer_ids if schema_id <= self._stops.accepted_id]
-        has_own_names = candidate.result is candidate.writer.content  # values are decoded to the writer's schema itself
+        # If a candidate neither converts nor renames, ``VersionCodecs`` uses the writer's own schema object as its ``result``.
+        has_own_names = candidate.result is candidate.writer.content
         for schema_id in reversed(accepted_ids):
             if not removed:
                 break
@@ -139,7 +143,7 @@ class VersionGuard:
                 decoded = writer.content
             return removed_paths(reader.content, decoded, self._stops.needed_paths)
 
-        has_own_names = decoded_schema is writer.content
+        has_own_names = decoded_schema is writer.content  # the same test as in ``_unaccepted_paths``
         key = (writer.id, has_own_names)
         if key not in self._removed_cache:
             self._removed_cache[key] = await run_schema_work(find_removed, reader.content.text, writer.content.text)
