@@ -286,7 +286,9 @@ class MemberDirectory:
             if self._knows_leaving:
                 self.renew()
             # The peers keep the entries that this node has not confirmed, so they are told of progress promptly.
-            if trio.current_time() >= report_at or consensus.confirmed_index != reported_index:
+            has_progressed = consensus.confirmed_index != reported_index
+            # The peers' warning about a stale node would expire between two reports at the usual interval.
+            if trio.current_time() >= report_at or has_progressed or consensus.is_stale:
                 report_at = next_wake(trio.current_time(), _REPORT_INTERVAL_S)
                 reported_index = consensus.confirmed_index
                 for name in network.peers:

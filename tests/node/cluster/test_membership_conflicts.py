@@ -132,8 +132,10 @@ async def test_both_sides_warn_of_snapshots_from_the_middle_of_a_replacement(tmp
         await cluster.leader.post("/ha/membership/remove", {"node_id": THIRD})
         await cluster.stop(THIRD)
         await go_back(cluster, FIRST, SECOND)
-        await assert_warns(cluster, FIRST, of=FOURTH)
-        await assert_warns(cluster, FOURTH, of=FIRST)
+        for _ in range(8):  # the warnings must last through several of the usual intervals between reports
+            await assert_warns(cluster, FIRST, of=FOURTH)
+            await assert_warns(cluster, FOURTH, of=FIRST)
+            await trio.sleep(3)
         assert THIRD not in str(await readiness(cluster, FIRST))
 
 
