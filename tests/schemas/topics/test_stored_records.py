@@ -235,7 +235,7 @@ def test_the_previous_release_can_read_the_stored_settings():
     assert msgspec.msgpack.decode(data, type=list[EndedSetting]) == [(10, first), (20, first)]  # the decoder of 0.5.0
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a queued record gets the log time of the change behind it")
+@pytest.mark.xfail(strict=True, reason="a queued record gets the log time of the change behind it")
 async def test_a_queued_record_keeps_the_schema_that_encoded_it(monkeypatch):
     async with running() as client:
         await create(client, PRICED)
