@@ -50,7 +50,11 @@ class Lineage:
         *,
         through_casts: bool = False,
     ) -> None:
-        """With ``through_casts``, a field that is cast counts as passed on, as an object is by ``::json``."""
+        """Analyse ``query``.
+
+        A cast normally counts as computing a new value. With ``through_casts``, it passes its operand on instead. That is for
+        tracing objects, whose fields survive a cast such as ``address::json``.
+        """
         self._through_casts = through_casts
         self.copied: dict[str, str] = {}
         """The source field of each output column that is a copy."""
@@ -60,12 +64,17 @@ class Lineage:
         self._columns = {name.lower(): name for name in columns}
         self._tables = {source.lower()} | _table_names(query)
         self._references = _reference_aliases(query, source.lower()) - self._fields.keys()
-        """The aliases of references. If the source also has a field ``r``, then ``r.rate`` may be a part of that field."""
+        """The aliases of references, such as ``r`` in ``join rates r``.
+
+        An alias is left out if the source has a field of the same name, because ``r.rate`` may then be a part of that field.
+        """
         self._passed = set[str]()
         """The names of the columns that may be passed on."""
         self._passed_from_references = set[str]()
         """The names that the query qualifies with a reference table, as in ``r.rate``, and so does not take from the source."""
 
+        # First set the copies aside. Then collect what the rest of the query passes on: the columns that it names, and those
+        # that a star selects. Some of these names are aliases or were generated, so finally trace them back to their fields.
         without_copies = self._extract_copies(query, source.lower())
         self._note_passed(without_copies)
         if has_star(query):
@@ -108,6 +117,8 @@ class Lineage:
             if qualifiers in ([], [source_alias]):
                 field_by_column = {item["alias"].lower() or name: name}
         elif _is_plain_star(item) and item["relation_name"].lower() in ("", source_alias):
+            # ``* exclude (a, t.b) replace (... as c)`` copies none of the three. The tree holds ``a`` as a string in
+            # ``exclude_list``, and ``t.b`` as a dict in ``qualified_exclude_list``.
             omitted = [*item["exclude_list"], *(entry["column"] for entry in item["qualified_exclude_list"]), *_replaced([item])]
             field_by_column = {name: name for name in self._fields.keys() - set(map(str.lower, omitted))}
 
@@ -147,7 +158,10 @@ class Lineage:
             self._passed.add(name)
 
     def _note_star_columns(self, query: Node) -> None:
-        """Note the output columns that the select list neither copies nor names, because a star may have passed them on."""
+        """Note the output columns that the select list neither copies nor names, because a star may have passed them on.
+
+        The tree does not list a star's columns. A plain star keeps their names, though, so the output names are also input names.
+        """
         selected = query.get("select_list", [])
         named = [*self.copied, *(item["alias"] for item in selected), *_replaced(selected)]
         self._passed |= self._columns.keys() - set(map(str.lower, named))
@@ -211,13 +225,16 @@ def assigned_names(query: Node) -> set[str]:
 
 def _reference_aliases(query: Node, source: str) -> set[str]:
     """Return the lower-case aliases that mean a stored table other than the source, and nothing else in the query."""
+    # A CTE is read like a stored table, but it may select from the source.
     may_be_source = {source} | {name for node in nodes(query) for name in cte_names(node)}
     references = set[str]()
-    others = set(may_be_source)
+    others = set(may_be_source)  # names with any other meaning, such as the alias of the source, a subquery or a column
     for node in nodes(query):
+        # Nodes without an alias, such as the query itself, put "" in ``others``, so it is never in the result.
         alias = node.get("alias") or ""
         if not alias and is_kv_table(node):  # ``kv.users`` is also known as ``users``
             alias = node["table_name"]
+        # ``label_of`` gives the table's own name, and distinguishes ``kv.orders`` from a source called ``orders``.
         if node.get("type") == "BASE_TABLE" and label_of(node) not in may_be_source:
             references.add(alias.lower())
         else:

@@ -24,10 +24,14 @@ class PipelineOptions:
     """The arguments of ``sql_into`` that do not concern the statement."""
 
     into: str
+    """The output topic."""
     group: str
+    """The consumer group that holds the pipeline's position in the source topic."""
     dead_letter: str | None
     types: Mapping[str, str]
+    """SQL types that replace the inferred types of fields, as in ``{"price": "DOUBLE"}``."""
     follow: bool
+    """Whether to wait for new records at the end of the source, and to wait out outages once the pipeline has started."""
     stop: threading.Event | None
     skip_tombstones: bool = False
 

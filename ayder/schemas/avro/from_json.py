@@ -6,8 +6,10 @@ value, in which case the branches are tried in order. See the Avro specification
 A ``JsonReader`` compiles its schema once, into a ``Read`` function for each type. The function for a record calls those for its
 fields, and so on. They run on the event loop, so they count their work and fail at a limit.
 
-Sometimes the caller must know which branch matched. Its ``tag`` function then gives the branch a name, and the value is returned
-as ``(name, {"v": value})``. That is what fastavro returns for a branch that is wrapped in a record (``resolution.py``).
+A base value does not always show which branch of a union it belongs to: an ``int`` and a timestamp are both integers. Where that
+matters, ``resolution.py`` *tags* the union. For binary data, each branch is wrapped in a record with the single field ``v``, so
+that fastavro returns ``(record name, {"v": value})``. A ``JsonReader`` gets that name from its ``tag`` function and returns the
+same pair, so that the same code can convert the values of both encodings.
 """
 
 from __future__ import annotations
@@ -96,10 +98,15 @@ class JsonReader:
         With ``apply_defaults``, missing fields take their defaults, and an invalid default raises ``SchemaRefused``. If
         ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
 
-        ``wrap_bytes`` is for callers that inspect a payload's strings instead of decoding it. Defaults are then read as ``None``.
+        ``wrap_bytes`` is for callers that inspect a payload's strings instead of decoding it. Its result replaces each
+        ``bytes`` or ``fixed`` value. It is also called for those in defaults, but a default is not part of the payload, so a
+        field that takes its default is then returned as ``None``.
         """
         self._named: dict[str, Read] = {}
-        """The read function of each named type so far, by full name."""
+        """The read function of each named type so far, by full name.
+
+        A record is added only after its fields are compiled. None of them can refer to it: validation rejects recursive types.
+        """
         self._tag = tag
         self._wrap_bytes = wrap_bytes
         self._apply_defaults = apply_defaults
@@ -117,7 +124,7 @@ class JsonReader:
         self._defaults: dict[int, tuple[Read, Any]] = {}
         """The read function and JSON value of each default, keyed by ``id(field)``. Empty without ``apply_defaults``."""
         self._default_costs: dict[int, _Cost] = {}
-        """The cost of each default that has been validated, keyed by ``id(field)``."""
+        """The cost of each default that has been validated, keyed by ``id(field)``. Only ``_count_nested_default`` reads it."""
         self._is_compiling = True
         """While this is true, the only values that are read are the schema's own defaults, in order to validate them."""
         self._read = self._compile(schema)
@@ -207,7 +214,11 @@ class JsonReader:
         return self._define(schema, read)
 
     def _field(self, record: dict[str, Any], name: str, read: Read, field: dict[str, Any], path: Path) -> Any:
-        """Read one field of a record: by its name, or else by an alias, or else from its default."""
+        """Read one field of a record: by its name, or else by an alias, or else from its default.
+
+        This also runs during compilation, to validate a default that contains a record. If that record omits a field, the
+        field's own default has already been validated, so its cost is counted without reading it again.
+        """
         self._fields_left -= 1
         if self._fields_left < 0:
             raise _WorkLimitExceeded("too many fields were read while trying union branches that do not match", path)

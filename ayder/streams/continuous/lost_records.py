@@ -23,7 +23,10 @@ from ayder.streams.continuous.plan import Input, stored_inputs
 SKIP_LOST: Final = "records that retention took are skipped"
 """The ``reason`` in the command that resumes a query with ``--skip-lost``. While a query has it, lost records do not fail it.
 
-It is stored and compared: never reword it.
+With this reason alone, the query's task passes over lost records only in memory, until it next commits a step. A pause before
+then would clear the reason, and the same records would fail the query after a plain resume. A skip stores the offsets at once.
+
+The text is stored and compared: never reword it.
 """
 SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --skip-lost (skip_lost=1)"
 _MAX_ATTEMPTS: Final = 10
@@ -48,15 +51,18 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
     These are two commands, so the first can succeed alone. The ``AyderError`` then says that the outcome is unknown, because any
     other error would tell the client that nothing has changed.
     """
-    resumed = proposer.propose(resume)
+    resumed = proposer.propose(resume)  # queues the command at once, without waiting for its result
     try:
-        # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
+        # No other task runs before ``_skip`` queues its step, so that step directly follows ``resume`` in the log. A pause or
+        # another step between the two would cause the skip to be rejected.
         has_skipped = await _skip(state, proposer, resume.name)
     except AyderError:
         has_skipped = False  # it is retried below, if ``resume`` itself has succeeded
     result, _ = await resumed.result()
     assert isinstance(result, StreamChanged), result
 
+    # The query has been resumed. Retry until the skip is stored or nothing is left to skip. Give up if the query stops again,
+    # if an attempt raises an error, or if all the attempts are rejected.
     for _ in range(_MAX_ATTEMPTS):
         stream = state.streams.by_name.get(resume.name)
         if has_skipped or stream is None:  # a deleted query has nothing to skip
@@ -66,7 +72,7 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
         try:
             has_skipped = await _skip(state, proposer, resume.name)
         except AyderError as error:
-            if error.code.outcome is Outcome.UNKNOWN:
+            if error.code.outcome is Outcome.UNKNOWN:  # this error does not claim that nothing has changed
                 raise
             raise _resumed_without_skip() from None
     if not has_skipped:
@@ -91,5 +97,6 @@ async def _skip(state: StateMachine, proposer: Proposer, name: str) -> bool:
     if not inputs:
         return True
     offsets = {input_.offset_key: input_.partition.log_start_offset for input_ in inputs}
-    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.metadata, guarded=0)  # it has no commands
+    # ``guarded`` is the number of commands that take effect together with the step, such as its output. A skip has none.
+    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.metadata, guarded=0)
     return await proposer.step(step, [])

@@ -111,7 +111,8 @@ class JoinScan:
             originals = self.cursors[side]
             cursors = [self._unlimited_cursor(cursor, self._start_offset(cursor), cursor.end_offset) for cursor in originals]
             await self._run_pass(side, cursors)
-            # Both passes read this side, so a sum would count the same deleted records twice.
+            # The pass read this side from its start, so its count includes any deleted records that an earlier pass found
+            # there. A sum would count those twice.
             for original, cursor in zip(originals, cursors, strict=True):
                 original.deleted_count = max(original.deleted_count, cursor.deleted_count)
 
@@ -142,6 +143,11 @@ class JoinScan:
         return Cursor(original.source, original.partition, original.records, first_offset, end_offset, Budget(sys.maxsize))
 
     async def _execute(self, operator: Machine, merge: Merge, deadline: float = math.inf) -> None:
+        """Feed the records of ``merge`` to an operator, until they run out, it stops, or ``deadline`` passes.
+
+        Only indexing passes a ``deadline``. ``self.machine`` checks the time itself, with ``is_overdue``, because it must not
+        stop before the page has made progress. Loading a block has no deadline.
+        """
         await execute(operator, merge, self.scheduler, deadline, [side.decoder.codec for side in self.machine.sides])
 
     async def _run_pass(self, side: int, cursors: Sequence[Cursor]) -> None:
@@ -156,6 +162,7 @@ class JoinScan:
             machine.start_pass(side, cache)
             merge = await merge_of(cursors, scale=_SCALE)
             await self._execute(machine, merge)
+            # ``stopped_by`` normally names the limit that ended the page. ``NEEDS_BLOCKS`` only asks for a pause to load blocks.
             while machine.stopped_by == NEEDS_BLOCKS:
                 # If the blocks fit in memory, this clears ``stopped_by``, and the machine continues. If not, the machine must
                 # still run once more, to report how much of its current batch it has consumed.
@@ -181,7 +188,7 @@ class JoinScan:
             if cursor.has_more and indexer.stopped_by is None:
                 await self._execute(indexer, Merge([cursor], scale=scale), deadline)
                 index.ends[cursor.partition] = cursor.next_offset
-                original.deleted_count += cursor.deleted_count
+                original.deleted_count += cursor.deleted_count  # the new cursor counted only the range just indexed
         index.seal()  # sorts the blocks for lookups by time
         return indexer.stopped_by
 
@@ -204,7 +211,9 @@ class JoinScan:
             cursor = self._unlimited_cursor(original, block.first_offset, block.end_offset)
             loader = BlockLoader(machine.sides[side], cache, block)
             await self._execute(loader, Merge([cursor], scale=_SCALE))
-            if cursor.deleted:  # retention has deleted records since they were indexed
+            # ``deleted`` is the last range of offsets that the cursor found missing. Retention deleted them after they were
+            # indexed, so they add to the count from indexing.
+            if cursor.deleted:
                 original.deleted_count += cursor.deleted_count
                 block.first_offset = cursor.deleted.stop  # so that loading the block again does not count them again
             self._grow_cache_if_needed(block, cache)
@@ -220,6 +229,9 @@ class JoinScan:
 
         It is too small if more records have been reloaded than the driving side has consumed. That happens when the driving
         side's event times are far out of order.
+
+        In the second pass of a full join, ``machine.driver`` is still the left side, which is now the cached one. The threshold
+        is then constant: the number of records that the first pass consumed.
         """
         if block in self._blocks_read:
             self._records_read_again += block.end_offset - block.first_offset
