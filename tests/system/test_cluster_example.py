@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.examples import script_variables
 from tests.support.ports import free_ports
+from tests.support.waiting import wait_for
 
 FOLDER = Path(__file__).parents[2] / "examples" / "cluster"
 SCRIPT = FOLDER / "08-three-nodes.sh"
@@ -97,6 +98,10 @@ def test_the_readme_lists_every_script() -> None:
         assert os.access(script, os.X_OK)
 
 
+def is_ready(port):
+    return subprocess.run(["curl", "-fs", f"http://127.0.0.1:{port}/ready"], capture_output=True).returncode == 0
+
+
 @pytest.mark.slow
 @pytest.mark.chaos
 def test_the_cluster_of_the_main_readme_accepts_a_write_after_a_kill(tmp_path):
@@ -108,6 +113,8 @@ def test_the_cluster_of_the_main_readme_accepts_a_write_after_a_kill(tmp_path):
     command = [sys.executable, "-m", *shlex.split(start, comments=True)]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as cluster:
         assert any(line.startswith("token:") for line in cluster.stdout)
+        # A reader needs longer to change terminals than the first election takes, which needs all three nodes.
+        wait_for(lambda: all(map(is_ready, range(port, port + 3))))
         response = subprocess.check_output(["sh", "-ec", kill_and_write], cwd=tmp_path, text=True)
         assert '"ok":true,"offset":0' in response
         assert any("restarting it" in line for line in cluster.stdout)

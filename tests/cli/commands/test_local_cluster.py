@@ -242,6 +242,24 @@ async def test_cancelling_leaves_no_child_running(stage: Stage) -> None:
 
 
 @pytest.mark.slow
+async def test_the_announcement_waits_for_a_slow_node(stage: Stage, monkeypatch) -> None:
+    monkeypatch.setattr("ayder.cli.commands.local.local_cluster.PROGRESS_INTERVAL_S", 0.05)
+    node = stage.player(1)
+    may_start = stage.folder / "may-start"
+    held = ("sh", "-c", 'until [ -e "$0" ]; do sleep 0.05; done; exec "$@"', str(may_start), *node.command)
+    cluster = LocalCluster([attrs.evolve(node, command=held)], stage.say, ["it listens"])
+    async with running(cluster, stage, 0):
+        while len(stage.printed) < 2 and "it listens" not in stage.printed:
+            await stage.changed.wait()
+        assert set(stage.printed) == {f"node-1 is still starting; see {node.log_path}"}
+        monkeypatch.setattr("ayder.cli.commands.local.local_cluster.PROGRESS_INTERVAL_S", HANG_S)
+        may_start.touch()
+        await stage.until_printed("it listens")
+        await stage.until_ready([node])
+        signal.raise_signal(signal.SIGTERM)
+
+
+@pytest.mark.slow
 async def test_the_announcement_does_not_wait_for_a_child_that_exited(stage: Stage) -> None:
     nodes = [stage.player(1, "ends"), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say, ["that is all"])

@@ -30,8 +30,8 @@ STOP_WITH_STDIN = "--stop-with-stdin"
 """The ``ayder serve`` flag that stops the node when its standard input closes."""
 STOP_TIMEOUT_S = 30.0
 """Seconds that a child gets to stop before it is killed."""
-SERVE_TIMEOUT_S = 10.0
-"""Maximum time, in seconds, to wait for the nodes to listen before printing the announcement."""
+PROGRESS_INTERVAL_S = 10.0
+"""Seconds between the messages about a node that is still starting."""
 MIN_UPTIME_S = 3.0
 """A child that fails within this many seconds of starting is not restarted, because it would fail again."""
 FIRST_PAUSE_S = 1.0
@@ -151,18 +151,22 @@ class LocalCluster:
         self._signal_all(signal.SIGKILL)
 
     async def _announce(self) -> None:
-        with trio.move_on_after(SERVE_TIMEOUT_S):
-            for node in self.nodes:
-                await self._listens(node.member)
+        # Scripts take the announcement as the signal to begin, so it must not come early, however slow the machine is.
+        for node in self.nodes:
+            while not await self._has_started(node.member):
+                self.say(f"{node.member.id} is still starting; see {node.log_path}")
         for line in self.announcement:
             self.say(line)
 
-    async def _listens(self, member: MemberConfig) -> None:
-        """Wait until the node accepts client connections or its process has exited."""
-        while member.id in self.running:
-            if await _accepts(*member.client_address):
-                return
-            await trio.sleep(_POLL_S)
+    async def _has_started(self, member: MemberConfig) -> bool:
+        """Return whether the node accepts client connections, or its process exits, within ``PROGRESS_INTERVAL_S``."""
+        with trio.move_on_after(PROGRESS_INTERVAL_S):
+            while member.id in self.running:
+                if await _accepts(*member.client_address):
+                    break
+                await trio.sleep(_POLL_S)
+            return True
+        return False
 
     async def _watch(self, node: LocalNode) -> None:
         pause_s = 0.0
