@@ -136,6 +136,8 @@ class Acceptor:
         # Validate the values against the topic's schema. Only the requests that do not pass are declined.
         invalid: Sequence[ParsedRequest] = ()
         if topic.schema is not None:
+            if self._context.schema_check.is_paused(topic.schema):
+                return requests
             # Validation blocks the event loop, so all the cohorts of a poll together get only one time slice for it.
             until_ns = self._received_ns + poller.TIME_SLICE_NS
             requests, invalid = records.validate(self._context, topic.schema, requests, until_ns)

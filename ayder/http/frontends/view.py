@@ -30,6 +30,7 @@ from ayder.model.records import partition_uid
 from ayder.model.runs import RUN_HEADER_BYTES, has_retry_identity
 from ayder.schemas.topics.value_check import SchemaCheck
 from ayder.schemas.versions.subjects import Registered, decode_content
+from ayder.schemas.write_pause import WritePause
 
 _RECORD_SLACK_BYTES: Final = RUN_HEADER_BYTES + SLACK_BYTES
 
@@ -194,6 +195,8 @@ class _OneSchema:
 
     registered: Registered | None = None
     version: int = 0
+    write_pause: WritePause = attrs.Factory(lambda: WritePause(timeout_s=0))
+    """It never begins. During the node's pauses, ``Merger`` rejects the frontend's records."""
 
     def directory(self) -> None:
         """Do nothing, because this source never changes."""

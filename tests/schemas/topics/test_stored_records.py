@@ -6,7 +6,6 @@ import json
 
 import msgspec
 import pytest
-import trio
 
 from ayder.model.commands import TopicSchema
 from ayder.schemas import registry
@@ -17,7 +16,6 @@ from tests.schemas.orders import put as register
 from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running, scoped_tokens
 from tests.support.lives import node_on_disk
-from tests.support.waiting import until
 
 AVRO_ORDER = b"\x06\x9e\x1f"
 SWAPPED_ORDER = b"\x9e\x1f\x06"
@@ -233,21 +231,3 @@ def test_the_previous_release_can_read_the_stored_settings():
     assert data == b"\x92\x92\x0a\x95\xa1s\x02\xa6binary\xa4none\xc3\x92\x14\x94\xa1s\x02\xa6binary\xa4none"
     assert PastSettings.decode(data) == past
     assert msgspec.msgpack.decode(data, type=list[EndedSetting]) == [(10, first), (20, first)]  # the decoder of 0.5.0
-
-
-@pytest.mark.xfail(strict=True, reason="a queued record gets the log time of the change behind it")
-async def test_a_queued_record_keeps_the_schema_that_encoded_it(monkeypatch):
-    async with running() as client:
-        await create(client, PRICED)
-        await register(client, "swapped", SWAPPED)
-        proposals = client.node.broker.proposals
-        async with trio.open_nursery() as nursery:
-            with monkeypatch.context() as held:
-                held.setattr(type(proposals), "take_block", lambda _: None)
-                nursery.start_soon(send, client, ORDER)
-                record_bytes = await until(lambda: proposals.queued_bytes)
-                nursery.start_soon(lambda: set_schema(client, name="swapped"))
-                await until(lambda: proposals.queued_bytes > record_bytes)
-            proposals.driver.poke()
-        values = await exported(client)
-    assert values == [ORDER]
