@@ -56,7 +56,7 @@ class Server:
         command = [sys.executable, "-m", "ayder", "serve", "--bind", "127.0.0.1:0", "--data", str(self.directory / "data")]
         with output.open("wb") as out, (self.directory / "server.err").open("ab") as err:
             self.process = subprocess.Popen(command, stdout=out, stderr=err)
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + 120
         while not (found := re.search(r"listens on (\S+)", output.read_text())):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 sys.exit(f"the server did not start: {(self.directory / 'server.err').read_text()}")

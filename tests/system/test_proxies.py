@@ -137,10 +137,10 @@ class Site:
 def running_site(proxy, folder):
     if not (shutil.which(proxy.__name__) and shutil.which("openssl")):
         pytest.skip(f"{proxy.__name__} or openssl is not installed")
-    (port,) = free_ports(1)
+    port, node_port = free_ports(2)  # no other test's node may take the port of a killed one
     make_certificate(folder)
     tokens = f'[{{name = "operator", sha256 = "{token_hash(TOKEN)}"}}]'
-    with Server(folder / "node", auth__tokens=tokens) as server:
+    with Server(folder / "node", auth__tokens=tokens, http__port=node_port) as server:
         server.start()
         with proxy(folder, server.port, port):
             site = Site(server, port, folder)
@@ -282,7 +282,7 @@ def test_requests_follow_the_leader_and_none_fails_while_it_is_replaced(tmp_path
     make_certificate(tmp_path)
     (tmp_path / "both.pem").write_text((tmp_path / f"{NAME}.pem").read_text() + (tmp_path / f"{NAME}.key").read_text())
     tokens = f'[{{name = "operator", sha256 = "{token_hash(TOKEN)}"}}, {{name = "test", sha256 = "{token_hash("dev")}"}}]'
-    with Cluster(tmp_path, stable_leader=False, auth__tokens=tokens, http__default_produce_timeout_ms=30_000) as cluster:
+    with Cluster(tmp_path, auth__tokens=tokens, http__default_produce_timeout_ms=30_000) as cluster:
         cluster.forwards = True
         cluster.start()
         cluster.wait_founded()

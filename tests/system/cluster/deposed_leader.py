@@ -79,8 +79,8 @@ async def a_deposed_leader_serves_no_stale_reads(directory: Path) -> None:
         async with open_network(cluster.addresses, seed=1) as network:
             cluster.proxied = {names: link.port for names, link in network.links.items()}
             await trio.to_thread.run_sync(cluster.start)
+            await trio.to_thread.run_sync(fill, cluster, cluster.running)
             deposed = await trio.to_thread.run_sync(cluster.wait_leader)
-            await trio.to_thread.run_sync(fill, cluster, [deposed])
             others = [name for name in cluster.names if name != deposed]
             network.isolate([deposed])
             cluster.pause(deposed)

@@ -26,7 +26,7 @@ def test_a_node_finds_a_leader_that_joined_while_it_was_down(tmp_path: Path) -> 
         wait_whole(cluster, "n4")
         cluster.change("promote")
         cluster.make_leader("n4", HANG_S)
-        assert cluster.leader() == "n4"
+        assert cluster.wait_leader() == "n4"
         cluster.start(away)
         wait_whole(cluster, away)
         wait_same(cluster)

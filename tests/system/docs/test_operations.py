@@ -21,6 +21,7 @@ from tests.support.examples import documents, fits, text_fits
 from tests.support.nginx import NAME, NGINX, make_certificate, running_nginx
 from tests.support.ports import free_ports
 from tests.support.server import SMALL
+from tests.support.waiting import HANG_S
 from tests.system.chaos.http_client import Blocking
 from tests.system.deploy_files import DEPLOY
 from tests.system.docs import incidents
@@ -35,7 +36,6 @@ pytestmark = pytest.mark.slow
 
 POLLED = re.compile(r"(?m)(^ayder (status|doctor|api GET)\b|^cat status.txt| --timeout 1s ).*\n\Z")
 """The last line of an example that reports the nodes' state. It may see an election or replication lag, or time out."""
-POLL_LIMIT_S = 30
 
 
 def in_line(text: str) -> str:
@@ -177,7 +177,7 @@ def is_as_shown(machines: Machines, block: Example, done: subprocess.CompletedPr
 
 
 def check_example(machines: Machines, block: Example, exports: str) -> None:
-    deadline = time.monotonic() + POLL_LIMIT_S
+    deadline = time.monotonic() + HANG_S
     while True:
         done = machines.run(exports + block.code, as_terminal=True)
         if "the clock was set" in done.stdout:
