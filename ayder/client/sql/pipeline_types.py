@@ -27,7 +27,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from ayder.client.sql.topic_copy import any_matches
+from ayder.client.sql.topic_rows import any_matches
 from ayder.client.sql.value_types import (
     LOWER_CASE_TIME,
     MAX_COLUMNS,

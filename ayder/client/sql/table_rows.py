@@ -27,7 +27,7 @@ from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, mixed_a
 from ayder.client.sql.pipeline_values import Inspection, to_inspect
 from ayder.client.sql.table_fields import FieldRule, with_current_fields
 from ayder.client.sql.table_keys import DeclaredKey
-from ayder.client.sql.topic_copy import any_matches, is_text
+from ayder.client.sql.topic_rows import any_matches, is_text
 from ayder.client.sql.topic_view import select_from
 from ayder.client.sql.value_types import (
     LOWER_CASE_TIME,

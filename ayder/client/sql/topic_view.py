@@ -5,7 +5,7 @@ For values like ``{"id": 1}``, the query is::
 
     SELECT parsed."id" AS "id" FROM (SELECT *, from_json(json, '{"id": "BIGINT"}') AS parsed FROM records)
 
-If the values were parsed during the download (``topic_copy.py``), the table already has a column for each field, and the query
+If the values were parsed during the download (``topic_rows.py``), the table already has a column for each field, and the query
 only casts and renames those.
 """
 
@@ -16,7 +16,7 @@ from collections.abc import Collection
 from typing import Final
 
 from ayder.client.errors import Invalid
-from ayder.client.sql.topic_copy import TopicCopy
+from ayder.client.sql.topic_rows import TopicRows
 from ayder.client.sql.value_types import MAX_COLUMNS, ValueType, quoted, sql_type
 
 _NOT_COPIED: Final = "CASE WHEN error('a field was read without being named; select * in a subquery') THEN NULL::{} END"
@@ -26,23 +26,23 @@ The column still exists, so that DuckDB can suggest its name for a misspelt one.
 """
 
 
-def view_of(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
+def view_of(topic: TopicRows, source: str, *, is_parsed: bool) -> str:
     """Return a query with one column per field, over the table ``source`` of a topic's local copy. Raises ``Invalid``.
 
     ``is_parsed`` says that the table already has a column for each field, instead of the JSON text.
     """
-    kind = copy.inference.type
+    kind = topic.inference.type
     has_too_many_fields = "struct" not in kind  # the type is then {"map": ...} instead of {"struct": ...}
-    if has_too_many_fields and "_value" not in copy.metadata:
-        text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
+    if has_too_many_fields and "_value" not in topic.metadata:
+        text = f"topic {topic.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
         raise Invalid(text, code="invalid_sql")
-    parsed_fields = copy.parsed_fields if is_parsed else None
+    parsed_fields = topic.parsed_fields if is_parsed else None
     return select_from(
         quoted(source),
-        copy.known_fields,
-        copy.metadata,
-        binary_columns=copy.binary_columns,
-        copied=copy.fields,
+        topic.known_fields,
+        topic.metadata,
+        binary_columns=topic.binary_columns,
+        copied=topic.fields,
         parsed_fields=parsed_fields,
     )
 
@@ -60,7 +60,7 @@ def select_from(
     """Return a query with a column for each field and metadata column.
 
     Args:
-        rows: The SQL for a table with the layout of one of a ``TopicCopy``'s tables.
+        rows: The SQL for a table with the layout of one of the tables of ``TopicRows``.
         fields: The type of each field of the values.
         metadata: The metadata columns to include, such as ``_offset``.
         binary_columns: The metadata columns that are not UTF-8 text.
