@@ -398,7 +398,7 @@ def can_forget(store: InternalItems, namespace: bytes, window: WindowLimits, now
 
 
 def _without_new_key(limits: WindowLimits) -> WindowLimits:
-    """Adjust limits for a KV_FORGET command. ``keeps`` leaves room for a new key, but none is added, so one more may stay."""
+    """Adjust limits for a KV_FORGET command. ``keeps`` allows for a new key, but none is added, so one more may stay."""
     return limits._replace(entries=limits.entries + 1)
 
 

@@ -53,7 +53,7 @@ class Step(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class EndedStep:
-    """A step with a stored outcome, and what one pass has done with it.
+    """A step with a stored outcome, and how one pass has used it.
 
     A pass numbers its steps from 1. The fields that end in ``_at`` hold the number of steps that it had enqueued by then, so
     ``a.read_at < b.number`` means that the function read the failure of ``a`` before it enqueued ``b``.

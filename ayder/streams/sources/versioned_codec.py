@@ -62,7 +62,7 @@ class _ByHeader:
     _decoders: dict[bytes, Callable[[bytes], object]] = attrs.Factory(dict)
     """The ``decode`` function for each header that a quick value has had."""
     _quick_headers: set[bytes] = attrs.Factory(set)
-    """Those of the headers with which every small value is quick, so that only its size has to be checked."""
+    """The headers with which every small value is quick, so that only its size has to be checked."""
 
     def decode(self, value: bytes, /) -> object:
         return self._decoders[value[:HEADER_BYTES]](value)
