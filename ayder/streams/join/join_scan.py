@@ -111,10 +111,6 @@ class JoinScan:
             originals = self.cursors[side]
             cursors = [self._unlimited_cursor(cursor, self._start_offset(cursor), cursor.end_offset) for cursor in originals]
             await self._run_pass(side, cursors)
-            # The pass read this side from its start, so its count includes any deleted records that an earlier pass found
-            # there. A sum would count those twice.
-            for original, cursor in zip(originals, cursors, strict=True):
-                original.deleted_count = max(original.deleted_count, cursor.deleted_count)
 
     @property
     def has_more(self) -> bool:
@@ -139,8 +135,12 @@ class JoinScan:
 
     @staticmethod
     def _unlimited_cursor(original: Cursor, first_offset: int, end_offset: int) -> Cursor:
-        """Return a new cursor for a range of the same partition, to which the source's record limit does not apply."""
-        return Cursor(original.source, original.partition, original.records, first_offset, end_offset, Budget(sys.maxsize))
+        """Return a new cursor for a range of the same partition, to which the source's record limit does not apply.
+
+        It shares the original's ``gaps``, so a deleted record is counted once, however many cursors miss it.
+        """
+        budget = Budget(sys.maxsize)
+        return Cursor(original.source, original.partition, original.records, first_offset, end_offset, budget, gaps=original.gaps)
 
     async def _execute(self, operator: Machine, merge: Merge, deadline: float = math.inf) -> None:
         """Feed the records of ``merge`` to an operator, until they run out, it stops, or ``deadline`` passes.
@@ -188,7 +188,6 @@ class JoinScan:
             if cursor.has_more and indexer.stopped_by is None:
                 await self._execute(indexer, Merge([cursor], scale=scale), deadline)
                 index.ends[cursor.partition] = cursor.next_offset
-                original.deleted_count += cursor.deleted_count  # the new cursor counted only the range just indexed
         index.seal()  # sorts the blocks for lookups by time
         return indexer.stopped_by
 
@@ -211,11 +210,8 @@ class JoinScan:
             cursor = self._unlimited_cursor(original, block.first_offset, block.end_offset)
             loader = BlockLoader(machine.sides[side], cache, block)
             await self._execute(loader, Merge([cursor], scale=_SCALE))
-            # ``deleted`` is the last range of offsets that the cursor found missing. Retention deleted them after they were
-            # indexed, so they add to the count from indexing.
-            if cursor.deleted:
-                original.deleted_count += cursor.deleted_count
-                block.first_offset = cursor.deleted.stop  # so that loading the block again does not count them again
+            if cursor.deleted:  # retention has deleted records of the block since it was indexed
+                block.first_offset = cursor.deleted.stop  # so that loading it again does not ask for them
             self._grow_cache_if_needed(block, cache)
             if cache.memory_bytes > self.memory_limit:
                 await drain(cache.evict(spare_bytes=0), self.scheduler)  # keep only the blocks that are needed now
