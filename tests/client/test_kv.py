@@ -6,6 +6,7 @@ import time
 import pytest
 
 from ayder.client import Client, Conflict, LockLost
+from tests.client.renewals import LONG_LEASE_S, renew_every
 
 
 @pytest.mark.slow
@@ -113,9 +114,10 @@ def test_a_lock_is_renewed_while_it_is_held(ayder: Client) -> None:
 
 
 @pytest.mark.slow
-def test_a_lost_lock_is_reported(ayder: Client) -> None:
+def test_a_lost_lock_is_reported(ayder: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    renew_every(monkeypatch, 0.05)
     keys = ayder.kv("lost")
-    with pytest.raises(LockLost), keys.lock("stolen", ttl=1) as lock:  # noqa: PT012
+    with pytest.raises(LockLost), keys.lock("stolen", ttl=LONG_LEASE_S) as lock:  # noqa: PT012
         keys["stolen"] = "by force"
         while not lock.lost:
             time.sleep(0.01)

@@ -9,6 +9,7 @@ import pytest
 from ayder.client import AsyncClient, Conflict, LockLost
 from ayder.client.backends.async_backend import TaskEvent
 from ayder.client.testing import Node
+from tests.client.renewals import LONG_LEASE_S, renew_every
 from tests.support.waiting import HANG_S
 
 Runner = Callable[[Callable[[AsyncClient], Awaitable[Any]]], Any]
@@ -88,10 +89,12 @@ def test_one_task_at_a_time_holds_a_lock(run: Runner) -> None:
 
 
 @pytest.mark.sampled
-def test_a_block_is_cancelled_when_its_lock_is_lost(run: Runner) -> None:
+def test_a_block_is_cancelled_when_its_lock_is_lost(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    renew_every(monkeypatch, 0.05)
+
     async def main(ayder: AsyncClient) -> None:
         with pytest.raises(LockLost):  # noqa: PT012
-            async with ayder.kv("tasks").lock("stolen", ttl=1):
+            async with ayder.kv("tasks").lock("stolen", ttl=LONG_LEASE_S):
                 await ayder.kv("tasks").put("stolen", "by force")
                 await anyio.sleep_forever()
         await ayder.kv("tasks").delete("stolen")

@@ -68,7 +68,8 @@ def test_one_child_serves_every_outcome(ayder, handler, caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("batch", [1, 5])
-def test_a_child_is_replaced_after_its_share_of_jobs(ayder, handler, batch):
+def test_a_child_is_replaced_after_its_share_of_jobs(ayder, handler, batch, monkeypatch):
+    monkeypatch.setattr("ayder.client.workers.handler_processes.CLEANUP_TIMEOUT_S", HANG_S)  # or a slow exit ends in a kill
     queue = queue_of(ayder, ["atexit", "raise", "pass", "pass", "pass"], backoff=[600])
     queue.run(handler, processes=True, jobs_per_process=2, follow=False, batch=batch)
 
