@@ -1,4 +1,8 @@
-"""A scripted leader to which a follower forwards requests."""
+"""A scripted leader to which a follower forwards requests.
+
+The forwarder allows two seconds for connecting, which a busy machine can exceed. Give the test ``mock_clock`` or
+``virtual_time`` as an argument; pytest-trio ignores a clock that comes from ``usefixtures``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Forwarding to a leader over TLS: the follower trusts its cluster's CAs and reports an untrusted certificate."""
+"""Forwarding to a leader over TLS: the follower trusts its cluster's CAs and reports an untrusted certificate.
+
+The tests stop the clock, because a busy machine can exceed the time allowed for connecting.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ async def ask(settings: dict[str, str]) -> int:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("setting", ["cluster.tls_ca", "http.tls_certificate"])
-async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path) -> None:
+async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path, mock_clock) -> None:
     file = tmp_path / "trusted.pem"
     AUTHORITY.cert_pem.write_to_path(file)
     others = ("http.tls_key",) if setting.startswith("http") else ("cluster.tls_certificate", "cluster.tls_key")
@@ -61,7 +64,7 @@ async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
+async def test_an_untrusted_ca_is_reported_as_the_reason(mock_clock) -> None:
     with pytest.raises((AyderError, ExceptionGroup)) as raised:
         await ask({})
     error = raised.value.exceptions[0] if isinstance(raised.value, ExceptionGroup) else raised.value
@@ -70,7 +73,7 @@ async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
 
 
 @pytest.mark.slow
-async def test_the_context_is_built_once_and_again_after_a_rotation(tmp_path, monkeypatch):
+async def test_the_context_is_built_once_and_again_after_a_rotation(tmp_path, monkeypatch, mock_clock):
     file = tmp_path / "trusted.pem"
     settings = dict.fromkeys(("http.tls_certificate", "http.tls_key"), str(file))
     purposes, create = [], ssl.create_default_context

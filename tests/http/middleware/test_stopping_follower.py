@@ -10,7 +10,7 @@ from tests.support.sqs import Sqs, signed_headers
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
+pytestmark = pytest.mark.slow
 
 RECEIVE = "/broker/queue/t/g/receive"
 WAIT = "wait_ms=40000"
@@ -90,7 +90,7 @@ async def test_a_waiting_sqs_receive_gets_an_empty_result():
         assert (response.status, response.json()) == (200, {})
 
 
-async def test_records_that_the_leader_has_just_leased_are_passed_on():
+async def test_records_that_the_leader_has_just_leased_are_passed_on(virtual_time):
     async def respond_after_the_stop(stream):
         async for _ in stream:
             forwarder.end_waits()
