@@ -14,6 +14,10 @@ from ayder.http.asgi import AsgiLaunch
 from ayder.http.connection.server_state import ServerState
 from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work
 from tests.http.toy import Toy
+from tests.support.waiting import HANG_S
+
+LONG_TIMEOUTS = dict.fromkeys(("head_timeout_ms", "idle_timeout_ms", "body_grace_ms", "drain_timeout_ms"), HANG_S * 1000)
+"""The defaults here, because a busy machine can pause the client or the server for seconds."""
 
 
 class Opened:
@@ -62,7 +66,7 @@ class Counting(Toy):
     async def wait(self) -> Response:
         self.waiting += 1
         try:
-            await trio.sleep(20)
+            await trio.sleep(2 * HANG_S)  # longer than a test waits for the cancellation
         except trio.Cancelled:
             self.cancelled += 1
             raise
@@ -96,7 +100,7 @@ async def open_toy() -> AsyncIterator[tuple[Opened, HttpConfig]]:
     application = Counting()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(application.watch_disk)
-        yield Opened(application), HttpConfig(**settings)  # type: ignore[arg-type]
+        yield Opened(application), HttpConfig(**(LONG_TIMEOUTS | settings))  # type: ignore[arg-type]
         nursery.cancel_scope.cancel()
 
 

@@ -44,9 +44,7 @@ class Worker:
 
 
 @pytest.fixture(autouse=True)
-def long_timeouts(monkeypatch, caplog):
-    for name in ("HEAD_TIMEOUT", "IDLE_TIMEOUT", "BODY_GRACE", "DRAIN_TIMEOUT"):
-        monkeypatch.setenv(f"TOY_{name}_MS", str(HANG_S * 1000))
+def capture_access_log(caplog):
     caplog.set_level(logging.INFO, ACCESS_LOGGER.name)
 
 
