@@ -7,14 +7,16 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from bench.baselines import process
 from bench.cluster import NAMES, issue_certificates
 from bench.node import free_port, fresh_directory
 from tests.support.waiting import wait_for
+
+START_ATTEMPTS = 5
 
 
 def connect(port: int, inbox: str, tls: ssl.SSLContext | None = None) -> socket.socket:
@@ -57,20 +59,25 @@ class Servers(NamedTuple):
     ports: dict[str, int]
     tls: ssl.SSLContext | None
 
+    def request(self, subject: str, body: object = None) -> dict[str, Any]:
+        """Send one request to JetStream's API. Raises ``OSError`` if there is no response."""
+        with ExitStack() as stack:
+            connection = Connection(stack, self.ports[NAMES[0]], f"api.{time.monotonic_ns()}", self.tls)
+            connection.socket.settimeout(2)
+            connection.publish(f"$JS.API.{subject}", b"" if body is None else json.dumps(body).encode())
+            return json.loads(connection.message())
+
     def call(self, subject: str, body: object = None) -> int:
         """Repeat a request to JetStream's API until the stream or consumer has a leader, and return that server's port."""
+        response = {}
 
         def leader() -> str | None:
-            with ExitStack() as stack:
-                try:
-                    connection = Connection(stack, self.ports[NAMES[0]], f"api.{time.monotonic_ns()}", self.tls)
-                    connection.socket.settimeout(2)
-                    connection.publish(f"$JS.API.{subject}", b"" if body is None else json.dumps(body).encode())
-                    return json.loads(connection.message()).get("cluster", {}).get("leader")
-                except OSError:
-                    return None
+            nonlocal response
+            with suppress(OSError):
+                response = self.request(subject, body)
+            return response.get("cluster", {}).get("leader")
 
-        return self.ports[wait_for(leader, f"JetStream does not accept {subject}", 30)]
+        return self.ports[wait_for(leader, lambda: f"JetStream does not accept {subject}; last response: {response}", 30)]
 
     def create_stream(self, name: str, subjects: str) -> int:
         """Create a stream with three replicas in files, and return its leader's port."""
@@ -81,10 +88,32 @@ class Servers(NamedTuple):
 def cluster(
     root: Path, *, tls: bool = False, syncs: bool = False, peer_port: Callable[[int], int] = int, wrapper: tuple[str, ...] = ()
 ) -> Iterator[Servers]:
-    """Start three servers, without waiting for them. ``syncs`` sets ``sync_interval: always``.
+    """Start three servers, and wait until they can replicate a stream. ``syncs`` sets ``sync_interval: always``.
 
     ``peer_port`` and ``wrapper`` are as for a cluster of ayder.
+
+    NATS 2.10.27 sometimes forms its metadata group from only two of the servers, and then keeps rejecting streams with three
+    replicas ("no suitable peers for placement"). Such a cluster is replaced with a new one before anything is measured.
     """
+    for attempt in range(1, START_ATTEMPTS + 1):
+        with start_servers(root, tls=tls, syncs=syncs, peer_port=peer_port, wrapper=wrapper) as servers:
+            try:
+                servers.create_stream("probe", "probe")
+                servers.request("STREAM.DELETE.probe")
+            except TimeoutError as error:
+                if attempt == START_ATTEMPTS:
+                    raise
+                print(f"Replacing the NATS cluster: {error}")
+                continue
+            yield servers
+            return
+
+
+@contextmanager
+def start_servers(
+    root: Path, *, tls: bool, syncs: bool, peer_port: Callable[[int], int], wrapper: tuple[str, ...]
+) -> Iterator[Servers]:
+    """Start three servers on empty directories, without waiting for them."""
     ports = {name: free_port() for name in NAMES}
     route_ports = {name: free_port() for name in NAMES}
     peers = {name: f"127.0.0.1:{peer_port(port)}" for name, port in route_ports.items()}
