@@ -22,6 +22,8 @@ _pack = _ENTRY.pack
 
 BASE_OFFSET, COUNT, BYTES_BEFORE, LOG_TIME_MS, POSITION, LENGTH = range(RUN_ENTRY_WORDS)
 """The position of each 64-bit field within an offset index entry, in the order of ``RunEntry``'s fields."""
+ESTIMATED_LENGTH = 64
+"""The ``length`` of an entry that stands in for a lost one (``salvage.py``). Its byte position and time are only bounds."""
 
 
 def pack_entry(entry: RunEntry) -> bytes:

@@ -41,12 +41,10 @@ from ayder.storage.segments.frame import Frame
 from ayder.storage.segments.lookup import View
 from ayder.storage.segments.packing import Body, ChunkWriter, oldest_entry, partition_packers
 from ayder.storage.segments.record_copy import RecordCopy
-from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, RUN_ENTRY_WORDS, PackedRuns, pack_entry
+from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, ESTIMATED_LENGTH, LENGTH, RUN_ENTRY_WORDS, PackedRuns, pack_entry
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
 
 _MAX_INTACT_WORDS: Final = 128 * RUN_ENTRY_WORDS
-_HOLE_BYTES: Final = 64
-"""The size of a hole whose original bytes cannot be located."""
 _Write = Callable[[bytes, int], None]
 
 
@@ -123,7 +121,7 @@ class Survey:
     def with_estimated_entries(self) -> Survey:
         """Give an index entry to the lost records that have none, so that they can become holes.
 
-        It has the byte position of the previous entry and the time of the next, so retention never deletes too early.
+        It has the byte position of the previous entry and the time of the next, which keeps the index sorted.
         """
         pieces = {uid: list(old) for uid, old in self.pieces.items()}
         ends = []
@@ -141,7 +139,9 @@ class Survey:
     def _estimated_entry(self, lost: _Lost, later: Sequence[_Piece]) -> RunEntry:
         following = _first_entry(later[0]) if later else None
         log_time_ms = self.segment.trailer.last_time_ms if following is None else following.log_time_ms
-        return RunEntry(lost.first, lost.stop - lost.first, lost.min_bytes_before, log_time_ms, position=0, length=_HOLE_BYTES)
+        return RunEntry(
+            lost.first, lost.stop - lost.first, lost.min_bytes_before, log_time_ms, position=0, length=ESTIMATED_LENGTH
+        )
 
     def placeholders(self) -> dict[RecordRange, list[RecordCopy]]:
         """Return an erased record of size 0 for each lost one. If its index entry is lost too, it takes the next entry's time."""

@@ -10,6 +10,7 @@ import pytest
 from ayder.model.erasure import Mask
 from ayder.model.errors import DamagedSegment, LostBytes
 from ayder.model.records import Record
+from ayder.storage.interface.log import DamagedRecords
 from ayder.storage.segments.segment import segment_name
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from tests.storage.modelled_log import UIDS, read_all
@@ -118,6 +119,33 @@ def test_an_erasure_reaches_the_rest_of_a_truncated_file_which_can_still_be_repa
 
     log.store.repair_segment(3, log.starts, mask, copies_for(log, 3, peer()))
     log.check(searches=False)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("loss", ["truncated", "empty"])
+def test_retention_is_never_given_the_estimated_position_of_lost_records(form, loss):
+    log = checkpointed_log(form)
+    uid = UIDS[0]
+    first, stop = end_offsets(log, 2)[uid], end_offsets(log, 3)[uid]
+    lose(log, 3, loss)
+    restart(log, is_packing=form == "packed")
+    log.store.erase_records(3, log.starts, log.erase(b"key 1."))
+
+    records = log.records[uid]
+    for offset in (0, first - 1, first, stop - 1, stop, len(records) - 1):
+        for find, target in (
+            (log.store.find_time, records[offset].log_time_ms),
+            (log.store.find_bytes, records[offset].position),
+        ):
+            try:
+                entry = find(uid, target)
+            except DamagedRecords as damage:
+                entry = damage.entry
+            except DamagedSegment:
+                assert first - 1 <= offset < stop
+                continue
+            assert entry.bytes_before == records[entry.base_offset].position <= records[offset].position
 
 
 def test_a_segment_after_the_checkpoint_is_not_treated_as_mere_records():
