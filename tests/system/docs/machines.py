@@ -281,7 +281,7 @@ class Machines:
         shown = "|".join(map(re.escape, self.instead))  # in one pass, because a local port may contain a port of the page
         return re.sub(shown, lambda found: self.instead[found[0]], text)
 
-    def run(self, code: str, *, as_terminal: bool = False) -> subprocess.CompletedProcess[str]:
+    def run(self, code: str, *, as_terminal: bool = False, timeout_s: float = HANG_S) -> subprocess.CompletedProcess[str]:
         """Run a code block, and remove local directory prefixes from its output.
 
         With ``as_terminal``, ``stdout`` also has the standard error, in the order in which a reader would see it.
@@ -301,7 +301,7 @@ class Machines:
             stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         ) as shell:  # fmt: skip
             try:
-                stdout, stderr = shell.communicate(timeout=HANG_S)
+                stdout, stderr = shell.communicate(timeout=timeout_s)
             except subprocess.TimeoutExpired:
                 os.killpg(shell.pid, signal.SIGKILL)  # the shell's children would otherwise keep polling
                 raise
