@@ -97,6 +97,7 @@ class BackgroundTasks:
         self._chunking: set[NodeId] = set()
         self.parts = _assemble(node)
         """The real components."""
+        node.world.oracle.may_count_downtime |= not self.parts.clocks._counts_all
         self.streams = node.broker.driver.snapshots
         self.parts.eraser.done_listeners.append(lambda: node.world.erasing_clients.done(node))
         if isinstance(node.disk, DataDirectoryDisk):
