@@ -29,16 +29,18 @@ if TYPE_CHECKING:
 
 @attrs.define(eq=False)
 class WritePause:
-    """Every wait raises ``AyderError`` (no_quorum) after ``timeout_s`` seconds, in which case nothing has been submitted."""
+    """A wait that times out raises ``AyderError`` (no_quorum), in which case nothing has been submitted."""
 
     _timeout_s: float
+    """The limit for a wait, unless a request has its own."""
     schema_name: str | None = None
     """The schema whose writes are paused, if any."""
     _ended: trio.Event = attrs.Factory(trio.Event)
 
-    async def wait_for(self, schema_name: str) -> None:
+    async def wait_for(self, schema_name: str, *, timeout_ms: int | None = None) -> None:
         """Wait until writes with this schema are not paused. That holds until the caller's next ``await``."""
-        deadline = trio.current_time() + self._timeout_s
+        timeout_s = self._timeout_s if timeout_ms is None else timeout_ms / 1000
+        deadline = trio.current_time() + timeout_s
         while self.schema_name == schema_name:
             await _wait(self._ended, deadline, "a schema change")
 
