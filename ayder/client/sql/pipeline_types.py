@@ -6,14 +6,13 @@ statement reads every field. A value of another type is a ``Misfit``. For exampl
 record ``{"b": "x"}`` refines ``b`` to a string, but ``{"a": "x"}`` is a misfit.
 
 A type, called ``kind`` in variables, is a name such as ``"int64"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
-``{"map": type}`` (see ``value_types.py``). Two types are ``VARCHAR`` in SQL:
+``{"map": type}`` (see ``value_types.py``).
 
-* ``"mixed"``: the user has declared the field as ``VARCHAR``, and so has asked for its numbers to become text.
-* ``"string"``: any other text field. A number in it is no misfit here; ``pipeline_values.py`` finds it later, so that it does
-  not silently become text.
+Text fields are the exception to the rule on misfits, because DuckDB can read any number or boolean as text. The field's type
+tells ``pipeline_values.py`` whether that is wanted:
 
-Type inference (``widened``) also returns ``"mixed"``, for any field with scalars of several types. So that this is not taken for
-a declaration, ``mixed_as_string`` is applied to its results.
+* ``"mixed"``: it is, because the user has declared the field as ``VARCHAR``.
+* ``"string"``: it is not. The field keeps this type even after it has had a number (``mixed_as_string``).
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class ColumnTypes:
         self._needed = needed
 
     @cached_property
-    def _decoder(self) -> msgspec.json.Decoder[Any]:
+    def decoder(self) -> msgspec.json.Decoder[Any]:
         """A decoder that accepts only values that fit. It is much faster than checking them in Python."""
         # A field's name need not be a Python identifier, so the struct's attributes are called f0, f1 and so on.
         attributes = {name: (f"f{position}", kind) for position, (name, kind) in enumerate(self.fields.items())}
@@ -91,7 +90,7 @@ class ColumnTypes:
         if "timestamp'" in repr(self.fields) and any_matches(values, LOWER_CASE_TIME):
             yield from range(len(values))
             return
-        decode = self._decoder.decode
+        decode = self.decoder.decode
         for index, value in enumerate(values):
             try:
                 decode(value)
@@ -109,7 +108,8 @@ class ColumnTypes:
         except REJECTED as error:
             raise Misfit(f"the value cannot be decoded: {error}") from None
         for name, item in document.items():
-            if self._needed is None or name in fields:  # only a statement that reads every field can gain a column
+            # A statement that names its fields has been compiled by now, so it has all its columns.
+            if self._needed is None or name in fields:
                 fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=False)
         if fields == self.fields:
             return self
@@ -121,46 +121,57 @@ class ColumnTypes:
 
         The fields named in ``fixed`` keep any type that they already have, instead of being widened.
         """
-        # For speed, values that the types so far accept are skipped. With ``needed=None``, they accept no unknown field.
-        so_far = ColumnTypes(dict(self.fields), needed=None)
-        columns = self.fields
-        unused = Fields()
+        fields = self.fields
+        seen = _SeenTypes(fields)
         for value in values:
-            if so_far._accepts(value):
+            if seen.accepts(value):  # there is nothing to learn from it
                 continue
 
-            fields = dict(columns)
+            wider = dict(fields)
             for name, item in _items(value):
                 if not self._is_needed(name):
-                    unused[name] = "json"  # the type that fits anything
-                elif name in fields or len(fields) < MAX_COLUMNS:
+                    seen.ignore(name)
+                elif name in wider or len(wider) < MAX_COLUMNS:
                     with suppress(Misfit):  # the field keeps its type, and the record fails later, when it is processed
-                        fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=name not in fixed)
+                        wider[name] = _fitted(name, wider.get(name, "null"), item, may_widen=name not in fixed)
 
-            if fields != columns:
+            if wider != fields:
                 try:
-                    _check_limits(fields)
+                    _check_limits(wider)
                 except Misfit:
                     continue  # learn nothing from this value
-                columns = fields
+                fields = wider
+            seen.update(fields)
+        return ColumnTypes(fields, self._needed)
 
-            # The unused fields are included only so that later values with them can be skipped too.
-            accepted = so_far.fields | columns
-            if len(unused) < _MAX_UNUSED_FIELDS and is_storable(unused):
-                accepted |= unused
-            if accepted != so_far.fields:
-                so_far = ColumnTypes(accepted, needed=None)
-        return ColumnTypes(columns, self._needed)
+    def _is_needed(self, name: str) -> bool:
+        return self._needed is None or name.lower() in self._needed
 
-    def _accepts(self, value: bytes) -> bool:
+
+class _SeenTypes:
+    """Makes ``learned`` faster, by recognising the values that have neither a new field nor a new type."""
+
+    def __init__(self, fields: Fields) -> None:
+        self._types = ColumnTypes(fields, needed=None)  # these reject any other field
+        self._unused = Fields()
+
+    def accepts(self, value: bytes) -> bool:
         try:
-            self._decoder.decode(value)
+            self._types.decoder.decode(value)
         except REJECTED:
             return False
         return True
 
-    def _is_needed(self, name: str) -> bool:
-        return self._needed is None or name.lower() in self._needed
+    def ignore(self, name: str) -> None:
+        """Accept any value of a field that the statement does not use, from the next ``update`` on."""
+        self._unused[name] = "json"
+
+    def update(self, fields: Fields) -> None:
+        accepted = self._types.fields | fields
+        if len(self._unused) < _MAX_UNUSED_FIELDS and is_storable(self._unused):
+            accepted |= self._unused
+        if accepted != self._types.fields:  # building a decoder is slow
+            self._types = ColumnTypes(accepted, needed=None)
 
 
 def _check_limits(fields: Fields) -> None:
@@ -178,7 +189,10 @@ def is_storable(fields: Fields) -> bool:
 
 
 def mixed_as_string(kind: Any, declared: Any = None) -> Any:
-    """Replace ``"mixed"`` with ``"string"`` throughout a type, except where the type ``declared`` has it too."""
+    """Replace ``"mixed"`` with ``"string"`` throughout a type, except where the type ``declared`` has it too.
+
+    Type inference calls any field with scalars of several types ``"mixed"``, which must not be taken for a declaration.
+    """
     if isinstance(kind, dict):
         declared_parts = declared if isinstance(declared, dict) else {}
         return {name: mixed_as_string(inner, declared_parts.get(name)) for name, inner in kind.items()}
@@ -200,7 +214,7 @@ def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> V
     value = _without_special_text(known, value, may_widen)
     kind = widened(copy.deepcopy(known), value, depth=1)
     _check_change(name, known, kind, may_widen=may_widen)
-    return cast(ValueType, mixed_as_string(kind, known))
+    return cast(ValueType, mixed_as_string(kind, declared=known))  # ``known`` has "mixed" only where it was declared
 
 
 def _without_special_text(kind: ValueType, value: object, may_widen: bool) -> object:

@@ -5,9 +5,14 @@
 * The *text table* has each row's ``_key`` and ``json``. If the JSON had to be rewritten for SQL, ``_value`` has the original.
 * The *column table* has a column for each field, so that a pipeline does not parse the JSON for each batch. The view reads it.
 
-Column types are inferred from the rows, starting from the schema of the topic that the table is made from, if there is one. They
-widen as rows arrive, for example from integer to double, and the column table is then built again from the text table. A pipeline
-also passes in the types of its earlier runs, so that they never narrow. A type that the user has *declared* overrides all these.
+The types of the columns, ``known_fields``, are found in three steps:
+
+1. They are *inferred* from the rows, starting from the schema of the topic that the table is made from, if there is one. While no
+   row has had a field, the columns that a statement names are *assumed* to exist instead.
+2. They are widened to the *earlier* types, which a pipeline has used in its previous runs.
+3. The types that the user has *declared* replace them.
+
+When a new row widens a type, for example from integer to double, the column table is built again from the text table.
 
 A type, or ``kind``, is a name such as ``"int64"``, or a dict such as ``{"struct": {"id": "int64"}}`` (``value_types.py``). The
 type ``"null"`` means that no value has been seen yet. ``Fields`` maps the names of fields to their types.
@@ -85,7 +90,7 @@ class TableRows:
         self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
         self._declared_sql_types = {path: kind for path, kind in declared.items() if path != "_key"}
         self.declared_fields = with_declared({}, self._declared_sql_types)
-        """``_declared_sql_types``, converted to ``Fields``."""
+        """The declared fields alone, which ``pipeline_tables.py`` compares with the rows."""
 
         # The schema of the topic that the table is made from.
         self.schema_type: ValueType | None = None
@@ -136,10 +141,7 @@ class TableRows:
         deleted = [key for key, value in self._pending.items() if value is None]
         rows = {key: value for key, value in self._pending.items() if value is not None}
         try:
-            values = self._prepare_values(rows)
-            # The column ``_value`` shows a row without the fields that the rules have added.
-            originals = list(rows.values()) if self.field_rules else values
-            self._store(self._changes(keys=list(rows), values=values, originals=originals, deleted=deleted))
+            values = self._store_rows(rows, deleted)
         except (duckdb.OutOfMemoryException, MemoryError):
             raise too_large(self.name, "the client has run out of memory") from None
         self._pending = {}
@@ -147,12 +149,28 @@ class TableRows:
         self.has_pending = False
         self.on_values(values)
 
-    def _prepare_values(self, rows: dict[str, bytes]) -> list[bytes]:
-        """Return the rows' JSON with the fields of the current schema, and widen the column types to fit it."""
+    def _store_rows(self, rows: dict[str, bytes], deleted: list[str]) -> list[bytes]:
+        """Widen the types to fit the rows, and store the changes. Return the rows' JSON with the fields of the current schema."""
+        keys = list(rows)
+        current_rows = rows
         if self.field_rules:
-            rows = {key: with_current_fields(value, self.field_rules) for key, value in rows.items()}
-        self._widen_types(rows)
-        return without_repeated_fields(list(rows.values()))  # DuckDB would take the first of them, and other readers the last
+            current_rows = {key: with_current_fields(value, self.field_rules) for key, value in rows.items()}
+        self._widen_types(current_rows)
+
+        # If an object repeats a field, DuckDB would take the first value, and other readers the last.
+        values = without_repeated_fields(list(current_rows.values()))
+        for_duckdb = self._for_declared_types(keys, values)
+
+        originals = values  # what the column ``_value`` shows
+        if self.field_rules:  # it does not show the fields that the rules have added
+            originals = list(rows.values())
+        changes = _changes(keys=keys, texts=for_duckdb, originals=originals, deleted=deleted)
+
+        reads_unconverted_keys = "_key" in self.metadata and not self.key.sql  # ``key.sql`` casts keys to a declared type
+        if reads_unconverted_keys and not is_text(changes["_key"][: len(keys)]):
+            self.has_binary_keys = True
+        self._store(changes)
+        return values
 
     def add_unknown_field(self, name: str) -> bool:
         """If no row has had a field yet, add an untyped column, so that a statement can name it. Return whether it is new."""
@@ -205,7 +223,7 @@ class TableRows:
         return fields
 
     def _widen_types(self, rows: dict[str, bytes]) -> None:
-        """Update ``known_fields`` to fit these new rows, by the rules in the module docstring."""
+        """Update ``known_fields`` to fit these new rows, in the three steps of the module docstring."""
         values = list(rows.values())
         # The fast check may accept a time with a lower-case "t", or invalid UTF-8, neither of which DuckDB can read.
         needs_thorough_check = any_matches(values, LOWER_CASE_TIME) or not is_text(pa.array(values, pa.binary()))
@@ -227,7 +245,7 @@ class TableRows:
             return values
         types = ColumnTypes(self.known_fields, needed=None)
         readable = list(values)
-        for index in to_inspect(types, values):
+        for index in to_inspect(types, values):  # a quick check rules out the others
             try:
                 types.refined(values[index])  # raises ``Misfit`` if a value has another type
                 readable[index] = Inspection(types.fields, values[index]).for_duckdb
@@ -240,21 +258,6 @@ class TableRows:
         return Invalid(text, code="undecodable", details={"namespace": self.namespace, "key": key})
 
     # -- storage --------------------------------------------------------------------------------------------------
-    def _changes(self, keys: list[str], values: list[bytes], originals: list[bytes], deleted: list[str]) -> pa.Table:
-        """Return the changes as rows of the text table: first the new values, and then the deletions, whose ``json`` is null.
-
-        To save memory, ``_value`` has the original only if that differs from ``json``.
-        """
-        readable = self._for_declared_types(keys, values)
-        differing = [None if original == text else original for original, text in zip(originals, readable, strict=True)]
-        nulls = [None] * len(deleted)
-        all_keys = pa.array([key.encode(errors="surrogateescape") for key in keys + deleted], pa.binary())
-        reads_unconverted_keys = "_key" in self.metadata and not self.key.sql  # ``key.sql`` casts keys to a declared type
-        if reads_unconverted_keys and not is_text(all_keys[: len(keys)]):
-            self.has_binary_keys = True
-        texts = pa.array([*readable, *nulls], pa.string())
-        return pa.table({"_key": all_keys, "json": texts, "_value": pa.array([*differing, *nulls], pa.binary())})
-
     def _store(self, changes: pa.Table) -> None:
         """Apply the result of ``_changes`` to the text table, and then to the column table."""
         execute = self._connection.execute
@@ -300,6 +303,22 @@ class TableRows:
         execute("CREATE SCHEMA IF NOT EXISTS kv")
         execute(f"CREATE OR REPLACE VIEW kv.{quoted(self.namespace)} AS SELECT {', '.join(columns)} FROM {self._column_table}")
         self._layout = _Layout(self.known_fields, self.has_binary_keys)
+
+
+def _changes(keys: list[str], texts: list[bytes], originals: list[bytes], deleted: list[str]) -> pa.Table:
+    """Return rows for the text table: first the new values, and then the deletions, whose ``json`` is null.
+
+    To save memory, ``_value`` has the original only if that differs from ``json``.
+    """
+    all_keys = [key.encode(errors="surrogateescape") for key in keys + deleted]
+    differing = [None if original == text else original for original, text in zip(originals, texts, strict=True)]
+    nulls = [None] * len(deleted)
+    columns = {
+        "_key": pa.array(all_keys, pa.binary()),
+        "json": pa.array([*texts, *nulls], pa.string()),
+        "_value": pa.array([*differing, *nulls], pa.binary()),
+    }
+    return pa.table(columns)
 
 
 def _may_have(fields: Fields, path: str) -> bool:

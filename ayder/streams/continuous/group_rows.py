@@ -56,7 +56,7 @@ class GroupRows:
         return len(row)
 
     def delete_session(self, number: int, effects: Effects) -> None:
-        """Delete the table row of a session that was merged into another."""
+        """Delete the table row of a session that was merged into another. Call this before ``write``, which may reuse its key."""
         table_key = self._session_keys.pop(number, None)
         if table_key is not None:
             effects.table[table_key] = None
