@@ -30,18 +30,22 @@ from tests.system.proxies import adapted, running
 pytestmark = pytest.mark.slow
 MAX_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 STREAM = {"Accept": "text/event-stream"}
+LONG_POLL_MS = 3_000_000
+"""Starting 10,000 polls can take longer than the default limit of a minute, and the first ones must still be waiting then."""
+PROXY_TIMEOUT = (" 90s", " 1h")
+"""The replacement that keeps a proxy's timeout above ``LONG_POLL_MS``."""
 
 
 def nginx(folder, node_port, port):
     limits = re.search(r"(?s)```nginx\n(.*?)```", (DEPLOY.parent / "docs/operations/reverse-proxy.md").read_text())[1]
     limits = limits.replace("65536", str(min(65536, MAX_FILES)))
-    return running_nginx(folder, nginx_config(folder, node_port, port), port, limits)
+    return running_nginx(folder, nginx_config(folder, node_port, port).replace(*PROXY_TIMEOUT), port, limits)
 
 
 def haproxy(folder, node_port, port):
     (folder / "both.pem").write_text((folder / f"{NAME}.pem").read_text() + (folder / f"{NAME}.key").read_text())
     replacements = {":443": f"127.0.0.1:{port}", ":1109": f":{node_port}", f"/etc/haproxy/{NAME}.pem": f"{folder}/both.pem"}
-    (folder / "haproxy.cfg").write_text(adapted("haproxy.cfg", replacements))
+    (folder / "haproxy.cfg").write_text(adapted("haproxy.cfg", replacements).replace(*PROXY_TIMEOUT))
     maxconn = min(25_000, MAX_FILES // 2 - 200)  # with no limit on open files, the default would not fit in memory
     return running(folder, ["haproxy", "-db", "-n", str(maxconn), "-f", folder / "haproxy.cfg"])
 
@@ -140,7 +144,7 @@ def running_site(proxy, folder):
     port, node_port = free_ports(2)  # no other test's node may take the port of a killed one
     make_certificate(folder)
     tokens = f'[{{name = "operator", sha256 = "{token_hash(TOKEN)}"}}]'
-    with Server(folder / "node", auth__tokens=tokens, http__port=node_port) as server:
+    with Server(folder / "node", auth__tokens=tokens, http__port=node_port, http__max_long_poll_ms=LONG_POLL_MS) as server:
         server.start()
         with proxy(folder, server.port, port):
             site = Site(server, port, folder)
@@ -205,7 +209,7 @@ def test_streams_and_long_polls_leave_room_for_a_producer(site, count):
             client = stack.enter_context(site.http2())
             clients.append(client)
             for _ in range(per_connection):
-                client.send("GET", "/kv/crowd/k?watch=1&wait_ms=60000")
+                client.send("GET", f"/kv/crowd/k?watch=1&wait_ms={LONG_POLL_MS}")
                 client.send("GET", "/kv/crowd/k?watch=1", headers=STREAM)
             assert set(client.statuses(per_connection)) == {200}
         waiting = 2 * connections * per_connection
