@@ -20,6 +20,17 @@ RESTARTS = 2
 STEPS = 80
 
 
+async def continue_until_limited(model):
+    """An ordered queue has few records to deliver at a time, so some seeds need more steps to reach a limit."""
+    steps = model.steps()
+    for _ in range(10 * STEPS):
+        if model.seen & {"rate", "concurrency"}:
+            return
+        (step,) = model.random.choices(list(steps), list(steps.values()))
+        await step()
+    pytest.fail("no limit was reached")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *map(in_soak, range(1, 40))])
 @pytest.mark.parametrize(("features", "order"), CASES)
@@ -32,7 +43,8 @@ async def test_the_queue_matches_the_model(features, order, seed, tmp_path, monk
             for step in model.random.choices(list(steps), list(steps.values()), k=STEPS):
                 await step()
             if life == RESTARTS:
+                if "limits" in features:
+                    await continue_until_limited(model)
                 await model.drain()
-    assert "limits" not in features or model.seen & {"rate", "concurrency"}
     assert seed or "hold" in model.seen
     assert "priorities" not in features or "overtook a lower priority" in model.seen
