@@ -66,9 +66,9 @@ find "$target/etc" -name '*.toml' -exec sed -i "s#$MACHINE_ROOT/#$target/#g" {} 
 """,
 }
 _ASKS_THIS_PROCESS = """
-reply={folder}/reply.$$; mkfifo "$reply"
+reply={folder}/reply.$$; mkfifo "$reply"; exec 3<> "$reply"
 echo "$reply {name} $MACHINE $*" > {folder}/asked
-read -r status < "$reply"; rm "$reply"; exit "$status"
+read -r status <&3; rm "$reply"; exit "$status"
 """
 
 
@@ -261,7 +261,9 @@ class Machines:
                 except Exception:
                     traceback.print_exc()
                     status = 1
-                Path(reply).write_text(f"{status}\n")
+                # Opening it only for writing would block forever if the caller has been killed.
+                with open(reply, "r+b", buffering=0) as pipe:
+                    pipe.write(b"%d\n" % status)
 
     def _systemctl(self, machine: str, words: Sequence[str]) -> int:
         service = self.services[machine]
