@@ -20,9 +20,9 @@ from ayder.broker.queues.delays import DELIVER_AFTER_MS
 from ayder.http.awaiting import response_of
 from ayder.http.context import require_ready
 from ayder.http.errors import error_response
-from ayder.http.handlers.produce.ndjson import checked_headers
 from ayder.http.handlers.produce.submission import choose_partition
 from ayder.http.messages import Deferred, HandlerResult, Response, Work
+from ayder.http.parsing.records import checked_headers
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue, created_by_sqs
 from ayder.http.sqs.errors import SqsError, invalid_parameter, invalid_value, missing_parameter

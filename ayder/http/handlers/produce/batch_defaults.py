@@ -20,8 +20,9 @@ from collections.abc import Sequence
 import attrs
 
 from ayder.config.settings import Config
-from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, checked_headers
+from ayder.http.handlers.produce.ndjson import Lines
 from ayder.http.handlers.produce.options import ProduceMetadata
+from ayder.http.parsing.records import TypedRecord, checked_headers
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import HEADERS, KEYS, decode_headers, encode_headers, encode_run
 
