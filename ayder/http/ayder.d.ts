@@ -123,6 +123,11 @@ export interface ConsumeOptions {
   header?: string;
   /** Whether to pass erased records, which are empty, without calling the handler. Default: false. */
   skipErased?: boolean;
+  /**
+   * The time between commits, which then do not hold up the next page. After a kill, the records since the last commit are
+   * read again. Default: 0, which commits after each page.
+   */
+  commitIntervalMs?: number;
   signal?: AbortSignal;
 }
 

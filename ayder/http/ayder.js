@@ -27,6 +27,8 @@ const MAX_BACKOFF_MS = 1000;
 /** After a request to the leader fails, the client keeps using a follower that can reach it for this long. */
 const AVOID_MS = 30_000;
 const CONSUME_WAIT_MS = 5000;
+/** How often a consumer lets the event loop run. A handler that never waits for I/O would otherwise hold up its commit timer. */
+const YIELD_INTERVAL_MS = 5;
 /** Short, because a worker that stops waits for its last receive, whose response may already hold leased jobs. */
 const RECEIVE_WAIT_MS = 1000;
 /** The time that a stopping consumer or worker allows for its last request, or for handlers that it has aborted. */
@@ -152,11 +154,13 @@ class Client {
   /** @type {api.Client["consume"]} */
   async consume(topics, group, handle, options = {}) {
     const { start = "earliest", skipErased = false, signal = new AbortController().signal, ...rest } = options;
-    const { key, keyPrefix, header, ...unknown } = rest;
+    const { key, keyPrefix, header, commitIntervalMs = 0, ...unknown } = rest;
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
+    requireInteger("commitIntervalMs", commitIntervalMs, 0, MAX_TIMER_MS);
     const parameters = { default_from: start, key, key_prefix: keyPrefix, header };
-    await consume(this.#policy, { topics: [topics].flat().join(","), group, handle, parameters, skipErased, signal });
+    const names = [topics].flat().join(",");
+    await new Consumer(this.#policy, { topics: names, group, handle, parameters, skipErased, commitIntervalMs, signal }).run();
   }
 
   /** @type {api.Client["work"]} */
@@ -236,60 +240,141 @@ function fieldsOf(body) {
 
 // -- Consumers and workers ---------------------------------------------------------------------------------------------------
 
-/** Read one page after another, and process each. */
-async function consume(policy, { topics, group, handle, parameters, skipErased, signal }) {
-  const handleUnlessSkipped = (record) => (skipErased && isErased(record) ? undefined : handle(record));
-  const markedTopicIds = new Set();
-  let cursor = "";
-  while (!signal.aborted) {
-    // The first read does not wait, and even an empty page is committed. Otherwise "latest" would apply again after a restart.
+/**
+ * Reads one page after another, and handles its records in order.
+ *
+ * It commits after each page, or in the background if it has an interval. It also commits after a stop or an exception.
+ */
+class Consumer {
+  #stop = new AbortController();
+  #markedTopicIds = new Set();
+  /** The cursor after the last page that is completely handled, until it is committed. */
+  #uncommittedCursor = "";
+  /** For each partition, the commit of the current page's last handled record, until it is committed. */
+  #uncommittedOffsets = new Map();
+
+  constructor(policy, options) {
+    this.policy = policy;
+    this.options = options;
+  }
+
+  async run() {
+    const { signal, commitIntervalMs } = this.options;
+    if (signal.aborted) return;
+    const stop = () => this.#stop.abort();
+    const stopListening = onAbort(signal, stop);
+    const finished = new AbortController();
+    const tasks = [this.#read().finally(() => finished.abort())];
+    if (commitIntervalMs > 0) tasks.push(this.#commitAtInterval(finished.signal).finally(stop));
+    await Promise.allSettled(tasks);
+    stopListening();
+
+    const committing = this.#commit({ timeoutMs: CLEANUP_MS });
+    await committing.catch((error) => this.policy.warn(`some records may be read again: ${error.message}`));
+    await Promise.all(tasks); // throws the error that stopped the consumer, if any
+  }
+
+  async #read() {
+    const { parameters, commitIntervalMs } = this.options;
+    const { signal } = this.#stop;
+    let cursor = "";
+    while (!signal.aborted) {
+      const page = await this.policy.persist(signal, () => this.#fetchPage(cursor));
+      if (!page) return;
+      if (parameters.default_from === "latest") await this.#markStarts(page);
+      if (page.next_cursor === cursor) {
+        await pause(FIRST_BACKOFF_MS, signal);
+        continue;
+      }
+      await this.#handlePage(page);
+      // The first page is committed at once, even if it is empty. Otherwise "latest" would apply again after a restart.
+      if (commitIntervalMs === 0 || !cursor) await this.policy.persist(signal, () => this.#commit({ signal }));
+      cursor = page.next_cursor;
+    }
+  }
+
+  async #fetchPage(cursor) {
+    const { policy } = this;
+    const { topics, group, parameters } = this.options;
     const waitMs = cursor ? CONSUME_WAIT_MS : 0;
     const query = { topics, group, ...parameters, encoding: "b64", wait_ms: waitMs };
     const headers = cursor ? { "last-event-id": cursor } : {}; // a cursor can be too long for a URL
-    const call = { query, headers, waitMs, isWrite: false, signal, result: checkedPage };
-    const page = await policy.persist(signal, () => policy.sendNow("GET", "/broker/records", call));
-    if (!page) return;
+    const call = { query, headers, waitMs, isWrite: false, signal: this.#stop.signal, result: checkedPage };
+    const page = await policy.sendNow("GET", "/broker/records", call);
     for (const notice of ["skipped", "deleted"]) {
       if (page[notice]) policy.warn(`while reading ${topics}: ${notice} ${stringify(page[notice])}`);
     }
     if (page.unmatched) policy.warn(`no topic that this token may read matches ${page.unmatched.join(", ")}; waiting for one`);
-    if (parameters.default_from === "latest") await markStarts(policy, page, markedTopicIds, { group, signal });
-    if (page.next_cursor === cursor) await pause(FIRST_BACKOFF_MS, signal);
-    else await processPage(policy, page, { group, handle: handleUnlessSkipped, signal });
-    cursor = page.next_cursor;
+    return page;
   }
-}
 
-/**
- * Give the group a commit in each topic of a page, without moving one that it has.
- *
- * If the consumer started before its topics existed, it has none, and after a crash "latest" would skip the page.
- */
-async function markStarts(policy, page, markedTopicIds, { group, signal }) {
-  for (const [topic, topicId] of Object.entries(page.topic_ids ?? {})) {
-    if (markedTopicIds.has(topicId)) continue;
-    const body = { group, topic, topic_id: topicId, partition: 0, next_offset: 0 };
-    await policy.persist(signal, () => policy.sendNow("POST", "/broker/commit", { body, signal, tolerates: "topic_not_found" }));
-    markedTopicIds.add(topicId);
-  }
-}
-
-/** Handle a page's records and commit its cursor. After a stop or an exception, commit only the handled records. */
-async function processPage(policy, page, { group, handle, signal }) {
-  const uncommitted = new Map();
-  try {
-    for (const message of page.messages) {
-      if (signal.aborted) return;
-      const { topic, partition, offset } = message;
-      await handle(new StoredRecord(topic, message));
-      uncommitted.set(`${topic} ${partition}`, { group, topic, topic_id: page.topic_ids[topic], partition, offset });
+  /**
+   * Give the group a commit in each topic of a page, without moving one that it has.
+   *
+   * If the consumer started before its topics existed, it has none, and after a crash "latest" would skip the page.
+   */
+  async #markStarts(page) {
+    const { signal } = this.#stop;
+    for (const [topic, topicId] of Object.entries(page.topic_ids ?? {})) {
+      if (this.#markedTopicIds.has(topicId)) continue;
+      const body = { group: this.options.group, topic, topic_id: topicId, partition: 0, next_offset: 0 };
+      const call = { body, signal, tolerates: "topic_not_found" };
+      await this.policy.persist(signal, () => this.policy.sendNow("POST", "/broker/commit", call));
+      this.#markedTopicIds.add(topicId);
     }
-    const call = { body: { group, cursor: page.next_cursor }, signal };
-    if (await policy.persist(signal, () => policy.sendNow("POST", "/broker/commit", call))) uncommitted.clear();
-  } finally {
-    if (uncommitted.size > 0) {
-      const committing = policy.sendNow("POST", "/broker/commit", { body: [...uncommitted.values()], timeoutMs: CLEANUP_MS });
-      await committing.catch((error) => policy.warn(`some records may be read again: ${error.message}`));
+  }
+
+  async #handlePage(page) {
+    const { group, handle, skipErased, commitIntervalMs } = this.options;
+    let yieldAt = performance.now() + YIELD_INTERVAL_MS;
+    for (const message of page.messages) {
+      if (this.#stop.signal.aborted) return;
+      const { topic, partition, offset } = message;
+      const record = new StoredRecord(topic, message);
+      if (!(skipErased && isErased(record))) await handle(record);
+      this.#uncommittedOffsets.set(`${topic} ${partition}`, { group, topic, topic_id: page.topic_ids[topic], partition, offset });
+
+      if (commitIntervalMs > 0 && performance.now() >= yieldAt) {
+        await setImmediate();
+        yieldAt = performance.now() + YIELD_INTERVAL_MS;
+      }
+    }
+    this.#uncommittedCursor = page.next_cursor;
+    this.#uncommittedOffsets.clear();
+  }
+
+  async #commitAtInterval(signal) {
+    while (!signal.aborted) {
+      await pause(this.options.commitIntervalMs, signal);
+      await this.policy.persist(signal, () => this.#commit({ signal }));
+    }
+  }
+
+  /** Commit what has been handled so far. More records may be handled meanwhile. */
+  async #commit(call) {
+    const cursor = this.#uncommittedCursor;
+    const offsets = new Map(this.#uncommittedOffsets);
+    if (cursor) {
+      await this.policy.sendNow("POST", "/broker/commit", { ...call, body: { group: this.options.group, cursor } });
+      if (this.#uncommittedCursor === cursor) this.#uncommittedCursor = "";
+    }
+    await this.#commitOffsets([...offsets.values()], call);
+    for (const [key, commit] of offsets) {
+      if (this.#uncommittedOffsets.get(key) === commit) this.#uncommittedOffsets.delete(key);
+    }
+  }
+
+  /** Send commits, except those of topics that have been deleted. The node names one such topic at a time. */
+  async #commitOffsets(commits, call) {
+    if (commits.length === 0) return;
+    try {
+      await this.policy.sendNow("POST", "/broker/commit", { ...call, body: commits });
+    } catch (error) {
+      if (error.code !== "topic_not_found") throw error;
+      const others = commits.filter(({ topic }) => topic !== error.details.topic);
+      // A topic that was deleted during the commit is named only at the next attempt.
+      if (others.length === commits.length) throw Object.assign(error, { temporary: true });
+      await this.#commitOffsets(others, call);
     }
   }
 }

@@ -155,7 +155,23 @@ class RunPool:
     stops_on_signals: bool
 
 
-Effect: TypeAlias = Exchange | Pause | Wait | RunPool
+@dataclass(frozen=True, slots=True)
+class RunConsumer:
+    """A plan's request that the backend supervise a ``Consumer`` (``client/workers``), and run its loop in a thread or task."""
+
+    consumer: Any
+    stops_on_signals: bool
+
+
+@dataclass(slots=True)  # not frozen, which would triple the cost of creating one
+class CallHandler:
+    """A plan's request that the backend call the application's function. The async backend awaits the result if it can."""
+
+    handler: Callable[[Any], object]
+    argument: object
+
+
+Effect: TypeAlias = Exchange | Pause | Wait | RunPool | RunConsumer | CallHandler
 Plan: TypeAlias = Generator[Effect, Any, T]
 
 

@@ -1,4 +1,4 @@
-"""Stops the workers of ``Queue.run`` on SIGTERM and SIGINT. A second request to stop ends their grace period.
+"""Stops ``Queue.run`` and ``Group.consume`` on SIGTERM and SIGINT. A second request to stop ends their grace period.
 
 Once the workers have stopped, the signal is passed to the handler that the application had installed, so that a web server that
 hosts a worker stops too. Default handlers are skipped: they would kill or interrupt the code that follows ``run``.
@@ -14,14 +14,21 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from ayder.client.workers.failures import STOP_SIGNALS
-from ayder.client.workers.worker_pool import Pool
 
 _DEFAULT_HANDLER_MODULES = ("asyncio.", "trio._core.")
 """Where the event loops define their own handlers. A callback of ``loop.add_signal_handler`` has had the signal already."""
 SAME_STOP_S = 1.0
+
+
+class Stoppable(Protocol):
+    """The ``Pool`` of ``Queue.run``, or the ``Consumer`` of ``Group.consume``, which stops like a pool with one slot."""
+
+    is_signalled: bool
+
+    def stop(self, *, at_once: bool = False) -> None: ...
 
 
 class StopRequests:
@@ -48,14 +55,14 @@ class _StopSignals:
     """Handles SIGTERM and SIGINT for all pools of the process, for as long as one of them runs in the main thread."""
 
     def __init__(self) -> None:
-        self._pools: dict[Pool[Any], bool] = {}
+        self._pools: dict[Stoppable, bool] = {}
         """Whether each running pool is in the main thread, which alone may set signal handlers."""
         self._previous: dict[int, Any] = {}
         self._received: set[int] = set()
         self._requests = StopRequests()
 
     @contextmanager
-    def stopping(self, pool: Pool[Any]) -> Iterator[None]:
+    def stopping(self, pool: Stoppable) -> Iterator[None]:
         is_main = self._pools[pool] = threading.current_thread() is threading.main_thread()
         if is_main and not self._previous:
             self._requests = StopRequests()

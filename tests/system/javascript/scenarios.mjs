@@ -592,6 +592,56 @@ export async function aConsumerResumesAfterAStopOrAnExceptionWithinAPage() {
   assert.equal((await api("GET", `/broker/groups?topic=${topic}`)).groups[0].lag, 0);
 }
 
+async function unread() {
+  return (await api("GET", `/broker/topics/${topic}/records?group=g`)).messages.map(({ value }) => value).join();
+}
+
+export async function anIntervalCommitsDuringASlowHandlerAndWhileNothingArrives() {
+  await fill(range(4));
+  const handle = (record) => record.json() === 2 && until(async () => (await unread()) === "2,3");
+  const consuming = client.consume(topic, "g", handle, { commitIntervalMs: 10, signal });
+  await until(async () => (await unread()) === "");
+  await fill([4]);
+  await until(async () => (await unread()) === "");
+  stop.abort();
+  await consuming;
+}
+
+export async function anIntervalLeavesPagesUncommittedUntilTheHandlerFails() {
+  await fill([0]);
+  async function handle(record) {
+    if (record.json() === 0) await fill([1]);
+    if (record.json() === 1) await fill([2, 3]);
+    if (record.json() === 3) throw new Error(await unread());
+  }
+  await assert.rejects(client.consume(topic, "g", handle, { commitIntervalMs: LONG_LEASE_MS }), { message: "1,2,3" });
+  assert.equal(await unread(), "3");
+}
+
+export async function aRefusedCommitEndsAConsumerWithAnInterval() {
+  await fill([0]);
+  let commits = 0;
+  const forbidden = { status: 403, body: '{"error":"forbidden"}' };
+  const refusing = await throughProxy((url, pass) => {
+    return url.includes("/commit") && ++commits > 1 ? forbidden : pass(url.replace("wait_ms=5000", "wait_ms=10"));
+  });
+  const handle = (record) => record.json() === 0 && fill([1]);
+  await assert.rejects(refusing.consume(topic, "g", handle, { commitIntervalMs: 10 }), { code: "forbidden" });
+}
+
+export async function aDeletedTopicDoesNotPreventTheLastCommit() {
+  await fill(range(2));
+  await fill(range(2), `${topic}.other`);
+  const topics = new Set();
+  async function handle(record) {
+    if (topics.add(record.topic).size < 2) return;
+    await api("DELETE", `/broker/topics/${topic}.other`);
+    stop.abort();
+  }
+  await client.consume(`${topic}*`, "g", handle, { signal });
+  assert.doesNotMatch(await unread(), /0/);
+}
+
 export async function aConsumerStartsAtTheLatestRecordOnlyOnce() {
   await fill(["old"], `${topic}.a`);
   const stopping = await throughProxy((url, pass) => pass().finally(() => url.includes("/commit") && stop.abort()));

@@ -93,21 +93,21 @@ def test_records_and_keys_are_written_once(cell):
     assert cell.direct.kv(cell.name).get("k").text == "later"
 
 
-@pytest.mark.parametrize("start", [in_soak("earliest"), "latest"])
+@pytest.mark.parametrize(("start", "interval_ms"), [in_soak("earliest", 0), ("latest", 0), ("latest", 10)])
 @row()
-def test_a_consumer_that_starts_before_its_topic_and_fails_skips_nothing(cell, start):
+def test_a_consumer_that_starts_before_its_topic_and_fails_skips_nothing(cell, start, interval_ms):
     source = """
         // The first warning says that no topic matches yet.
         const publish = () => bus.publishBatch(name, [..."0123"].map((value) => ({ value, key: "k" })));
         const fail = () => Promise.reject(new Error("down"));
-        await assert.rejects(connect({ onWarning: publish }).consume(name, name, fail, { start }), /down/);
+        await assert.rejects(connect({ onWarning: publish }).consume(name, name, fail, options), /down/);
         const handle = (record) => {
           console.log(record.text());
           if (record.text() === "3") stop.abort();
         };
-        await bus.consume(name, name, handle, { start, signal });
+        await bus.consume(name, name, handle, { ...options, signal });
     """
-    cell.started = cell.js(f'const start = "{start}";' + source)
+    cell.started = cell.js(f'const options = {{ start: "{start}", commitIntervalMs: {interval_ms} }};' + source)
     cell.check_jobs("key")
 
 

@@ -1,9 +1,12 @@
 """The rows of producers, consumers, KV and transactions, in Python and the CLI."""
 
+import asyncio
+
 import pytest
 
 from ayder.client import Conflict
 from tests.support.soak import in_soak
+from tests.support.waiting import wait_for
 from tests.system.lost_responses.cell import VALUES
 from tests.system.lost_responses.table import row
 
@@ -52,6 +55,28 @@ def test_a_group_handles_each_record_once(cell, suffix):
         record.commit()
     assert cell.started == VALUES
     assert cell.unread() == []
+
+
+@ONE_OR_SEVERAL_TOPICS
+@pytest.mark.parametrize("is_async", [False, True])
+@row(in_ci=BOTH)
+def test_consume_commits_exactly_the_handled_records(cell, suffix, is_async):
+    def handle(record):
+        cell.started.append(record.text)
+        if record.text == "1":
+            wait_for(lambda: next(cell.direct.group(cell.name).read(cell.name)).text == "1")
+        if record.text == "3":
+            raise ValueError("the last record")
+
+    def consume(client):
+        handler = (lambda record: asyncio.to_thread(handle, record)) if is_async else handle
+        return client.group(cell.name).consume(cell.name + suffix, handler, commit_interval=0.02)
+
+    cell.fill()
+    with pytest.raises(ValueError, match="the last record"):
+        cell.in_asyncio(consume) if is_async else consume(cell.client)
+    assert cell.started == VALUES
+    assert cell.unread() == ["3"]
 
 
 @ONE_OR_SEVERAL_TOPICS
