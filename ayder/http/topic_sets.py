@@ -50,11 +50,15 @@ class TopicSet:
 
         Raises ``AyderError`` (invalid_request) if there are too many, or if a full name is that of a rocket topic.
         """
-        while self._next_id < state.catalogue.next_topic_id:
+        while (topics := self.known_topics(state.catalogue)) is None:
             async with self._scanning:
                 self._examine_new_topics(state.catalogue)
+        return topics
 
-        catalogue = state.catalogue
+    def known_topics(self, catalogue: TopicCatalogue) -> list[Topic] | None:
+        """Like ``topics``, but return ``None`` if new topics must be examined first."""
+        if self._next_id < catalogue.next_topic_id:
+            return None
         for name in self.full_names:
             if name in catalogue.by_name and catalogue.by_name[name].storage == ROCKET:
                 raise invalid("topics", f"{name!r} is a rocket topic; read it on its own, with GET /broker/topics/{name}/records")

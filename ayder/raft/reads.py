@@ -6,77 +6,150 @@ A read takes two steps:
    still the leader, by replying to a heartbeat (``leader.py``).
 2. The read waits until the ``Applier``, which applies committed entries to the node's state, has reached the read index.
 
-The request's task waits in ``PendingReads.wait``. The *driver*, which does the I/O for ``Consensus``, wakes it after each step.
+A read is a callback, so it needs no task. The reads of one poller iteration form a *batch*, which takes both steps together.
+Callbacks run at the end of an iteration, never inside a step of consensus, and within the poller's time slice.
 
 References: Ongaro's Raft thesis, section 6.4; guarantee R-13.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+import attrs
 import trio
 
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Consensus
 from ayder.raft.interfaces import Applier
+from ayder.runtime.poller import Poller
+from ayder.runtime.slices import SLICE_SIZE, SlicedEvent
+
+Confirmed = Callable[[AyderError | None], None]
+"""Is called once: with ``None`` when the read may be served, or else with the reason why not (not_leader, no_quorum)."""
 
 
-class PendingRead:
-    """A linearizable read that waits for a quorum to confirm the leader.
-
-    ``index`` is ``None`` until the confirmation, and stays ``None`` if leadership was lost.
-    """
-
-    __slots__ = ("index", "released")
-
-    def __init__(self) -> None:
-        self.index: LogIndex | None = None
-        self.released = trio.Event()
-        """Set once leadership has been confirmed or lost."""
+@attrs.define(eq=False)
+class _Batch:
+    reads: list[tuple[Confirmed, float]] = attrs.field(factory=list)
+    """Each read's callback, and its deadline on Trio's clock."""
 
 
 class PendingReads:
-    """The reads in progress. A request calls ``begin`` and ``wait``, and the driver wakes it with ``release`` and ``applied``."""
+    """The reads in progress.
 
-    def __init__(self, consensus: Consensus, applier: Applier) -> None:
+    The *driver*, which does the I/O for ``Consensus``, calls ``release`` after each step and ``expire`` on each tick. Its
+    ``advance`` sends the messages that consensus has prepared.
+    """
+
+    def __init__(self, consensus: Consensus, applier: Applier, poller: Poller, advance: Callable[[], None]) -> None:
         self._consensus = consensus
         self._applier = applier
-        self.unapplied: list[tuple[LogIndex, trio.Event]] = []
-        """Confirmed reads waiting for an entry to be applied, as (read index, event to set)."""
+        self._poller = poller
+        self._advance = advance
+        self._arriving = _Batch()
+        """The reads of this iteration, which consensus does not know yet."""
+        self._begun: dict[_Batch, None] = {}
+        """The batches that are in either step."""
+        self._unapplied: deque[tuple[LogIndex, _Batch]] = deque()
+        """The batches in step 2, by ascending read index."""
+        self._due: deque[Callable[[], None]] = deque()
+        self._is_call_planned = False
 
-    def begin(self) -> PendingRead:
-        """Request a read index from consensus. Raises ``AyderError`` (not_leader)."""
-        read = PendingRead()
-        self._consensus.read_index(read)
-        return read
+    def add(self, confirmed: Confirmed, timeout_s: float) -> None:
+        """Start a read. ``confirmed`` is never called before this method has returned."""
+        if not self._arriving.reads:
+            self._poller.call_at_end(self._begin)
+        self._arriving.reads.append((confirmed, trio.current_time() + timeout_s))
 
-    async def wait(self, read: PendingRead) -> None:
-        """Wait until the read can be served. Raises ``AyderError`` (not_leader) if leadership is lost first."""
-        await read.released.wait()
-        if read.index is None:
-            raise AyderError(ErrorCode.NOT_LEADER, "leadership was lost before the read was confirmed", leader_url=None)
+    async def wait(self, timeout_s: float) -> None:
+        """Start a read, and wait until it may be served. Raises ``AyderError`` (not_leader, no_quorum)."""
+        errors: list[AyderError] = []
+        ended = SlicedEvent()
 
-        # The state would otherwise lack writes that were committed before the read arrived.
-        if self._applier.applied_index < read.index:
-            applied = trio.Event()
-            self.unapplied.append((read.index, applied))
-            await applied.wait()
+        def confirmed(error: AyderError | None) -> None:
+            if error is not None:
+                errors.append(error)
+            ended.set()
+
+        self.add(confirmed, timeout_s)
+        await ended.wait()
+        if errors:
+            raise errors.pop()  # a remaining reference would form a cycle with the traceback
+
+    def _begin(self) -> None:
+        batch = self._arriving
+        self._arriving = _Batch()
+        self._begun[batch] = None
+        if self._consensus.leadership is None:
+            self._end(batch, is_confirmed=False)
+        else:
+            self._consensus.read_index(batch)
+            self._advance()
 
     def release(self) -> None:
-        """Wake the reads for which leadership has been confirmed or lost."""
+        """End the reads for which leadership was lost, and the confirmed ones whose read index has been applied."""
+        if not self._begun:
+            return
         for released in self._consensus.take_reads():
-            read = released.token  # the object that ``begin`` passed to ``read_index``
-            assert isinstance(read, PendingRead), read
-            read.index = released.index
-            read.released.set()
-
-    def applied(self, applied_index: LogIndex) -> None:
-        """Wake the confirmed reads whose read index has now been applied."""
-        still_waiting = []
-        for waiter in self.unapplied:
-            read_index, applied = waiter
-            if read_index <= applied_index:
-                applied.set()
+            batch = released.token
+            assert isinstance(batch, _Batch), batch
+            if released.index is None:
+                self._end(batch, is_confirmed=False)
             else:
-                still_waiting.append(waiter)
-        self.unapplied = still_waiting
+                self._unapplied.append((released.index, batch))
+
+        # The state would otherwise lack writes that were committed before the read arrived.
+        while self._unapplied and self._unapplied[0][0] <= self._applier.applied_index:
+            _read_index, batch = self._unapplied.popleft()
+            self._end(batch, is_confirmed=True)
+
+    def expire(self, now: float) -> None:
+        """Fail the reads that are past their deadline."""
+        for batch in self._begun:
+            for confirmed, deadline in batch.reads:
+                if deadline <= now:
+                    self._call_soon(partial(confirmed, _timed_out()))
+            batch.reads = [(confirmed, deadline) for confirmed, deadline in batch.reads if deadline > now]
+
+        # While the disk hangs, nothing is applied, so the batches in step 2 would accumulate.
+        while self._unapplied and not self._unapplied[0][1].reads:
+            _read_index, batch = self._unapplied.popleft()
+            del self._begun[batch]
+
+    def _end(self, batch: _Batch, *, is_confirmed: bool) -> None:
+        del self._begun[batch]
+        for confirmed, _deadline in batch.reads:
+            self._call_soon(partial(confirmed, None if is_confirmed else _leadership_lost()))
+
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` at the end of this poller iteration, or of a later one if the time slice is used up."""
+        self._due.append(callback)
+        if not self._is_call_planned:
+            self._is_call_planned = True
+            self._poller.call_at_end(self._call_due)
+
+    def _call_due(self) -> None:
+        try:
+            for count in range(len(self._due)):
+                # Some reads are served even after the time slice, because busy clients could otherwise starve them.
+                if count >= SLICE_SIZE and self._poller.is_slice_over():
+                    break
+                callback = self._due.popleft()
+                callback()
+        finally:
+            self._is_call_planned = bool(self._due)
+            if self._due:
+                self._poller.call_at_end(self._call_due)
+
+
+def _leadership_lost() -> AyderError:
+    return AyderError(ErrorCode.NOT_LEADER, "leadership was lost before the read was confirmed", leader_url=None)
+
+
+def _timed_out() -> AyderError:
+    message = "timed out waiting for a majority to confirm that this node is still the leader; retry the request"
+    return AyderError(ErrorCode.NO_QUORUM, message, leader_url=None)

@@ -175,6 +175,8 @@ class Stream(msgspec.Struct, eq=False):
             if result.response is None:
                 self._deferred = result
                 result.when_resolved = self._resolved
+                if result.may_wait:
+                    self._connection.count_waiting(self)
                 return
             result = result.response
         if isinstance(result, Response) and result.stream is None:

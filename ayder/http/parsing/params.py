@@ -44,7 +44,7 @@ _PATH_SUFFIX = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
 _READ_ELSEWHERE = frozenset((b"forward", b"redirect"))
 """Parameters that every endpoint accepts. They are not read through ``Query``, so a misspelling is rejected during parsing."""
 _CACHE_ENTRIES = 1024
-_CACHED_BYTES = 96
+_CACHED_BYTES = 256
 _cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
 
 decoder_for: Callable[[type], Any] = cache(msgspec.json.Decoder)

@@ -13,6 +13,7 @@ from ayder.http import topic_sets
 from ayder.http.awaiting import response_of
 from ayder.http.handlers.consume.set_reader import SetReader
 from ayder.http.parsing.cursors import SetPosition, TopicKey, decode_set_cursor, set_cursor
+from ayder.model.commands import DeleteTopic
 from ayder.model.errors import AyderError
 from tests.http.access.route_requests import grant
 from tests.http.handlers.consume.filtered_streams import count_calls
@@ -208,14 +209,14 @@ async def test_a_topic_that_is_deleted_during_a_commit_does_not_fail_it(monkeypa
         await client.produce("o.b", b"x")
         cursor = (await client.get(READ))["next_cursor"]
         proposer = type(client.node.broker.proposer)
-        execute = proposer.execute
+        propose_for = proposer.propose_for
 
-        async def execute_after_deletion(*arguments):
-            monkeypatch.setattr(proposer, "execute", execute)
-            await client.call("DELETE", "/broker/topics/o.a", ok=200)
-            return await execute(*arguments)
+        def propose_after_deletion(self, *arguments):
+            monkeypatch.setattr(proposer, "propose_for", propose_for)
+            self.propose(DeleteTopic("o.a"))
+            propose_for(self, *arguments)
 
-        monkeypatch.setattr(proposer, "execute", execute_after_deletion)
+        monkeypatch.setattr(proposer, "propose_for", propose_after_deletion)
         await commit(client, cursor)
         await client.get("/broker/topics/o.a", ok=404)
         assert (await client.get(f"{READ}&group=g"))["messages"] == []
