@@ -84,7 +84,7 @@ class LeasedBatch:
 
     __slots__ = (
         "_on_resolved", "_pages", "count", "incomplete", "leased", "limit", "limited", "may_redeliver", "on_done", "ops",
-        "partitions", "worker",
+        "parked", "partitions", "worker",
     )  # fmt: skip
 
     def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0, worker: str = "") -> None:
@@ -95,6 +95,8 @@ class LeasedBatch:
         """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
         self.ops: list[QueueOp] = []
         self.count = 0
+        self.parked = 0
+        """Number of records that the operations set aside, because they must wait."""
         self.limit = limit
         self.worker = worker
         self.incomplete = Incomplete.NO

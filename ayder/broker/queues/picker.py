@@ -226,6 +226,9 @@ class Picker:
             count_before = batch.count
             if records.keyed or has_constraints(page, records, self._queue.filter):
                 self._lease_park_or_skip(selection, shared, page, limit)
+                if shared.stopped_at_parking_limit and shared.next_unread == page.start_offset:
+                    self._capacity.refuse_parking()
+                    break
             elif selection.only_looks_ahead:
                 selection.end_at_due_record()
             else:  # the common case: no record has to wait or be skipped, so one operation leases them all
@@ -250,9 +253,13 @@ class Picker:
 
         # ``offer`` decides what happens to each record. Without a lease time, it stops before the first that it would lease.
         lease_ms = None if selection.only_looks_ahead else selection.options.lease_ms
-        for op in shared.offer(keys, constraints, selection.now_ms, lease_ms, self._queue.group, limit):
+        max_parked = self._capacity.parking_allowance()
+        for op in shared.offer(keys, constraints, selection.now_ms, lease_ms, self._queue.group, limit, max_parked):
             _add_op(selection, op, page)
-        if selection.only_looks_ahead and shared.next_unread < page.next_offset:
+            if op.kind == QueueOpKind.PARK:
+                selection.batch.parked += op.count
+                self._capacity.note_parked(op.count)
+        if selection.only_looks_ahead and shared.next_unread < page.next_offset and not shared.stopped_at_parking_limit:
             selection.end_at_due_record()
 
     # -- exclusive partitions -------------------------------------------------------------------------------------

@@ -128,6 +128,8 @@ class SharedPartition:
         """Total number of records that were examined for redelivery but were not available."""
         self.next_unread = self.records.frontier
         """The first offset that has not been offered to any worker."""
+        self.stopped_at_parking_limit = False
+        """Whether the last ``offer`` ended before a record that it was not allowed to park."""
         self.prefetched_to = 0
         """The highest offset at which a prefetch has been considered."""
         self._heaps: dict[Kind, list[tuple[int, int, int, int]]] = {kind: [] for kind in Kind}
@@ -478,16 +480,19 @@ class SharedPartition:
         lease_ms: int | None,
         group: str,
         limit: int = -1,
+        max_parked: int = -1,
     ) -> Iterator[QueueOp]:
         """Yield operations for the next unread records, whose keys are ``keys`` and whose delays are in ``deliveries``.
 
         A record is skipped if it is addressed to a group other than ``group``, parked (held back) if it must wait, and otherwise
         leased. This stops once ``limit`` (at least 1, or -1 for all) are leased. If ``lease_ms`` is ``None``, it stops before
-        the first record that it would lease.
+        the first record that it would lease. It also stops before it would park more than ``max_parked`` (-1 for any number).
+        ``stopped_at_parking_limit`` then says so.
         """
         keyed = self.records.keyed
         heads = self._heads
         has_moved_keys = self._has_moved_keys()
+        self.stopped_at_parking_limit = False
         lease = None if lease_ms is None else (_LEASE, lease_ms)
         open_action: tuple[int, int] | None = None
         hashes = array("Q")
@@ -497,6 +502,10 @@ class SharedPartition:
             if only_for and only_for != group:
                 action = _SKIP, 0
             elif until_ms > now_ms or number in heads or (has_moved_keys and self._is_blocked_elsewhere(number, offset)):
+                if not max_parked:
+                    self.stopped_at_parking_limit = True
+                    break
+                max_parked -= 1
                 action = _PARK, until_ms
                 self._enqueue(number, offset)
             elif lease is None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -15,6 +16,7 @@ import attrs
 import trio
 
 from ayder.broker.cleaning.sealing import Sealer
+from ayder.broker.queues.memory_guard import RECORD_BYTES
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
@@ -28,8 +30,6 @@ logger = logging.getLogger("ayder.node")
 
 LIMIT_INTERVAL_S: Final = 5.0
 _TRIM_INTERVAL_S: Final = 60.0
-_RECORD_BYTES: Final = 34
-"""Memory of one unfinished record of a queue."""
 _FAILURE_BYTES: Final = 200
 """Memory of one failure reason, apart from its text."""
 
@@ -56,10 +56,14 @@ class MemoryReport:
                 self.meter.adopt_limit(memory_meter(limit_bytes))
             await trio.sleep_until(next_wake(trio.current_time(), LIMIT_INTERVAL_S))
 
-    async def describe(self) -> MemoryUse:
+    def _uses_without_queues(self) -> dict[str, int]:
         uses = {name: estimate() for name, estimate in self._uses.items()}
         uses["idempotency_keys"] = self._state.catalogue.key_sweeper.total_bytes()
         uses["kv"] = self._state.kv.memory_bytes
+        return uses
+
+    async def describe(self) -> MemoryUse:
+        uses = self._uses_without_queues()
         uses["queues"] = await self._all_queue_bytes()
         uses["frontends"] = self.meter.counted_frontend_bytes()
         used_bytes = self.meter.used_bytes()
@@ -91,8 +95,31 @@ class MemoryReport:
         if needed_bytes <= limit_bytes:
             return []
         problem = f"a restart may not fit in memory: it needs up to {needed_bytes >> 20} MiB of {limit_bytes >> 20} MiB"
-        advice = "Add memory, or set topics.idempotency_budget_bytes if `ayder doctor` shows that idempotency keys use much of it"
+        advice = f"Add memory or, if `ayder doctor` shows that idempotency keys use much of it, {self._budget_advice()}"
         return [f"{problem}. {advice}"]
+
+    def advice(self, queue_bytes: int) -> str:
+        """Return the largest uses of memory, and how to free some for the queues."""
+        uses = Counter(self._uses_without_queues(), queues=queue_bytes)
+        largest = ", ".join(f"{name.replace('_', ' ')} {size / (1 << 20):,.1f} MiB" for name, size in uses.most_common(2))
+        remedy = "find an unneeded queue with `ayder queue ls`, stop its workers and run `ayder queue rm TOPIC GROUP`"
+        if uses["idempotency_keys"] > queue_bytes:
+            remedy = self._budget_advice()
+        return f"The largest uses are {largest}. Add memory, or {remedy}"
+
+    def _budget_advice(self) -> str:
+        return (
+            f"set topics.idempotency_budget_bytes to {self._fitting_budget_bytes()} on every node; "
+            "a write that is retried after more than two minutes may then be stored twice"
+        )
+
+    def _fitting_budget_bytes(self) -> int:
+        """Return a quarter of the memory limit, or less if a restart, which holds the keys twice, would not fit then."""
+        meter = self.meter
+        available_bytes = meter.free_bytes() - meter.margin_bytes + self._state.catalogue.key_sweeper.total_bytes()
+        budget_bytes = min(available_bytes // 2, meter.limit_bytes // 4)
+        budget_bytes = max(budget_bytes, meter.limit_bytes // 64)  # less would save little, and might reject writes
+        return max(1, budget_bytes >> 20) << 20
 
     def supply_metrics(self, metrics: Metrics) -> None:
         metrics.supply("ayder_memory_limit_bytes", lambda: self.meter.limit_bytes)
@@ -106,7 +133,7 @@ def _read_limits() -> tuple[int, int | None]:
 def _queue_bytes(queue: Queue) -> int:
     total = 0
     for records in queue.in_flight.values():
-        total += records.size * _RECORD_BYTES
+        total += records.size * RECORD_BYTES
         if records.failures:
             *_, newest_reason = next(reversed(records.failures.values()))  # it stands for all of them
             total += len(records.failures) * (_FAILURE_BYTES + len(newest_reason))

@@ -27,8 +27,6 @@ from ayder.streams.continuous.steps import StepTooLarge
 from ayder.streams.scheduler import drain, node_scheduler
 
 CHECK_INTERVAL_BYTES: Final = 256 << 10
-MARGIN_PERCENT: Final = 10
-MAX_MARGIN_BYTES: Final = 256 << 20
 
 
 class MemoryGuard:
@@ -41,19 +39,15 @@ class MemoryGuard:
         self._meter = meter
         self._freeing = trio.Lock()
 
-    @property
-    def _margin_bytes(self) -> int:
-        return min(self._meter.limit_bytes * MARGIN_PERCENT // 100, MAX_MARGIN_BYTES)
-
     def _is_short(self) -> bool:
         """Update the peak, and return whether less than the margin is left."""
         state_bytes = self._state_bytes()
         self._peak_state_bytes = max(self._peak_state_bytes, state_bytes)
         reuses_memory = state_bytes < self._peak_state_bytes
-        margin_bytes = self._margin_bytes
+        margin_bytes = self._meter.margin_bytes
         if reuses_memory:
             margin_bytes //= 2
-        return self._meter.used_bytes() > self._meter.limit_bytes - margin_bytes
+        return self._meter.free_bytes() < margin_bytes
 
     async def require_margin(self, release: Iterator[None]) -> None:
         """If the node is short of memory, free the caller's state by exhausting ``release``, and raise ``StepTooLarge``."""
@@ -66,7 +60,7 @@ class MemoryGuard:
                 return
             await drain(release, node_scheduler())
         raise StepTooLarge(
-            f"the query needs more memory, but the node is within {self._margin_bytes >> 20:,} MiB of its limit of "
+            f"the query needs more memory, but the node is within {self._meter.margin_bytes >> 20:,} MiB of its limit of "
             f"{self._meter.limit_bytes >> 20:,} MiB; give the nodes more memory or pause another query, then resume this one, "
             "which loses nothing"
         )

@@ -95,3 +95,14 @@ async def test_near_memory_high_only_the_doctor_warns(high_bytes, states, monkey
         assert (await client.get("/ready"))["warnings"] == []
     assert memory["limit_bytes"] == host_info.memory_limit()
     assert [finding.state for finding in findings({"memory": memory})] == states
+
+
+@pytest.mark.parametrize(("other_mib", "budget_mib"), [(100, 500), (1200, 300), (1790, 31)])
+async def test_the_warning_gives_the_budget_that_fits_and_its_cost(monkeypatch, other_mib, budget_mib):
+    async with running() as client:
+        monkeypatch.setattr(client.node.broker.state.catalogue.key_sweeper, "total_bytes", lambda: (1990 - other_mib) << 20)
+        client.node.memory.meter.own_bytes = lambda: 1990 << 20
+        client.node.memory.meter.limit_bytes = 2000 << 20
+        (warning,) = (await client.get("/ready"))["warnings"]
+    assert f"topics.idempotency_budget_bytes to {budget_mib << 20} " in warning
+    assert "stored twice" in warning

@@ -40,6 +40,7 @@ from ayder.model import matching
 from ayder.model.commands import MAX_PRIORITIES, MIN_PRIORITIES
 from ayder.node.monitoring.metrics import MAX_LABELS
 from ayder.raft.membership import MAX_MEMBERS
+from ayder.runtime import memory
 from ayder.schedules.registry import MAX_DEFINITION_BYTES, MAX_SCHEDULES
 from ayder.schemas import decoding, errors
 from ayder.schemas.avro import from_json, logical_types, payload_limit, resolution, validation
@@ -48,7 +49,7 @@ from ayder.schemas.protobuf import protoc
 from ayder.schemas.protobuf import values as protobuf_values
 from ayder.streams import machine, scheduler, spec
 from ayder.streams.aggregation.aggregates import MAX_LISTED
-from ayder.streams.continuous import group_state, memory_guard, steps
+from ayder.streams.continuous import group_state, steps
 from ayder.streams.fields import elements, expressions
 from ayder.streams.queries import query_machine
 from tests.system.docs.pages import DOCS
@@ -229,7 +230,7 @@ TABLES = {
         count("Values in a group's `list`; older ones are dropped", MAX_LISTED),
         Row(
             "Memory that must be free for a query to grow",
-            f"{memory_guard.MARGIN_PERCENT}% of the node's limit, but at most {size(memory_guard.MAX_MARGIN_BYTES)}",
+            f"{memory.MARGIN_PERCENT}% of the node's limit, but at most {size(memory.MAX_MARGIN_BYTES)}",
         ),
         setting("Memory for a query's state", "streams.max_memory_bytes"),
         Row("One group, apart from its `distinct` and percentile values", size(group_state._MAX_GROUP_BYTES)),
