@@ -6,6 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from ayder.client.errors import NotFound
+from ayder.client.kv_deletion import delete_key
 from ayder.client.kv_entries import Change, Entry, delete_call, get_call, list_call, put_call, watch_call
 from ayder.client.locks import Lock
 from ayder.client.records import Data, as_bytes
@@ -72,7 +73,8 @@ class Keys(Resource[W]):
         Args:
             key: The key.
             cas: The version that the key must currently have.
-            idempotency_key: Identifies the deletion, so that a retry applies it only once. Default: a random key.
+            idempotency_key: Identifies the deletion, so that a retry applies it only once. Default: a random key or, if the
+                store has no space for one, a condition on the key's current version.
             timeout: The time limit in seconds, including retries. Default: the client's.
 
         Returns:
@@ -82,7 +84,10 @@ class Keys(Resource[W]):
             Conflict: ``cas`` does not match.
         """
         request_key = idempotency_key or self._session.new_key()
-        return self._session.policy.execute(delete_call(self._path, key, request_key, cas, timeout))
+        request = delete_call(self._path, key, request_key, cas, timeout)
+        if idempotency_key:
+            return self._session.policy.execute(request)
+        return delete_key(self._session.policy, request, if_gone=True)
 
     @pages
     def items(self, prefix: str = "") -> Pages[Entry]:

@@ -33,6 +33,8 @@ from ayder.model.entries import LogEntry
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
 DIGEST_BYTES: Final = 16
+MINIMUM_S: Final = 120
+"""Default minimum lifetime of an idempotency key: four times the Python client's retry period."""
 
 _ONCE_HEADER: Final = struct.Struct("<16sQIHBB")
 """Request digest, window in ms, window in entries, identity length, wrapped command's tag, and minimum lifetime in seconds.
@@ -50,6 +52,8 @@ _SEQUENCE: Final = struct.Struct(">Q")
 _RETRIES: Final = namespace_prefix("_retries")
 _FIRST_USES: Final = _RETRIES + b"k"
 _ORDER: Final = _RETRIES + b"o"
+KEY_ITEMS: Final = (_FIRST_USES, _ORDER)
+"""The prefixes of the two items that each idempotency key has."""
 HEADS: Final = _RETRIES + b"w"
 """Key prefix of the windows' heads. Scanning it finds every namespace that has a window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")

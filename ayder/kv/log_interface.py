@@ -23,6 +23,10 @@ class _State(Protocol):
     def kv(self) -> KvStateMachine: ...
 
     @property
+    def level(self) -> int:
+        """The cluster's feature level."""
+
+    @property
     def log_time_ms(self) -> int:
         """The timestamp of the last applied log entry."""
 

@@ -58,15 +58,17 @@ class KeyLimits:
 
     def refusal(self) -> AyderError:
         if self.is_over_budget:
-            setting = "topics.idempotency_budget_bytes"
+            remedy = (
+                "send larger batches, or raise topics.idempotency_budget_bytes in each node's configuration file, which is "
+                "reloaded without a restart"
+            )
             limit_bytes = self.budget_bytes
         else:
             assert self.policy is not None
-            setting = "topics.idempotency_memory_bytes"
+            remedy = "or send larger batches. The limit is topics.idempotency_memory_bytes"
             limit_bytes = self.policy.memory_bytes
         return AyderError(
             ErrorCode.MEMORY_FULL,
-            "too many idempotency keys arrived in the last two minutes; nothing was stored. Retry later, send larger batches, "
-            f"or raise {setting}",
+            f"too many idempotency keys arrived in the last two minutes; nothing was stored. Retry later, {remedy}",
             limit_bytes=limit_bytes,
         )

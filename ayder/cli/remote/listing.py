@@ -17,12 +17,12 @@ _PAGE: Final = 1000
 
 def paginate(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
     """Yield the items in ``field`` from every page of a list endpoint."""
-    after = None
+    position: dict[str, str | None] = {}
     while True:
-        page = node.json(Call("GET", path, {"limit": _PAGE, **query, "after": after}))
+        page = node.json(Call("GET", path, {"limit": _PAGE, **query, **position}))
         yield from page[field]
-        after = page.get("next_after")
-        if after is None:
+        position = {"after": page.get("next_after"), "after_b64": page.get("next_after_b64")}  # a KV key need not be UTF-8
+        if all(value is None for value in position.values()):
             return
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import secrets
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cached_property
 from typing import Any
@@ -21,6 +22,8 @@ from ayder.cli.requests import Call, as_curl, json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
 from ayder.client.destructive import post_with_end_cursor
+from ayder.client.requests.plans import Plan
+from ayder.client.requests.retry_policy import RetryPolicy
 
 
 class Node:
@@ -79,8 +82,11 @@ class Node:
         """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""
         if self._is_printing:
             return self.json(json_call("POST", path, fields))
-        policy = self.client._session.policy  # noqa: SLF001 - not for users of the client
-        return self.client.backend.run(post_with_end_cursor(policy, topic, group, path, fields))
+        return self.run(lambda policy: post_with_end_cursor(policy, topic, group, path, fields))
+
+    def run(self, plan_with: Callable[[RetryPolicy], Plan[Any]]) -> Any:
+        """Run one of the client's internal operations, which ``plan_with`` builds from the retry policy."""
+        return self.client.backend.run(plan_with(self.client._session.policy))  # noqa: SLF001 - not for users of the client
 
     def print_call(self, call: Call) -> None:
         print(as_curl(call, self.target.urls[0], may_use_dev=self.target.token == DEV_TOKEN))

@@ -157,6 +157,7 @@ TABLES = {
         setting("Time that those keys are remembered", "topics.idempotency_window_ms"),
         setting("Memory for the other keys", "topics.idempotency_memory_bytes"),
         setting("Memory for all keys", "topics.idempotency_budget_bytes"),
+        setting("Space for all keys in the KV store", "kv.idempotency_budget_bytes"),
     ],
     "Maximum size of a write": [
         Row("On a standalone node, by default", size(_ENTRY.standalone)),

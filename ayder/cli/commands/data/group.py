@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
 from ayder.cli.output.progress import amount, counted, records_text
 from ayder.cli.parsing.values import lag_text
+from ayder.cli.remote.deletions import delete_each
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
@@ -75,11 +77,15 @@ def _seek(options: Options) -> None:
 
 
 def _remove(options: Options) -> int:
-    response = Node(options).delete("broker", "groups", options.group)
-    sentence = f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
+    node = Node(options)
+    return delete_each(options, node, options.groups, partial(node.delete, "broker", "groups"), partial(_report_removal, options))
+
+
+def _report_removal(options: Options, group: str, response: Any) -> int:
+    sentence = f"{group} deleted" if response["deleted"] else f"group {group} does not exist"
     if queues := response.get("queues"):  # the number of deleted queues; a 0.2.0 server omits the field
         sentence += f", with {counted(queues, 'queue')}"
-        if options.group == "sqs":
+        if group == "sqs":
             sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"
     report_result(options, response, sentence)
     return DONE if response["deleted"] else REFUSED
@@ -102,5 +108,5 @@ ACTIONS = {
     "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
     "show": Action("show a group's offsets and lag", _show, [_GROUP]),
     "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
-    "rm": Action("delete a group, its offsets and its queues", _remove, [_GROUP]),
+    "rm": Action("delete groups, with their offsets and queues", _remove, [argument("groups", metavar="GROUP", nargs="+")]),
 }

@@ -7,9 +7,8 @@ import sys
 from base64 import b64decode
 from typing import Any
 
-from ayder.cli.commands.data import kv_lock, kv_watch
+from ayder.cli.commands.data import kv_lock, kv_remove, kv_usage, kv_watch
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import REFUSED, CommandExit
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import write_bytes, write_row
 from ayder.cli.parsing.keys import key_path, key_text, split_key
@@ -46,14 +45,6 @@ def _put(options: Options) -> None:
     report_result(options, response, f"{options.key} has version {response['cas']}")
 
 
-def _remove(options: Options) -> None:
-    response = Node(options).json(Call("DELETE", key_path(options.key), {"cas": options.cas}, needs_key=True))
-    if options.output == "json":
-        print_json([response])
-    if not response["deleted"]:
-        raise CommandExit(REFUSED, f"key {options.key} does not exist")
-
-
 def _list(options: Options) -> None:
     node = Node(options)
     if not options.prefix:
@@ -86,7 +77,6 @@ _PUT_CAS = argument(
     "--cas", metavar="VERSION", type=int, help="write only if the key has this version; 0 means that it must not exist"
 )
 _TTL = argument("--ttl", metavar="TIME", type=value_of(duration_ms), help="expire the key after this time, such as 30s")
-_REMOVE_CAS = argument("--cas", metavar="VERSION", type=int, help="delete only if the key has this version")
 _PREFIX = argument(
     "prefix",
     metavar="NAMESPACE[/PREFIX]",
@@ -99,8 +89,9 @@ _LONG = argument("-l", "--long", action="store_true", help="show a table with ve
 ACTIONS = {
     "get": Action("print the value of a key", _get, [_KEY]),
     "put": Action("store a value", _put, [_KEY, _VALUE, _PUT_CAS, _TTL]),
-    "rm": Action("delete a key", _remove, [_KEY, _REMOVE_CAS]),
+    "rm": Action("delete keys", kv_remove.run, [kv_remove.add_arguments]),
     "ls": Action("list keys or namespaces", _list, [_PREFIX, _LONG]),
+    "usage": Action("show what takes the space of the store", kv_usage.run),
     "watch": Action("print changes as they happen, or run a program for each", kv_watch.run, [kv_watch.add_arguments]),
     "lock": Action("run a program while holding a lock", kv_lock.run, [kv_lock.add_arguments]),
 }

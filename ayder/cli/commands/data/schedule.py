@@ -5,10 +5,13 @@ from __future__ import annotations
 import argparse
 import os
 import time
+from functools import partial
 from typing import Any
 
+from ayder.cli.exit_codes import DONE
 from ayder.cli.output.progress import amount
 from ayder.cli.parsing.values import duration_ms, duration_text, rfc3339
+from ayder.cli.remote.deletions import delete_each
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
@@ -121,9 +124,13 @@ def _show(options: Options) -> None:
             print(f"{label:12} {printable(str(value))}")
 
 
-def _remove(options: Options) -> None:
-    response = Node(options).delete("schedules", options.name)
-    report_result(options, response, f"schedule {options.name} was deleted")
+def _remove(options: Options) -> int:
+    def report(name: str, response: Any) -> int:
+        report_result(options, response, f"schedule {name} was deleted")
+        return DONE
+
+    node = Node(options)
+    return delete_each(options, node, options.names, partial(node.delete, "schedules"), report)
 
 
 def _timing(schedule: dict[str, Any]) -> str:
@@ -182,5 +189,5 @@ ACTIONS = {
     "pause": Action("stop a schedule from firing", _pause, [_NAME]),
     "resume": Action("continue a paused schedule with its next occurrence", _resume, [_NAME]),
     "run": Action("produce a schedule's record now, in addition to its occurrences", _run, [_NAME]),
-    "rm": Action("delete a schedule", _remove, [_NAME]),
+    "rm": Action("delete schedules", _remove, [argument("names", metavar="NAME", nargs="+", help="name of a schedule")]),
 }

@@ -1,7 +1,11 @@
 """Gives work to the background tasks that no request waits for, and waits for their results."""
 
+import secrets
+
 import trio
 
+from ayder.kv.commands import namespace_prefix
+from ayder.kv.idempotency import held_keys
 from ayder.model.commands import SetIdempotencyBudget
 from tests.system.aging.application import HOUR_MS, Feature
 from tests.system.aging.features.records import Records
@@ -14,7 +18,8 @@ SMALL_WINDOW = 8
 class Housekeeping(Feature):
     def steps(self):
         steps = [self.fill_and_empty, self.outlive_idempotency_keys, self.misconfigure_a_queue, self.set_the_clock, self.idle]
-        return dict.fromkeys([*steps, self.abandon_a_job, self.grow_old, self.limit_idempotency_keys], 0.3)
+        steps += [self.abandon_a_job, self.grow_old, self.limit_idempotency_keys, self.limit_kv_idempotency_keys]
+        return dict.fromkeys(steps, 0.3)
 
     async def wait_for_metric(self, name, condition):
         self.note("  waiting for", name)
@@ -74,6 +79,20 @@ class Housekeeping(Feature):
         await self.wait_for_metric("ayder_kv_keys", lambda count: count < before["ayder_kv_keys"] - 2 * SMALL_WINDOW)
         await self.api("DELETE", "/broker/topics/once")
         self.app.effects.update(["topic_idempotency", "kv_idempotency"])
+
+    async def limit_kv_idempotency_keys(self):
+        """Under the leader's budget, an idempotency key that is within its window can be used again after two minutes."""
+        await self.api("POST", "/admin/feature-level/raise")
+        keys = self.client.kv("limited")
+        request_key = secrets.token_hex(8)
+        await keys.put("key", "x", idempotency_key=request_key)
+        await self.app.pass_time(1)
+        kv = self.app.nodes.running[self.app.nodes.leader_name].node.kv
+        kv.idempotency_budget_bytes = 1
+        await self.wait_for_metric("ayder_kv_keys", lambda _: not held_keys(kv.store, namespace_prefix("limited")))
+        kv.idempotency_budget_bytes = 0
+        assert await keys.delete("key", idempotency_key=request_key)
+        self.app.effects.add("kv_budget")
 
     async def limit_idempotency_keys(self):
         """A budget frees the keys of idle partitions on every node, until the leader restores its own setting."""
