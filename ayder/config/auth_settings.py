@@ -7,8 +7,11 @@ import attrs
 from ayder.config.declaration import matching, not_empty, path_prefixes, setting
 from ayder.config.misplaced_tokens import shown_scope
 
-SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|read|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
-_SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, read:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
+SCOPE = re.compile(r"\*|metrics|schemas|(admin|produce|consume|read|kv|schemas:read|schemas:write)(:[A-Za-z0-9._:*-]+)?")
+_SCOPES = (
+    "*, admin, metrics, produce:TOPIC, consume:TOPIC, read:TOPIC, kv:NAMESPACE, schemas:read, schemas:write, admin:TOPIC, "
+    "schemas:read:NAME, schemas:write:NAME"
+)
 
 _sha256 = matching(r"[0-9a-f]{64}", "must be the 64 lower-case hex digits of the token's SHA-256")
 _access_key_id = matching(r"[A-Za-z0-9._-]{1,128}", "must be 1 to 128 letters, digits, '.', '_' or '-'")

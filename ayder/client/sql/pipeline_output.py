@@ -121,7 +121,8 @@ class Output:
                 with suppress(Conflict):  # another process has just created it
                     yield from self._policy.execute(Call("POST", "/broker/topics", json_of, body=body))
             except Forbidden as error:
-                raise _lacks_scope(error, "admin", f"topic {topic!r} does not exist; create it first") from None
+                scope = error.details.get("scope", "admin")
+                raise _lacks_scope(error, scope, f"topic {topic!r} does not exist; create it first") from None
             return (yield from self._policy.execute(describe))
 
     def operations_for(

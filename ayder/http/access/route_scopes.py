@@ -16,7 +16,7 @@ from typing import Any, Final
 import attrs
 import msgspec
 
-from ayder.http.auth import DESCRIBE, Principal
+from ayder.http.auth import DESCRIBE, READ_SCHEMAS, Principal
 from ayder.http.context import Context
 from ayder.http.messages import HandlerResult, Request
 from ayder.http.parsing.params import Query
@@ -34,7 +34,7 @@ _MAX_ID_DIGITS: Final = 18
 def required_scope(match: Match) -> tuple[str, str | None]:
     scope = match.route.scope
     assert scope is not None
-    resource = scope.resource if scope.parameter is None else match.parameters[scope.parameter].decode("utf-8", "replace")
+    resource = None if scope.parameter is None else match.parameters[scope.parameter].decode("utf-8", "replace")
     return scope.action, resource
 
 
@@ -120,7 +120,7 @@ class ReadableSchemas:
         return self._visible(self._context.schemas.with_id(number))
 
     def _visible(self, registered: Registered | None) -> Registered | None:
-        if registered is None or self._principal.allows("schemas", "read"):
+        if registered is None or self._principal.allows(READ_SCHEMAS, registered.name):
             return registered
         if registered.name not in self._is_readable:
             self._is_readable[registered.name] = _is_of_readable_topic(self._context, self._principal, registered.name)

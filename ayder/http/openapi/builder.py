@@ -19,6 +19,7 @@ import msgspec
 
 from ayder import __version__
 from ayder.http.api.errors import Error
+from ayder.http.auth import MANAGE
 from ayder.http.errors import STATUS
 from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, reference, text
 from ayder.http.openapi.response_types import ResponseSchemas
@@ -132,8 +133,9 @@ def _description(route: Route) -> str:
         return f"{description} No token is required."
     if route.scope.action in ("describe", "transact", "subscribe"):  # several scopes grant these actions
         return f"{description} Requires a scope for each topic or namespace involved."
-    resource = f":{route.scope.resource}" if route.scope.resource else ""
-    return f"{description} Requires the scope `{route.scope.action}{resource}`."
+    if route.scope.action == MANAGE:
+        return f"{description} Requires the scope `admin`, or `admin:PATTERN` for the topics involved."
+    return f"{description} Requires the scope `{route.scope.action}`."
 
 
 def _operation(route: Route, body_schemas: list[Schema], schemas: ResponseSchemas) -> Schema:
@@ -150,7 +152,7 @@ def _operation(route: Route, body_schemas: list[Schema], schemas: ResponseSchema
         "security": [] if route.scope is None else [{"token": []}],
     }
     if route.scope is not None:
-        operation["x-ayder-scope"] = route.scope.action
+        operation["x-ayder-scope"] = "admin" if route.scope.action == MANAGE else route.scope.action.partition(":")[0]
     if route.needs_leader and not route.always_forward:
         operation["parameters"].append(_parameter(FORWARD))
     if body_schemas:

@@ -64,7 +64,7 @@ async def start_move_task(call: Call, body: requests.StartMoveTask) -> Result:
         task.destination = _destination(call, source, body.destination_arn)
     else:
         for name in origins:
-            call.principal.require_on_stored("produce", name)
+            call.principal.require_on_stored("produce", name, "a queue that uses this dead-letter queue")
         task.origins = origins
     context.kv.check_capacity()
     task.to_move = (await context.queues.visibility.count(source.queue)).visible

@@ -13,6 +13,7 @@ from typing import Any, Final
 import attrs
 import msgspec
 
+from ayder.http.auth import READ_SCHEMAS
 from ayder.http.messages import Request
 from ayder.http.parsing.field_errors import describe_field_error
 from ayder.http.parsing.params import decode_json
@@ -61,10 +62,11 @@ def _in_json_terms(violation: Violation) -> Violation:
 
 
 def require_schema_access(request: Request, *decodes: Decode) -> None:
-    """Raise ``AyderError`` (forbidden) if the query names a registered schema and the token may not read schemas.
+    """Raise ``AyderError`` (forbidden) if the query names a registered schema that the token may not read.
 
     A query's rows and errors reveal the schema's fields. Schema ids embedded in values need no extra permission, because a
     client that may read a value may also decode it.
     """
-    if any(decode.schema is not None for decode in decodes):
-        request.principal.require("schemas", "read")
+    for decode in decodes:
+        if decode.schema is not None:
+            request.principal.require(READ_SCHEMAS, decode.schema)

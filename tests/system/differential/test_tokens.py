@@ -1,0 +1,54 @@
+"""On every route, tokens get the same statuses, error codes and ``scope`` fields as from the newest release."""
+
+import pytest
+
+from tests.http.access import two_teams
+from tests.http.access.route_requests import PROTECTED
+from tests.support.releases import NEWEST, ROOT, released_source
+from tests.system.differential.runner import run_in
+
+pytestmark = pytest.mark.slow
+
+TEAMS = ("red", "blue")
+DATA = "produce:red-*,consume:red-*,kv:red-*"
+TOKENS = [
+    "*", "admin", "metrics", "schemas", "schemas:read", "schemas:write", "produce", "consume", "read", "kv", "read:red-*",
+    "produce:red-*", "consume:red-*", DATA, f"{DATA},admin", f"{DATA},schemas:read", f"{DATA},schemas:write",
+]  # fmt: skip
+ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
+
+
+def all_requests():
+    routes = sorted(PROTECTED, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
+    valid = [request for route in routes for team in TEAMS for request in two_teams.requests_of(route, team)]
+    malformed = [(method, target, b"{") for method, target, body in valid if body]
+    misnamed = [(method, target.replace("blue-", "%20"), body) for method, target, body in valid if "blue-" in target]
+    return [*malformed, *misnamed, *two_teams.FOR_ALL_TOPICS, *valid]
+
+
+def all_sqs_requests():
+    requests = [(operation, fields) for operation, templates in two_teams.SQS_REQUESTS.items() for fields in templates]
+    # Whether a second move task can start depends on how soon the first one ends.
+    repeatable = [request for request in requests if "DestinationArn" not in request[1]]
+    return [two_teams.filled(request, team) for request in repeatable for team in TEAMS]
+
+
+def cases():
+    shared = {
+        "setup": [request for team in TEAMS for request in two_teams.setup_requests(team)],
+        "sqs_setup": [fields for team in TEAMS for fields in two_teams.sqs_setup_requests(team)],
+        "requests": all_requests(),
+        "sqs_requests": all_sqs_requests(),
+    }
+    with_tokens = [shared | {"scopes": scopes, "is_anonymous": False} for scopes in TOKENS]
+    return with_tokens + [shared | {"scopes": scopes, "is_anonymous": True} for scopes in ANONYMOUS]
+
+
+def test_tokens_keep_their_rights_statuses_and_scope_fields(tmp_path):
+    source = released_source(NEWEST, tmp_path, ("ayder", "tests/support/in_process.py"))
+    released = run_in(source, "tokens", cases(), tmp_path / "released.pickle")
+    current = run_in(ROOT, "tokens", cases(), tmp_path / "current.pickle")
+
+    assert {200, 400, 401, 403, 404, 409} <= {status for outcomes in released for _, status, _, _ in outcomes}
+    for case, expected, actual in zip(cases(), released, current, strict=True):
+        assert actual == expected, case["scopes"]
