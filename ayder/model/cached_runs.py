@@ -26,6 +26,14 @@ class RunHolder(Protocol):
         """Store the encoding of some of a run's records, for other readers."""
 
 
+class Backlog(Protocol):
+    """Counts the bytes that were read from disk and wait to be encoded (``broker/reading/page_memory.py``)."""
+
+    def grow(self, size: int) -> None: ...
+
+    def shrink(self, size: int) -> None: ...
+
+
 class CachedRun(msgspec.Struct, eq=False, gc=False):
     """A batch of one partition's records, encoded in ``payload[start : start + length]``, and its offsets.
 
@@ -59,6 +67,8 @@ class CachedRun(msgspec.Struct, eq=False, gc=False):
     """The encodings that were passed to ``RunCache.keep``."""
     ahead: dict[tuple[int, bool], tuple[int, list[bytes]]] | None = None
     """Messages encoded in advance for queue workers, as (index of the first record, messages), by queue and response format."""
+    backlog: Backlog | None = None
+    """Set when the run is read from disk, and cleared by the first page that waits to be encoded with it."""
     _run: Run | None = None
 
     def __repr__(self) -> str:

@@ -195,6 +195,7 @@ class Searcher:
                 has_passed_over_records = pick(selection, number, search.kind)
                 search.must_wait |= has_passed_over_records
             except CacheMiss as cache_miss:
+                cache_miss.__traceback__ = None  # it outlives this selection, and must not keep the batch's records in memory
                 search.misses.append(number)
                 search.must_wait |= selection.keeps_turn_on_miss  # true unless a disk read has failed, and may fail again
                 if self.pages.is_being_read(cache_miss):

@@ -2,7 +2,8 @@
 
 A worker thread is not enough, because a C function holds the GIL until it returns: 8 MiB of control characters become 48 MiB of
 JSON, and even copying that takes longer than a request may block the loop. So records are encoded in small steps, large values
-included, and the body is assembled once, in the thread. Pages are encoded one at a time, which bounds the memory they take.
+included, and the body is assembled once, in the thread. Pages are encoded one at a time, and those that wait for their turn
+hold back further disk reads (``broker/reading/page_memory.py``).
 
 A slice's ``weight`` is the size of its records in bytes, including their headers.
 """
@@ -13,13 +14,14 @@ import codecs
 import io
 from base64 import b64encode
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, repeat
 from typing import Final
 
 import msgspec
 
+from ayder.broker.reading.page_memory import awaiting_encoding
 from ayder.broker.reading.record_reader import Slice
 from ayder.http.encoding.pages import BINARY, NDJSON, binary_parts, open_message_with, open_messages
 from ayder.http.threads import Threads, parse_in_thread
@@ -97,7 +99,7 @@ def _has_many_escapes(slices: list[Slice]) -> bool:
 async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
     """Encode a non-empty page in a worker thread, with the same result as ``pages.render``."""
     if content_type == BINARY:
-        return await parse_in_thread(partial(_join_frames, slices), None, Threads.ENCODING)
+        return await _encode_in_turn(slices, partial(_join_frames, slices))
     if content_type == NDJSON:
         return await join_messages(slices, b"", repeat(b"}\n"), b64=b64)
     count = sum([piece.last - piece.first for piece in slices])
@@ -124,7 +126,12 @@ async def join_messages(slices: list[Slice], start: bytes, endings: Iterable[byt
                 meter.spend(_STEP_US)
         return b"".join(parts)  # releases the GIL, provided that every part is a bytes object
 
-    return await parse_in_thread(encode, None, Threads.ENCODING)
+    return await _encode_in_turn(slices, encode)
+
+
+async def _encode_in_turn(slices: list[Slice], encode: Callable[[WorkMeter], bytes]) -> bytes:
+    with awaiting_encoding(piece.cached for piece in slices):
+        return await parse_in_thread(encode, None, Threads.ENCODING)
 
 
 def _steps(slices: list[Slice]) -> Iterator[Slice]:
