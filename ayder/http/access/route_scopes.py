@@ -59,7 +59,7 @@ def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
             first_pattern = Query(request.query).text("topics").partition(",")[0]
             raise principal.refusal(scope.action, first_pattern or None)
         if scope.action in _NAMED_IN_BODY and int(request.headers.get(b"content-length", b"0")) <= max_body_bytes:
-            return Match(attrs.evolve(match.route, handler=_reject, body=Body.CONTROL), match.parameters)
+            return Match(attrs.evolve(match.route, handler=_reject, body=Body.CONTROL, settles_leases=False), match.parameters)
     require_scope(principal, match)
     return match
 

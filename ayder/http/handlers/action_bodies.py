@@ -18,7 +18,7 @@ from ayder.model.work_meter import WorkMeter
 
 MAX_INLINE_BYTES: Final = 256 << 10
 """Maximum size of a JSON body that is decoded on the event loop, which takes at most about 20 ms."""
-_MAX_INLINE_QUEUE_BYTES: Final = 96 << 10
+MAX_INLINE_QUEUE_BYTES: Final = 96 << 10
 """Maximum size of a queue request body that is decoded on the event loop. It fits about 2,800 receipts, which take 8 ms."""
 
 _Decode = Callable[[bytes], Any]
@@ -59,7 +59,7 @@ def with_large_bodies(handler: Handler, decode: _Decode) -> Handler:
 
     @wraps(handler)
     def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-        if len(request.body) <= _MAX_INLINE_QUEUE_BYTES:
+        if len(request.body) <= MAX_INLINE_QUEUE_BYTES:
             return handler(context, request, parameters)
         return Work(partial(compact_and_handle, context, request, parameters))
 

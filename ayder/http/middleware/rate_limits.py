@@ -8,9 +8,10 @@ with full buckets.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from ayder.http.auth import Principal
-from ayder.http.messages import Headers
+from ayder.http.messages import Headers, Request
 from ayder.model.errors import AyderError, ErrorCode
 
 _DAY_S = 86_400
@@ -70,6 +71,13 @@ class Usage:
         self._used_today += 1
         return self._lines % int(allowance)
 
+    def postpone(self, request: Request, now_s: float) -> None:
+        """Admit a request for now, and give it the current headers. ``RateLimiter.count_postponed`` decides about it later."""
+        self.available(now_s)  # refills the bucket
+        lines, remaining = self.spend(0)
+        request.response_lines = lines % max(0, remaining)
+        request.is_count_postponed = True
+
     def available(self, now_s: float) -> int:
         """Return how many requests ``count`` would accept at ``now_s``."""
         if not 0.0 <= now_s - self._second < 1.0:
@@ -123,6 +131,22 @@ class RateLimiter:
         elif usage.limits is not principal:
             usage.set_limits(principal)
         return usage
+
+    def count_postponed(self, request: Request, now_s: float, validity: Sequence[bool] = ()) -> None:
+        """Apply the limits to a postponed request, given whether each of its receipts is valid.
+
+        If all are valid, it is not counted. If only some are, it is counted, but never refused. If none is, it is treated like
+        any other request, so this may raise ``AyderError`` (rate_limited).
+        """
+        request.is_count_postponed = False
+        has_lease = any(validity)
+        if has_lease and all(validity):
+            return
+        usage = self.usage_of(request.principal, now_s)
+        if usage is None or (has_lease and usage.available(now_s) < 1):
+            return
+        request.response_lines = b""  # a refusal has its own rate limit headers
+        request.response_lines = usage.count(now_s)
 
 
 def _rate_limited(message: str, *, retry_after: int, limit: int, reset: int) -> AyderError:

@@ -1,7 +1,8 @@
 """Authenticates an SQS request, decodes its body and calls its operation.
 
 A follower verifies the signature and applies the rate limit itself, then raises not_leader so that the application forwards the
-request. The queue is named in the body, so each operation checks scopes itself (``Call.queue``).
+request. Only the leader limits the operations with receipt handles (``http/lease_exemption.py``). The queue is named in the
+body, so each operation checks scopes itself (``Call.queue``).
 
 A request with the header ``X-Amz-Target`` uses the JSON protocol, and one with the parameter ``Action`` uses the Query protocol.
 The operations see no difference.
@@ -28,7 +29,7 @@ from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import json_protocol, management, moving, query_protocol, receipts, receiving, requests, sending
 from ayder.http.sqs.catalog import Call
-from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter, render
+from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter, render, translated
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
 from ayder.http.sqs.signature import hash_body, verify
@@ -38,6 +39,7 @@ from ayder.model.errors import AyderError, ErrorCode
 _TARGET_PREFIX: Final = "AmazonSQS."
 _RECEIVE: Final = "ReceiveMessage"
 _SENDS: Final = ("SendMessage", "SendMessageBatch")
+_WITH_HANDLES: Final = ("DeleteMessage", "DeleteMessageBatch", "ChangeMessageVisibility", "ChangeMessageVisibilityBatch")
 _MAX_SEND_BODY_BYTES: Final = 4 << 20
 """JSON escapes and percent-encoding can triple the size of a 1 MiB message."""
 _MAX_OTHER_BODY_BYTES: Final = 256 << 10
@@ -197,12 +199,16 @@ def _is_repeatable(name: str, request: Request, body: Any) -> bool:
 
 def _apply_rate_limit(context: Context, request: Request, name: str) -> None:
     if usage := context.rate_limiter.usage_of(request.principal, now_s := time.time()):
+        if name in _WITH_HANDLES:
+            usage.postpone(request, now_s)
+            return
         try:
             request.response_lines = usage.count(now_s)
         except AyderError as error:
+            throttled = translated(error)
             # A receive gets 503, because Celery's worker stops on any 4xx. SDKs recognise throttling by the error's name anyway.
-            status = 503 if name == _RECEIVE else 429
-            throttled = SqsError("RequestThrottled", error.message.replace("token", "access key"), status)
+            if name == _RECEIVE:
+                throttled.status = 503
             throttled.details = error.details
             raise throttled from None
 

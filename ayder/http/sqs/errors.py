@@ -84,6 +84,8 @@ def translated(error: AyderError) -> SqsError:
     if error.code is ErrorCode.UNAUTHORIZED:
         # The key was changed or removed while the request waited. The SDK's retry finds out whether it is still valid.
         return SqsError("ServiceUnavailable", "The access key changed while this request was waiting. Send it again.", 503)
+    if error.code is ErrorCode.RATE_LIMITED:
+        return SqsError("RequestThrottled", error.message.replace("token", "access key"), 429)
     status = STATUS[error.code]
     if status in _NAMES_BY_STATUS:
         return SqsError(_NAMES_BY_STATUS[status], error.message, status)

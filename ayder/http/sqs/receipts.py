@@ -7,7 +7,8 @@ handle from another queue, or from a deleted queue of the same name, cannot affe
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -17,6 +18,7 @@ from ayder.broker.queues.late_acks import LateAck
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.state.in_flight import FINISHED, NOT_LEASED, TAKEN_OVER, RecordState
 from ayder.http.errors import PendingResponse, error_response
+from ayder.http.lease_exemption import receipt_validity
 from ayder.http.messages import HandlerResult, Response, Work
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import Call, SqsQueue
@@ -38,6 +40,20 @@ def handle_prefix(queue: SqsQueue) -> str:
     return f"{queue.queue.queue_id:012x}"
 
 
+def _is_handle_of(queue: SqsQueue, handle: str) -> bool:
+    return handle.startswith(handle_prefix(queue)) and _HANDLE.fullmatch(handle) is not None
+
+
+def _apply_rate_limit(call: Call, queue: SqsQueue, handles: Iterable[str]) -> None:
+    """Count a request unless its handles are valid. Raises ``AyderError`` (rate_limited)."""
+    if not call.request.is_count_postponed:
+        return
+    validity = [
+        _is_handle_of(queue, handle) and receipt_validity(queue.queue, [handle[_PREFIX_LENGTH:]])[0] for handle in handles
+    ]
+    call.context.rate_limiter.count_postponed(call.request, time.time(), validity)
+
+
 class _Change(NamedTuple):
     """The operation that one receipt handle asks for."""
 
@@ -51,7 +67,7 @@ class _Change(NamedTuple):
 
 def _change(queue: SqsQueue, handle: str, kind: QueueOpKind, lease_ms: int = 0) -> _Change:
     """Parse a receipt handle. Raises ``SqsError``."""
-    if not (handle.startswith(handle_prefix(queue)) and _HANDLE.fullmatch(handle)):
+    if not _is_handle_of(queue, handle):
         raise SqsError("ReceiptHandleIsInvalid", f'The input receipt handle "{handle}" is not a valid receipt handle.')
     return _Change(handle, QueueOp(kind, *read_receipts([handle[_PREFIX_LENGTH:]])[0], lease_ms))
 
@@ -177,6 +193,7 @@ def _deletion(call: Call, queue: SqsQueue, handle: str) -> _Change:
 
 def delete_message(call: Call, body: requests.DeleteMessage) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
+    _apply_rate_limit(call, queue, [body.receipt_handle])
     return _submit_single(call, queue, _deletion(call, queue, body.receipt_handle))
 
 
@@ -185,6 +202,7 @@ def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> Handl
     requests.check_batch("DeleteMessageBatch", body.entries)
     prefix = handle_prefix(queue)
     handles = [entry.receipt_handle for entry in body.entries]
+    _apply_rate_limit(call, queue, handles)
     if queue.is_fifo or not all(handle.startswith(prefix) and _HANDLE.fullmatch(handle) for handle in handles):
         entries = {entry.id: partial(_deletion, call, queue, entry.receipt_handle) for entry in body.entries}
         return _submit_batch(call, queue, entries)
@@ -213,12 +231,14 @@ def _extension(call: Call, queue: SqsQueue, handle: str, timeout_s: int | None) 
 
 def change_visibility(call: Call, body: requests.ChangeVisibility) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
+    _apply_rate_limit(call, queue, [body.receipt_handle])
     return _submit_single(call, queue, _extension(call, queue, body.receipt_handle, body.visibility_timeout))
 
 
 def change_visibility_batch(call: Call, body: requests.ChangeVisibilityBatch) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
     requests.check_batch("ChangeMessageVisibilityBatch", body.entries)
+    _apply_rate_limit(call, queue, (entry.receipt_handle for entry in body.entries))
     entries = {
         entry.id: partial(_extension, call, queue, entry.receipt_handle, entry.visibility_timeout) for entry in body.entries
     }

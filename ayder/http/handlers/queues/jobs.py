@@ -389,6 +389,7 @@ ROUTES = (
         dead_letter,
         summary="Dead-letter leased jobs without retrying them",
         audit=Audit.BY_HANDLER,
+        settles_leases=True,
         request=DeadLetterBody,
         response=api.DeadLettered,
         errors=(*JOB_ERRORS, ErrorCode.LEASE_LOST, ErrorCode.STORAGE_DAMAGED),
