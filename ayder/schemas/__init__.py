@@ -2,7 +2,6 @@
 
 Read ``decoding.py`` first, which defines the codec interface. ``codecs.py`` builds the codec that a request asks for, and
 ``registry.py`` stores versioned schemas in the KV store. ``change_warnings.py`` warns of versions that would misread records.
-``write_pause.py`` keeps records out of the log while their schema changes.
 
 * ``avro/`` and ``protobuf/`` each implement one format. The other modules are what both share.
 * ``versions/`` compares the versions of a schema.

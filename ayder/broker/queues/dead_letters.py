@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -24,8 +24,9 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.broker.writing.entry_size import EntryTooLarge
 from ayder.broker.writing.erased_copies import Copy
 from ayder.broker.writing.proposer import Proposer
+from ayder.broker.writing.topic_rules import TopicRules, TopicWrite
 from ayder.config.settings import TopicsConfig
-from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld, TopicSchema
+from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
@@ -66,13 +67,6 @@ EXPIRED_REASON: Final = "the lease ended without an answer"
 
 _Addressed = Sequence[tuple[int, Record]]
 """Records to append, each with its partition number."""
-
-
-class ValueCheck(Protocol):
-    """Validates values against a topic's schema. ``schemas.value_check.SchemaCheck`` implements it."""
-
-    async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> str | None: ...
-    def has_schemas(self) -> bool: ...
 
 
 class FirstPosition(NamedTuple):
@@ -225,7 +219,7 @@ class DeadLetterWriter:
     _state: StateMachine
     _store: LogStore
     _proposer: Proposer
-    _schema_check: ValueCheck
+    topic_rules: TopicRules
 
     def can_dead_letter(self, queue: Queue) -> bool:
         return can_dead_letter(queue, self._state.catalogue, self._settings)
@@ -277,7 +271,7 @@ class DeadLetterWriter:
 
         A dead letter from an earlier release lacks the header. Its own log time is then the best estimate.
         """
-        if not self._schema_check.has_schemas():
+        if not self.topic_rules.schema_check.has_schemas():
             return []
         origin = origin_in(record.headers) or Origin(topic.topic_id, record.log_time_ms)
         return [origin.header()]
@@ -286,8 +280,7 @@ class DeadLetterWriter:
         """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many moved.
 
         ``queue`` is the queue on the dead-letter topic that holds their leases. If ``target`` is not the original topic, which
-        SQS allows, the records are appended as ordinary records that every group receives. The move stops at a record that
-        the schema of ``target`` rejects.
+        SQS allows, the records are appended as ordinary records that every group receives.
         """
         records = []
         time_slice = TimeSlice()
@@ -308,37 +301,40 @@ class DeadLetterWriter:
                 number = target.default_partition(letter.key)
             records.append((number, Record(letter.value, letter.key, headers, letter.timestamp_ms)))
             await time_slice.next_if_over()
-        count = await self.count_accepted(queue, chosen, target)
-        return await self._move(queue, chosen[:count], QueueOpKind.ACK, target, records[:count]) if count else 0
+        return await self._move(queue, chosen, QueueOpKind.ACK, target, records)
 
-    async def count_accepted(self, queue: Queue, letters: Sequence[LeasedRecord], target: Topic) -> int:
-        """Return how many of the leading ``letters``, which ``queue`` holds, the schema of ``target`` lets into that topic.
+    async def count_accepted(
+        self, queue: Queue, held: Sequence[LeasedRecord], target: Topic, *, have_failed: bool = False
+    ) -> int:
+        """Return how many of the leading records that ``queue`` holds the rules of ``target`` let into that topic.
 
-        Its own dead letters always pass, because the topic has accepted them before, perhaps under an earlier schema.
+        The schema applies neither to records that ``have_failed`` and become dead letters, nor to the topic's own dead letters.
         """
+        if self.topic_rules.admits_at_once(target):
+            return len(held)
         dead = self._state.catalogue.by_id.get(queue.topic_id)
-        checked_by = None
-        count = len(letters)
-        while target.schema is not None and target.schema != checked_by:  # it may change during a check
-            checked_by = target.schema
-            foreign = [at for at in range(count) if dead is None or not letters[at].came_from(target, dead)]
-            try:
-                await self._schema_check.check_all(checked_by, [letters[at].value for at in foreign])
-            except AyderError as error:
-                if error.code is not ErrorCode.SCHEMA_MISMATCH:
-                    raise
-                count = foreign[error.details["record"]]
-        return count
+        moved = {at for at, record in enumerate(held) if have_failed or (dead is not None and record.came_from(target, dead))}
+        write = TopicWrite(target, [record.value for record in held], moved=moved)
+        try:
+            await self.topic_rules.admit(write)
+        except AyderError:
+            if write.rejected_index is None:
+                raise
+            return await self.count_accepted(queue, held[: write.rejected_index], target, have_failed=have_failed)
+        return len(held)
 
     async def _move(
         self, queue: Queue, held: Sequence[LeasedRecord], kind: QueueOpKind, target: Topic, records: _Addressed
     ) -> int:
         """Move records in order, in as many log entries as they need, and return how many were moved.
 
-        It stops at a lost lease, and at a record that does not fit in an entry on its own. That record stays in its queue.
+        It stops at a lost lease, and at a record that ``target`` rejects or that fits in no entry. That one stays in its queue.
         """
+        count = await self.count_accepted(queue, held, target, have_failed=kind is QueueOpKind.DEAD_LETTER)
+        held = held[:count]
+        records = records[:count]
         try:
-            return len(held) if await self._move_atomically(queue, held, kind, target, records) else 0
+            return count if count and await self._move_atomically(queue, held, kind, target, records) else 0
         except EntryTooLarge as error:
             if len(held) == 1:
                 logger.warning(

@@ -115,8 +115,8 @@ class Acceptor:
             return requests
         if options.partition is not None and not 0 <= options.partition < len(topic.partitions):
             return requests
-        # While partitions are being added (``growing``), an idempotent request must wait for the final partition count.
-        if is_idempotent and topic.topic_id in self._broker.growing:
+        pauses = self._broker.proposer.pauses
+        if pauses.active and pauses.pause_for(topic, is_idempotent) is not None:
             return requests
 
         # The handler deals with two mistakes of clients: an idempotency key such as "undefined", and the value "[object Object]".
@@ -136,8 +136,6 @@ class Acceptor:
         # Validate the values against the topic's schema. Only the requests that do not pass are declined.
         invalid: Sequence[ParsedRequest] = ()
         if topic.schema is not None:
-            if self._context.schema_check.is_paused(topic.schema):
-                return requests
             # Validation blocks the event loop, so all the cohorts of a poll together get only one time slice for it.
             until_ns = self._received_ns + poller.TIME_SLICE_NS
             requests, invalid = records.validate(self._context, topic.schema, requests, until_ns)

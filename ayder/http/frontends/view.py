@@ -8,6 +8,7 @@ A request that needs any other state of the node raises ``NeedsNode`` before any
 A partition is identified by its ``uid``, ``topic_id << 16 | partition``.
 """
 
+import operator
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NoReturn
@@ -17,6 +18,8 @@ import attrs
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.writing.pending_block import AppendWaiter
 from ayder.broker.writing.proposals import SLACK_BYTES
+from ayder.broker.writing.topic_rules import TopicRules
+from ayder.broker.writing.write_pauses import WritePauses
 from ayder.config.settings import Config
 from ayder.http.context import KeyChecks, ProduceBroker, ProduceContext
 from ayder.http.encoding.durability import DurabilityClaims
@@ -28,9 +31,9 @@ from ayder.model.commands import CreateTopic, Retention
 from ayder.model.errors import AyderError
 from ayder.model.records import partition_uid
 from ayder.model.runs import RUN_HEADER_BYTES, has_retry_identity
+from ayder.schemas.errors import SchemaRefused
 from ayder.schemas.topics.value_check import SchemaCheck
 from ayder.schemas.versions.subjects import Registered, decode_content
-from ayder.schemas.write_pause import WritePause
 
 _RECORD_SLACK_BYTES: Final = RUN_HEADER_BYTES + SLACK_BYTES
 
@@ -66,7 +69,6 @@ class TopicView:
     """One topic in a frontend process. Implements ``ProduceContext``, ``ProduceBroker`` and ``KeyChecks``."""
 
     ready: Final = True  # the producer takes no requests while the node is not ready
-    growing: Final = ()  # topics that are gaining partitions; ``_add`` checks ``has_grown`` instead
 
     def __init__(self, shared: Shared, update: wire.TopicUpdate) -> None:
         summary = update.summary
@@ -89,7 +91,9 @@ class TopicView:
         creation = CreateTopic(summary.name, summary.served_partitions, "sealed", Retention(), "sync-majority", 1, 1)
         topic = self.catalogue.create(creation, 0)
         topic.schema = summary.schema
-        self.schema_check = _schema_check(update)
+        # No pause begins here. During the node's pauses, ``Merger`` rejects the records, or ``_add`` finds ``has_grown``.
+        pauses = WritePauses(0, operator.call)
+        self.topic_rules = TopicRules(self.catalogue.require, pauses, _schema_check(update))
 
         self._turn = (shared.applied_index + summary.topic_id) % summary.served_partitions
         """The partition that receives the records that are placed round-robin."""
@@ -195,8 +199,6 @@ class _OneSchema:
 
     registered: Registered | None = None
     version: int = 0
-    write_pause: WritePause = attrs.Factory(lambda: WritePause(timeout_s=0))
-    """It never begins. During the node's pauses, ``Merger`` rejects the frontend's records."""
 
     def directory(self) -> None:
         """Do nothing, because this source never changes."""
@@ -218,9 +220,6 @@ def _schema_check(update: wire.TopicUpdate) -> SchemaCheck:
         return SchemaCheck(_OneSchema())
     registered = Registered(schema.name, update.schema_version, schema_id, decode_content(update.schema_content))
     check = SchemaCheck(_OneSchema(registered))
-
-    # Checking any value builds the codec in advance. This one is only the prefix of a binary value: a zero and the schema's id.
-    dummy_value = b"\0" + schema_id.to_bytes(4)
-    with suppress(AyderError):
-        check.check(schema, dummy_value)
+    with suppress(AyderError, SchemaRefused):  # the node then gets the requests, and reports the error
+        check.prepare(schema)
     return check

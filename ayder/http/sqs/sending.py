@@ -17,10 +17,12 @@ import msgspec
 
 from ayder.broker.queues.dead_letters import append_times
 from ayder.broker.queues.delays import DELIVER_AFTER_MS
+from ayder.broker.state.topics import Topic
+from ayder.broker.writing.topic_rules import TopicWrite
 from ayder.http.awaiting import response_of
 from ayder.http.context import require_ready
 from ayder.http.errors import error_response
-from ayder.http.handlers.produce.submission import choose_partition
+from ayder.http.handlers.produce.submission import choose_partition, partition_count
 from ayder.http.messages import Deferred, HandlerResult, Response, Work
 from ayder.http.parsing.records import checked_headers
 from ayder.http.sqs import requests
@@ -49,7 +51,7 @@ _ANY_BODY: Final = bytes(DIGEST_BYTES)
 """Replaces the body's digest, because SQS treats a repeated deduplication id as a duplicate even if the body differs."""
 
 
-class _Outgoing(msgspec.Struct, gc=False):
+class _Outgoing(msgspec.Struct, gc=False, eq=False):
     """A validated message."""
 
     value: bytes
@@ -172,14 +174,19 @@ def _idempotency_key(*parts: bytes) -> bytes:
 
 # -- appending ----------------------------------------------------------------------------------------------------
 def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> HandlerResult:
-    if queue.topic.schema is None:
+    rules = call.context.topic_rules
+    if rules.admits_at_once(queue.topic, is_idempotent=True):  # SDKs send an invocation id with every request
         return _append(call, queue, messages, result)
 
+    def find_retries(_topic: Topic) -> list[int]:
+        stored = []
+        for partition, key, group in _grouped(call, queue, messages):
+            if key and queue.topic.partitions[partition].window.find(key, call.context.broker.now_ms()) is not None:
+                stored += group
+        return [index for index, message in enumerate(messages) if message in stored]
+
     async def check_and_append() -> Response:
-        checked_by = None
-        while queue.topic.schema is not None and queue.topic.schema != checked_by:  # it may change during a check
-            checked_by = queue.topic.schema
-            await call.context.schema_check.check_all(checked_by, [message.value for message in messages])
+        await rules.admit(TopicWrite(queue.topic, [message.value for message in messages], find_retries))
         require_ready(call.context)
         return await response_of(_append(call, queue, messages, result))
 
@@ -229,9 +236,14 @@ def _grouped(call: Call, queue: SqsQueue, messages: list[_Outgoing]) -> list[tup
     key = _idempotency_key(invocation, call.body_hash, b"%d" % len(messages)) if invocation else b""
     if created_by_sqs(queue.topic):
         return [(0, key, messages)]
+    broker = call.context.broker
+    count = None
+    if key and queue.topic.growths:  # a retry must be divided as its first attempt was, or its messages would get other ids
+        first_partition = choose_partition(broker, queue.topic, None, messages[0].key, key)
+        count = partition_count(broker, queue.topic, first_partition, b"", key)
     by_partition: dict[int, list[_Outgoing]] = {}
     for message in messages:
-        by_partition.setdefault(choose_partition(call.context.broker, queue.topic, None, message.key, key), []).append(message)
+        by_partition.setdefault(choose_partition(broker, queue.topic, None, message.key, key, count), []).append(message)
     return [(partition, key, group) for partition, group in by_partition.items()]
 
 

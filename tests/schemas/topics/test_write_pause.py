@@ -82,7 +82,7 @@ async def until_held(client, write, nursery):
 
 
 def has_waiting_write(client):
-    return client.node.schemas.write_pause._ended.statistics().tasks_waiting
+    return any(pause.statistics().tasks_waiting for pause in client.node.broker.proposer.pauses.active.values())
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -95,7 +95,7 @@ async def test_a_queued_write_keeps_the_old_schema(client, write, change):
             await until_held(client, write, nursery)
             before = proposals.queued_bytes
             nursery.start_soon(change, client)
-            await until(lambda: proposals.queued_bytes > before or client.node.schemas.write_pause.schema_name)
+            await until(lambda: proposals.queued_bytes > before or client.node.broker.proposer.pauses.active)
     assert await exported(client) == [ORDER, ORDER]
 
 
@@ -154,14 +154,23 @@ async def test_a_record_behind_a_change_is_validated_with_the_new_schema(client,
     assert client.node.broker.topic("t").partitions[0].next_offset == 1
 
 
+async def test_a_record_behind_a_new_version_is_validated_with_that_version(client):
+    await by_request(client)
+    async with trio.open_nursery() as nursery:
+        with stalled(client, only_with=b"directory") as is_stalled:
+            nursery.start_soon(register, client, "s", record(("qty", "long")))
+            await until(is_stalled)
+            await until_held(client, rejected, nursery)
+    assert client.node.broker.topic("t").partitions[0].next_offset == 1
+
+
 async def test_a_pause_affects_only_its_schema_and_waits_are_bounded(client, monkeypatch):
-    proposer = client.node.broker.proposer
-    pause = client.node.schemas.write_pause
-    async with pause.during_change("swapped", proposer):
+    pause = client.node.broker.proposer.pauses
+    async with pause.changing_schema("swapped"):
         await by_request(client)
 
-    monkeypatch.setattr(pause, "_timeout_s", 0)
-    async with pause.during_change("s", proposer):
+    monkeypatch.setattr(pause, "timeout_s", 0)
+    async with pause.changing_schema("s"):
         await client.call("POST", "/broker/topics/t/produce", AVRO_ORDER, ok=503)
     assert await exported(client) == [ORDER]
 
@@ -170,7 +179,7 @@ async def test_a_change_that_cannot_start_has_no_effect(client, monkeypatch):
     async with trio.open_nursery() as nursery:
         with stalled(client), monkeypatch.context() as patch:
             await until_held(client, by_request, nursery)
-            patch.setattr(client.node.schemas.write_pause, "_timeout_s", 0)
+            patch.setattr(client.node.broker.proposer.pauses, "timeout_s", 0)
             await set_schema(client, ok=503)
     await by_request(client)
     assert await exported(client) == [ORDER, ORDER]

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import attrs
 
+from ayder.broker.broker import Broker
 from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
-from ayder.http.context import ProduceBroker
 from ayder.http.handlers.produce.parameters import BATCH_KEY, DELAY_MS, DELIVERY_TIME, FORMAT, IDEMPOTENCY_KEY, KEY, PARTITION
 from ayder.http.handlers.produce.routes import produce, produce_ndjson
 from ayder.http.messages import Request
@@ -61,9 +61,9 @@ def is_plain_topic(topic: Topic, config: Config) -> bool:
     return topic.storage == "sealed" and write_mode == "sync-majority" and not has_unlisted_option(topic)
 
 
-def has_grown(topic: Topic, broker: ProduceBroker) -> bool:
+def has_grown(topic: Topic, broker: Broker) -> bool:
     """Return whether partitions were added. A frontend then cannot place a request that has an idempotency key."""
-    return bool(topic.growths) or topic.topic_id in broker.growing
+    return bool(topic.growths) or topic.topic_id in broker.proposer.pauses.active
 
 
 def has_plain_parameters(handler: Callable[..., Any], query: bytes) -> bool:
