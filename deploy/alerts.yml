@@ -55,9 +55,10 @@ groups:
         expr: ayder_packing_behind == 1
         for: 10m
         annotations: {summary: "the log of {{ $labels.instance }} grows faster than it is packed; its /ready gives the reason"}
-      - alert: AyderDiskNearlyFull # needs the node exporter (adapt the mount point) or the kubelet
+      - alert: AyderDiskNearlyFull # the node exporter (adapt the mount point) and the kubelet also cover a node that is down
         expr: >-
-          node_filesystem_avail_bytes{mountpoint="/var/lib/ayder"} / node_filesystem_size_bytes < 0.1
+          ayder_limit_use_ratio{resource="disk"} >= 0.9
+          or node_filesystem_avail_bytes{mountpoint="/var/lib/ayder"} / node_filesystem_size_bytes < 0.1
           or kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"data-ayder-.+"} / kubelet_volume_stats_capacity_bytes < 0.1
         for: 5m
         annotations: {summary: "the disk of {{ $labels.instance }} is nearly full: writes will be refused"}
@@ -68,6 +69,14 @@ groups:
       - alert: AyderKeysNearlyFull
         expr: ayder_kv_fill_ratio > 0.8
         annotations: {summary: "the KV store is over 80% full and rejects writes at 90%; raise kv.map_bytes on {{ $labels.instance }}"}
+      - alert: AyderLimitNearlyReached # the disk and the KV store have their own alerts; also exclude what is full by design
+        expr: max by (cluster, namespace, job, resource) (ayder_limit_use_ratio{resource!~"disk|kv_store"} >= 0.8)
+        for: 1m
+        annotations: {summary: "80% of the limit on {{ $labels.resource }} is used; ayder doctor gives the remedy"}
+      - alert: AyderProduceRejected # a log shipper drops a rejected batch, or repeats it forever
+        expr: sum by (cluster, namespace, job, status) (rate(ayder_produce_rejections_total{status=~"4.."}[5m])) > 0
+        for: 10m
+        annotations: {summary: "produce requests keep getting {{ $labels.status }}; ayder top --tokens shows whose they are"}
       - alert: AyderCertificateEnds
         expr: >-
           ayder_http_certificate_expires_seconds - time() < 14 * 86400 or ayder_peer_certificate_expires_seconds - time() < 14 * 86400

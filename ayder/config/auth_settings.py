@@ -30,7 +30,7 @@ def _limit(value: int | None) -> str | None:
 class TokenConfig:
     """A bearer token's scopes and rate limits. The token itself is not stored."""
 
-    name: str = setting(attrs.NOTHING, "name of the token in logs and metrics", check=not_empty)
+    name: str = setting(attrs.NOTHING, "name of the token in logs and in `ayder top`", check=not_empty)
     sha256: str = setting(attrs.NOTHING, "SHA-256 of the token, in hex", check=_sha256, shown=False)
     scopes: tuple[str, ...] = setting(
         ("*",), "scopes granted, such as `*`, `admin`, `metrics`, `produce:orders.*`, `consume:*` or `kv:app`", check=_scopes

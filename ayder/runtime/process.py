@@ -55,5 +55,11 @@ def raise_limit() -> None:
 
 def is_reserved(descriptor: int, reserve: int = RESERVED_FILES) -> bool:
     """Return whether a connection with this descriptor must be closed to leave enough descriptors for the node."""
+    available = files_for_clients(reserve)
+    return available is not None and descriptor >= available
+
+
+def files_for_clients(reserve: int = RESERVED_FILES) -> int | None:
+    """Return how many descriptors clients' connections may use, or ``None`` if there is no limit."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return limit != resource.RLIM_INFINITY and descriptor >= limit - min(reserve, limit // 2)
+    return None if limit == resource.RLIM_INFINITY else limit - min(reserve, limit // 2)

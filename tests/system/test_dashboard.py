@@ -71,6 +71,15 @@ def test_a_healthy_cluster_does_not_hide_one_without_a_leader(tmp_path: Path) ->
 
 
 @needs_promtool
+def test_only_produce_requests_that_keep_getting_4xx_raise_an_alert(tmp_path):
+    counts = {"401": "0+1x20", "400": "0 500 900x18", "503": "0+9x20"}
+    series = [{"series": f'ayder_produce_rejections_total{{status="{key}"}}', "values": values} for key, values in counts.items()]
+    fired = 'count by (status) (last_over_time(ALERTS{alertname="AyderProduceRejected",alertstate="firing"}[20m]))'
+    check = {"expr": fired, "eval_time": "20m", "exp_samples": [{"labels": '{status="401"}', "value": 1}]}
+    check_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": [check]})
+
+
+@needs_promtool
 def test_a_cluster_before_its_first_election_has_no_damaged_disk(tmp_path):
     series = [
         {"series": f'ayder_raft_{name}{{instance="{node}"}}', "values": f"{value}x5"}

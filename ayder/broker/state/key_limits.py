@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from ayder.model.commands import SetIdempotencyPolicy
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.resources import LimitReached, Resource
 
 
 class KeyLimits:
@@ -57,18 +58,15 @@ class KeyLimits:
             self.excess[uid] = size_bytes
 
     def refusal(self) -> AyderError:
-        if self.is_over_budget:
-            remedy = (
-                "send larger batches, or raise topics.idempotency_budget_bytes in each node's configuration file, which is "
-                "reloaded without a restart"
+        problem = "too many idempotency keys arrived in the last two minutes, so nothing was stored"
+        if self.is_over_budget:  # not ``LimitReached``, because ``IdempotencyKeeper`` warns of this
+            message = (
+                f"{problem}; retry later, send larger batches, or raise topics.idempotency_budget_bytes in each node's "
+                "configuration file, which is reloaded without a restart"
             )
-            limit_bytes = self.budget_bytes
-        else:
-            assert self.policy is not None
-            remedy = "or send larger batches. The limit is topics.idempotency_memory_bytes"
-            limit_bytes = self.policy.memory_bytes
-        return AyderError(
-            ErrorCode.MEMORY_FULL,
-            f"too many idempotency keys arrived in the last two minutes; nothing was stored. Retry later, {remedy}",
-            limit_bytes=limit_bytes,
-        )
+            return AyderError(ErrorCode.MEMORY_FULL, message, limit_bytes=self.budget_bytes)
+
+        assert self.policy is not None
+        remedy = "retry later, or send larger batches. The limit is topics.idempotency_memory_bytes"
+        limit_bytes = self.policy.memory_bytes
+        return LimitReached(Resource.IDEMPOTENCY_KEYS, ErrorCode.MEMORY_FULL, problem, remedy=remedy, limit_bytes=limit_bytes)

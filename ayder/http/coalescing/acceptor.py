@@ -84,6 +84,7 @@ class Acceptor:
         self._server = server
         self._responder = responder
         self._broker = context.broker
+        self._counts_by_token = context.token_traffic.by_name
         self._options_by_query: BoundedCache[bytes, ProduceOptions] = BoundedCache(_CACHED_OPTIONS)
         self._default_timeout_ns = context.config.http.default_produce_timeout_ms * 1_000_000
         self._received_ns = 0
@@ -100,7 +101,7 @@ class Acceptor:
         access = self._application.find_access(requests[0].member.memo, path, token)
         if access is None or self._server.draining:
             return requests
-        route_match, _, usage = access
+        route_match, principal, usage = access
         if route_match.route.handler is not produce:
             return requests
         exceeds_rate_limit = usage is not None and usage.available(time.time()) < len(requests)
@@ -147,6 +148,7 @@ class Acceptor:
             declined = self._append_to_rocket(topic, options, access, requests, size_bytes)
         else:
             declined = self._propose(topic, options, access, requests, size_bytes)
+        self._counts_by_token[principal.name].requests += len(requests) - len(declined)
         if invalid:
             return [*invalid, *declined]
         return declined

@@ -26,7 +26,8 @@ import attrs
 from ayder.config.settings import HttpConfig
 from ayder.formats.hosts import is_loopback
 from ayder.http.connection.eviction import Evictor, source_of
-from ayder.runtime.process import is_reserved
+from ayder.model.resources import Use
+from ayder.runtime.process import files_for_clients, is_reserved
 
 UNIX_PEER = ""
 """The address of every client of a Unix socket. They are on this machine, so they have the limit of loopback clients."""
@@ -158,6 +159,16 @@ class ClientCounter:
 
     def _has_more_than(self, limit: int) -> bool:
         return self.total > limit and self.total - sum(self.by_address.get(member, 0) for member in set(self._members())) > limit
+
+    def file_use(self) -> Use | None:
+        """Return the waiting connections and the number at which ``lacks_files`` becomes true, or ``None`` if it never does."""
+        available = files_for_clients()
+        if available is None:
+            return None
+        limit = self.config.max_connections
+        working = self.total - self.waiting
+        allowed = max(available - limit, min(limit, available) - working)
+        return Use(self.waiting, allowed, "waiting connections that the limit on open files allows")
 
     @property
     def lacks_files(self) -> bool:

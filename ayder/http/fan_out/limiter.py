@@ -25,6 +25,7 @@ import attrs
 
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.matching import NO_CONDITIONS, Matcher
+from ayder.model.resources import LimitReached, Resource, Use
 
 MAX_FILTERS_PER_TOPIC: Final = 64
 
@@ -40,12 +41,15 @@ class Connections(Protocol):
     def lacks_files(self) -> bool:
         """Whether waiting clients have taken file descriptors that are needed for ``http.max_connections`` others."""
 
+    def file_use(self) -> Use | None:
+        """Return how close they are to that, or ``None`` if open files are unlimited."""
 
-class WaiterLimitReached(AyderError):
+
+class WaiterLimitReached(LimitReached):
     """A stream or long poll was rejected while its connection was beyond ``http.max_connections``, which is then closed."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(ErrorCode.OVERLOADED, f"{reason}; retry later")
+        super().__init__(Resource.WAITING_CLIENTS, ErrorCode.OVERLOADED, f"{reason}, so retry later")
 
 
 class StreamLimiter:
@@ -58,6 +62,13 @@ class StreamLimiter:
         self._limit = limit
         self._filters: dict[int, Counter[Matcher]] = {}
         """By topic id, the number of streams that have each limited filter."""
+
+    def uses(self) -> Iterator[Use]:
+        yield Use(self.long_polls, self._limit, "waiting long polls (http.max_stream_subscribers)")
+        yield Use(self.active, self._limit, "event streams (http.max_stream_subscribers)")
+        for server in self.servers:
+            if (use := server.file_use()) is not None:
+                yield use
 
     def _refusal(self, count: int, kind: str) -> WaiterLimitReached | None:
         """Return the error for one more waiting client, if ``count`` are already waiting and ``max_connections`` is used up."""
@@ -90,10 +101,8 @@ class StreamLimiter:
         if refusal := self._refusal(self.active, "open event streams"):
             raise refusal
         if self.active >= self._limit:
-            raise AyderError(
-                ErrorCode.OVERLOADED,
-                f"the limit of {self._limit} open event streams (http.max_stream_subscribers) is reached; retry later",
-            )
+            problem = f"the limit of {self._limit} open event streams (http.max_stream_subscribers) is reached, so retry later"
+            raise LimitReached(Resource.WAITING_CLIENTS, ErrorCode.OVERLOADED, problem)
         limited = NO_CONDITIONS if matcher is None else attrs.evolve(matcher, key=b"")
         if limited:
             in_use = self._filters.get(topic_id) or Counter()

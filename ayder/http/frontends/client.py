@@ -38,7 +38,7 @@ from ayder.http.connection.undeclared_body import ALLOWED_AFTER_BODY
 from ayder.http.errors import error_response
 from ayder.http.frontends import wire
 from ayder.http.frontends.channel import Channel
-from ayder.http.frontends.producer import Producer
+from ayder.http.frontends.producer import BatchRejected, Producer
 from ayder.http.messages import Deferred, Request, Response
 from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsSocket
@@ -333,7 +333,7 @@ class Client:
             request: Request = pending[0].request
             if response.error is not None and response.error.code in wire.RESUBMITTED:
                 # Nothing was stored. Relay the original request, so that the node can redirect or forward it.
-                if request.response_lines:  # it was counted against a rate limit, and the node will count it again
+                if not isinstance(response.error, BatchRejected):  # the node has counted it, and will count it again
                     services.channel.send(wire.Refund(request.principal.name))
                 raw_head = request.captures[0]
                 self._relay(raw_head + request.body)
@@ -341,6 +341,7 @@ class Client:
                 break  # the node's response to an earlier, relayed request must be written first
             else:
                 if response.error is not None:
+                    services.channel.send(wire.ErrorSent(request.principal.name, response.status))
                     response = error_response(response.error, retry_after_s=services.config.retry_after_s)
                 response.lines = request.response_lines
                 pieces += services.writer.whole(response, head_only=False, connection=b"")

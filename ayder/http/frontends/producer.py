@@ -59,6 +59,10 @@ _MAX_PARTITIONS: Final = 20_000
 """A frontend forgets its topics, which may have been deleted, when they have more partitions than this."""
 
 
+class BatchRejected(AyderError):
+    """The result of a request whose batch the node has neither stored nor counted."""
+
+
 class Producer:
     """The produce requests of one frontend, from parsing to their results."""
 
@@ -269,7 +273,8 @@ class Producer:
         for first_number, batch in batches.items():
             for number in range(first_number, first_number + len(batch.waiters)):
                 # No client sees this error. It is one of ``wire.RESUBMITTED``, which make ``client.py`` relay the request.
-                self.failed(wire.Failed(number, ErrorCode.NO_QUORUM.name, "the node rejected the block", details={}))
+                for waiter in self._waiters_by_result.pop(number):
+                    waiter.failed(BatchRejected(ErrorCode.NO_QUORUM, "the node rejected the batch"))
 
     def accepted(self, verdict: wire.Accepted) -> None:
         """Set the rate limit headers of a batch's requests."""

@@ -195,9 +195,16 @@ class Rejected(_Message):
 
 
 class Refund(_Message):
-    """A request that was counted against a token's limits is about to be relayed, and will be counted again."""
+    """A request that was counted for a token is about to be relayed, and will be counted again."""
 
     token: str
+
+
+class ErrorSent(_Message):
+    """A frontend has responded to a request of this token with the error of a failed write."""
+
+    token: str
+    status: int
 
 
 class Appended(_Message):
@@ -220,4 +227,4 @@ class Failed(_Message):
 
 
 ToFrontend = View | Progress | Ping | TopicUpdate | Open | Evict | Output | Accepted | Rejected | Appended | Failed
-ToNode = Pong | TopicUpdate | Input | Written | Closed | Idle | FrontendBatch | Refund
+ToNode = Pong | TopicUpdate | Input | Written | Closed | Idle | FrontendBatch | Refund | ErrorSent

@@ -146,6 +146,7 @@ def _verify_and_parse(context: Context, request: Request, queue_name: str, body_
     signed = verify(request, body_hash, context.authenticator, time.time())
     if is_first_call:
         request.principal = signed.principal
+        context.token_traffic.of(signed.principal).requests += 1
         if request.reservation is not None:
             request.reservation.leave_public_share()
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from ayder.model.cached_runs import CachedRun
+from ayder.model.resources import Use
 
 
 class RocketRecords(Protocol):
@@ -62,6 +63,8 @@ class RocketBackend(Protocol):
     limit_bytes: int
     used_bytes: int
     """The memory in use. The broker adds that of its idempotency keys."""
+    key_bytes: int
+    """The part of ``used_bytes`` that those keys take."""
     refused: int
     """The number of requests that were rejected because memory was full."""
     max_overhead_bytes: int
@@ -69,6 +72,9 @@ class RocketBackend(Protocol):
 
     def new_records(self, uid: int) -> RocketRecords:
         """Return the empty records of the partition ``uid``."""
+
+    def use(self) -> Use:
+        """Return how full the memory is, with a remedy that suits what fills it."""
 
     def has_space(self, size_bytes: int) -> bool:
         """Return whether ``size_bytes`` more would stay within the limit."""

@@ -8,6 +8,7 @@ import trio.testing
 
 from ayder.broker.groups import idle_groups
 from ayder.model.commands import CommitOffset, CommitOffsets
+from tests.http.scrapes import only, scrape
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
 from tests.support.sqs import Sqs
@@ -352,6 +353,34 @@ async def test_a_group_with_a_pending_commit_is_not_evicted():
         broker.proposer.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "g", 1),)))
         await commit(client, "new", offset=1)
         assert await groups(client) == ["g", "new"]
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_groups_without_unread_records_are_evicted_first_and_each_is_reported(in_transaction, caplog):
+    async def add(group, ok=200):
+        body = {"topic": "live", "group": group, "partition": 0, "offset": 0}
+        if in_transaction:
+            await client.post("/broker/transaction", {"operations": [{"commit": body}]}, ok=ok)
+        else:
+            await client.post("/broker/commit", body, ok=ok)
+
+    async with running(topics__max_groups=4) as client:
+        for name in ("behind", "behind-elsewhere", "finished", "live"):
+            await client.produce(name, b"0")
+            await commit(client, name, topic=name)
+            if name != "live":
+                await client.post("/broker/delete-before", {"topic": name, "partition": 0, "before_offset": 1})
+        await client.produce("behind", b"1", b"2")
+        await client.produce("behind-elsewhere", b"1", partition=1)
+
+        for group in "abc":
+            await add(group)
+        await add("d", ok=400)  # the others have no unread records either, but their last record is retained
+
+        logged = [(record.group, record.unread_records) for record in caplog.records if "evicting" in record.message]
+        assert logged == [("finished", 0), ("behind", 2), ("behind-elsewhere", 1)]
+        assert await groups(client) == ["a", "b", "c", "live"]
+        assert only(await scrape(client), "ayder_groups_evicted_total") == 3
 
 
 async def test_the_activity_of_deleted_groups_is_forgotten(clocks):

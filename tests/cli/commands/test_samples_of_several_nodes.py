@@ -36,5 +36,5 @@ def test_a_new_leaders_counters_are_not_traffic(monkeypatch, capsys):
     monkeypatch.setattr(top, "Node", lambda _options: SimpleNamespace(get=lambda *_path: {"partitions": []}))
     monkeypatch.setattr(top, "leader_url", lambda _node: next(leaders))
     monkeypatch.setattr(top, "get", get)
-    top.run(SimpleNamespace(output="json", count=1, interval=0, topics=5))
+    top.run(SimpleNamespace(output="json", count=1, interval=0, topics=5, tokens=False))
     assert json.loads(capsys.readouterr().out)["in"] == 0

@@ -25,7 +25,7 @@ from ayder.cli.remote.session import Node
 from ayder.cli.runner import Options
 
 _ENDPOINTS: Final = {
-    "checkup": "/admin/checkup",
+    "checkup": "/admin/checkup?members=1",
     "nodes": "/ha/nodes?forward=1",
     "history": "/metrics/history",
     "streams": "/streams?consistency=local",
@@ -117,6 +117,8 @@ def _inspect_node(options: Options) -> dict[str, Any]:
         data["archive_keeps_versions"] = data["nodes"].get("archive_keeps_versions", False)  # only the leader knows
         data["nodes"] = data["nodes"]["nodes"]
     about: dict[str, Any] = data.pop("checkup", {})
+    if "member_reports" in about:  # missing before release 0.12.0
+        data["reports"] = [about, *about["member_reports"]]
     return data | about | _sync_times(data.get("history"))
 
 

@@ -21,7 +21,7 @@ IS_LOCAL = True
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the token in logs and metrics")
+    parser.add_argument("name", metavar="NAME", help="name of the token in logs and in `ayder top`")
     scope = "scopes to grant, such as read:orders, consume:orders, produce:*, kv:app, admin:shop-* or admin (default: all)"
     parser.add_argument("scopes", metavar="SCOPE", nargs="*", default=[], help=scope)
     parser.add_argument("--file", metavar="FILE", help="save the token in this file; if the file exists, reuse the token in it")

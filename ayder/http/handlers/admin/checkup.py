@@ -15,17 +15,24 @@ from ayder.http.api import admin as api
 from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
+from ayder.http.parsing.parameter_types import Flag
+from ayder.http.parsing.params import Query
 from ayder.http.router import Route, Scope
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.model.errors import ErrorCode
+from ayder.model.resources import REMEDIES
 from ayder.node.cluster.probes import PeerHealth
 from ayder.node.monitoring.host_info import machine_info
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerClocks, PeerStatus
 from ayder.runtime import clocks as system_clocks
 
+MEMBERS: Final = Flag("members", "Also ask the other members for their resources, tokens and state hashes")
 
-def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
+
+def checkup(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
+    asks_members = MEMBERS.read(Query(request.query))
+
     async def run() -> Response:
         config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
@@ -45,10 +52,29 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
             "members": members,
             "feature_level": level,
             "memory": await context.node.memory.describe(),
+            "resources": await _resources(context),
+            "tokens": context.token_traffic.describe(),
+            "state_hashes": _state_hashes(context),
         }
+        if asks_members:
+            body["member_reports"] = await context.member_reports.collect(request)
         return json_response(body, headers=NO_STORE)
 
     return Work(run)
+
+
+async def _resources(context: Context) -> list[api.ResourceUse]:
+    uses = await context.resources.measure()
+    return [
+        api.ResourceUse(resource=resource, used=use.used, limit=use.limit, unit=use.unit, remedy=use.remedy or REMEDIES[resource])
+        for resource, use in uses.items()
+    ]
+
+
+def _state_hashes(context: Context) -> dict[str, str]:
+    state = context.broker.state
+    hashes = [*context.broker.recent_hashes, (state.applied_index, state.state_hash)]
+    return {str(index): state_hash.hex() for index, state_hash in hashes}
 
 
 def raise_feature_level(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -104,7 +130,15 @@ ROUTES = (
         response=api.ClockConfirmed,
         errors=(ErrorCode.NOT_SUPPORTED, ErrorCode.NO_QUORUM, ErrorCode.SHUTTING_DOWN),
     ),
-    Route("GET", "/admin/checkup", checkup, _ADMIN, summary="Get diagnostic data for `ayder doctor`", response=api.Checkup),
+    Route(
+        "GET",
+        "/admin/checkup",
+        checkup,
+        _ADMIN,
+        summary="Get diagnostic data for `ayder doctor`",
+        parameters=(MEMBERS,),
+        response=api.Checkup,
+    ),
     Route(
         "POST",
         "/admin/feature-level/raise",
