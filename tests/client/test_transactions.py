@@ -5,7 +5,7 @@ import contextlib
 import anyio
 import pytest
 
-from ayder.client import AsyncClient, Client, Conflict
+from ayder.client import AsyncClient, Client, Conflict, Refused
 from ayder.client.testing import Node
 
 
@@ -128,3 +128,11 @@ def test_a_job_acknowledges_itself_after_its_transaction_was_abandoned(ayder):
         changes.ack(job)
         raise KeyError
     assert queue.info()["in_flight"] == 0
+
+
+def test_the_ack_level_reaches_the_node(ayder: Client) -> None:
+    with pytest.raises(Refused, match="ack"), ayder.transaction(ack="some") as changes:
+        changes.put("acked", "k", "v")
+    with ayder.transaction(ack="majority") as changes:
+        changes.put("acked", "k", "v", cas=0)
+    assert ayder.kv("acked")["k"] == b"v"

@@ -1,0 +1,39 @@
+"""``Message`` lists a record's options, and every method that sends a record passes each of them on."""
+
+import dataclasses
+
+import pytest
+
+from ayder.client import Message
+
+EXAMPLES = {
+    "key": "other",
+    "headers": {"a": "b"},
+    "partition": 1,
+    "timestamp_ms": 5,
+    "delay": 0,
+    "priority": 1,
+    "tombstone": True,
+}
+OPTIONS = [field.name for field in dataclasses.fields(Message) if field.name != "value"]
+
+
+@pytest.mark.parametrize("option", OPTIONS)
+def test_every_method_stores_the_same_record(ayder, option):
+    options = {"key": "k", option: EXAMPLES[option]}
+    topic = ayder.topic(f"option-{option}")
+    topic.create(priorities=2)
+
+    topic.send_batch([Message("plain", key="k"), Message("batch", **options)])
+    topic.send("single", **options)
+    with topic.producer() as producer:
+        producer.send("producer", **options)
+    with ayder.transaction() as changes:
+        changes.send(topic.name, "transaction", **options)
+
+    stored = {
+        record.value.decode(): (record.key, record.headers, record.partition, record.timestamp_ms == EXAMPLES["timestamp_ms"])
+        for record in topic.read()
+    }
+    assert stored.pop("plain") != stored["batch"]
+    assert stored == dict.fromkeys(("batch", "single", "producer", "transaction"), stored["batch"])
