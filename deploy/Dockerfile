@@ -25,6 +25,7 @@ RUN groupadd --system --gid 10001 ayder \
     && install -d -o ayder -g ayder -m 700 /data
 COPY --from=build /opt/ayder /opt/ayder
 COPY deploy/healthcheck.py deploy/make-secrets.sh /usr/local/lib/ayder/
+# Run with AYDER_HTTP__WORKERS=0 if the node serves plain HTTP and most writes go to rocket topics or have ack.
 ENV PATH=/opt/ayder/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \

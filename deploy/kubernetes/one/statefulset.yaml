@@ -37,6 +37,7 @@ spec:
             - {name: AYDER_STORAGE__DATA_DIR, value: /data/ayder} # a subdirectory, to avoid lost+found
             - {name: AYDER_HTTP__HOST, value: "*"} # IPv4 and IPv6, whichever the pod has
             - {name: AYDER_HTTP__MAX_CONNECTIONS_PER_ADDRESS, value: "1000000"} # all ingress traffic, with its streams, has one address
+            # Set this to "0" if the node serves plain HTTP and most writes go to rocket topics or have ack.
             - {name: AYDER_HTTP__WORKERS, value: auto} # counts the host's CPUs, because the pod has no limit
             - {name: AYDER_LOGGING__FORMAT, value: json}
             # Limits the memory of idempotency keys, by forgetting those older than two minutes early.
