@@ -17,7 +17,7 @@ from ayder.model.errors import AyderError
 from ayder.runtime.slices import call_in_turn
 
 
-class ConfirmedRead(Deferred):
+class ConfirmedRead(Deferred, kw_only=True):
     """Resolves with the result of ``read``, which is not called if the client leaves or loses its rights first."""
 
     read: Callable[[], Response | Work]

@@ -9,6 +9,9 @@ A read takes two steps:
 A read is a callback, so it needs no task. The reads of one poller iteration form a *batch*, which takes both steps together.
 Callbacks run at the end of an iteration, never inside a step of consensus, and within the poller's time slice.
 
+A read that has nothing to return yet can be *parked*, which sends no heartbeats. By the time that it is woken, a new entry or a
+periodic heartbeat has usually confirmed the leader. If not, it then takes both steps like a new read.
+
 References: Ongaro's Raft thesis, section 6.4; guarantee R-13.
 """
 
@@ -17,6 +20,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
+from typing import Final, NamedTuple
 
 import attrs
 import trio
@@ -25,9 +30,12 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Consensus
 from ayder.raft.interfaces import Applier
+from ayder.raft.leader import Arrival, Leader
 from ayder.runtime.poller import Poller
-from ayder.runtime.slices import SLICE_SIZE, SlicedEvent
+from ayder.runtime.slices import SLICE_SIZE, SlicedEvent, call_in_turn
 
+MAX_PARKED_S: Final = 0.25
+"""A parked read is woken at the first tick after this time."""
 Confirmed = Callable[[AyderError | None], None]
 """Is called once: with ``None`` when the read may be served, or else with the reason why not (not_leader, no_quorum)."""
 
@@ -36,6 +44,13 @@ Confirmed = Callable[[AyderError | None], None]
 class _Batch:
     reads: list[tuple[Confirmed, float]] = attrs.field(factory=list)
     """Each read's callback, and its deadline on Trio's clock."""
+
+
+class _Parked(NamedTuple):
+    leader: Leader
+    arrival: Arrival
+    wake_at: float
+    timeout_s: float
 
 
 class PendingReads:
@@ -56,6 +71,8 @@ class PendingReads:
         """The batches that are in either step."""
         self._unapplied: deque[tuple[LogIndex, _Batch]] = deque()
         """The batches in step 2, by ascending read index."""
+        self._parked: dict[Confirmed, _Parked] = {}
+        """The parked reads, oldest first."""
         self._due: deque[Callable[[], None]] = deque()
         self._is_call_planned = False
 
@@ -79,6 +96,29 @@ class PendingReads:
         await ended.wait()
         if errors:
             raise errors.pop()  # a remaining reference would form a cycle with the traceback
+
+    def park(self, confirmed: Confirmed, timeout_s: float) -> None:
+        """Like ``add``, but do nothing until ``wake`` is called or ``MAX_PARKED_S`` has passed. Only for a ready leader."""
+        leader = self._consensus.leadership
+        assert leader is not None
+        self._parked[confirmed] = _Parked(leader, leader.park_read(), trio.current_time() + MAX_PARKED_S, timeout_s)
+
+    def wake(self, confirmed: Confirmed) -> None:
+        """Resume a read if it is still parked. This may be called while an entry is being applied."""
+        parked = self._parked.pop(confirmed, None)
+        if parked is not None:
+            self._call_soon(partial(self._resume, confirmed, parked))
+
+    def forget(self, confirmed: Confirmed) -> None:
+        """Drop a read if it is still parked."""
+        self._parked.pop(confirmed, None)
+
+    def _resume(self, confirmed: Confirmed, parked: _Parked) -> None:
+        is_applied = self._applier.applied_index >= parked.arrival.commit_index
+        if is_applied and parked.leader.is_confirmed_since(parked.arrival):
+            confirmed(None)
+        else:
+            self.add(confirmed, parked.timeout_s)
 
     def _begin(self) -> None:
         batch = self._arriving
@@ -108,7 +148,11 @@ class PendingReads:
             self._end(batch, is_confirmed=True)
 
     def expire(self, now: float) -> None:
-        """Fail the reads that are past their deadline."""
+        """Wake the reads that have been parked for long enough, and fail those that are past their deadline."""
+        overdue = list(takewhile(lambda confirmed: self._parked[confirmed].wake_at <= now, self._parked))
+        for confirmed in overdue:
+            call_in_turn(partial(self.wake, confirmed))  # each goes on to start a task
+
         for batch in self._begun:
             for confirmed, deadline in batch.reads:
                 if deadline <= now:

@@ -86,15 +86,28 @@ class StreamLimiter:
         return self._refusal(self.long_polls, "waiting long polls")
 
     @contextmanager
-    def long_poll(self) -> Iterator[None]:
-        """Count a long poll while it waits. Raises ``AyderError`` (overloaded) if the limit is reached."""
-        if refusal := self.long_poll_refusal():
+    def long_poll(self, *, is_admitted: bool = False) -> Iterator[None]:
+        """Count a long poll while it waits. Raises ``AyderError`` (overloaded) at the limit, unless it ``is_admitted``."""
+        if not is_admitted and (refusal := self.long_poll_refusal()):
             raise refusal
         self.long_polls += 1
         try:
             yield
         finally:
             self.long_polls -= 1
+
+    @property
+    def has_room_for_long_poll(self) -> bool:
+        """Whether one more long poll may wait, even if its own connection has not been counted yet."""
+        return self.long_polls < self._limit and self.long_poll_refusal() is None
+
+    def hold_long_poll(self) -> StreamSlot:
+        """Count a long poll that waits without a task. This does not check the limit."""
+        self.long_polls += 1
+        return StreamSlot(self._release_long_poll)
+
+    def _release_long_poll(self) -> None:
+        self.long_polls -= 1
 
     def acquire(self, topic_id: int = 0, matcher: Matcher | None = None) -> StreamSlot:
         """Reserve a slot for one more stream, which may filter a topic. Raises ``AyderError`` (overloaded) at any limit."""
@@ -130,7 +143,7 @@ class StreamLimiter:
 
 
 class StreamSlot:
-    """One stream's slot. It is released by ``release``, or when the last reference to it is dropped."""
+    """One waiting client's slot. It is released by ``release``, or when the last reference to it is dropped."""
 
     __slots__ = ("_release",)
 

@@ -23,6 +23,7 @@ from tests.system.sim import (
     corpus,
     divergence_scenario,
     links_scenario,
+    parked_reads_scenario,
     rare_faults_scenario,
     restore_scenario,
 )
@@ -37,6 +38,7 @@ SCENARIOS = {
     "decay": (run_decaying, "also flip bits in the old segments of any number of members"),
     "divergence": (divergence_scenario.run, "let a node return to a cluster that has lost its entries"),
     "links": (links_scenario.run, "give the links a delay, a rate and a bounded buffer, and some disks slow syncs"),
+    "parked": (parked_reads_scenario.run, "park every read, while leaders are paused and replaced"),
     "rare": (rare_faults_scenario.run, "make rare combinations of faults frequent"),
     "restore": (restore_scenario.run, "start the cluster on stale data directories, and inject faults while it resumes"),
 }
