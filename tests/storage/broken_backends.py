@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from ayder.storage.interface import ComputedView
 from ayder.storage.testing import KvBackendTests, LogStoreTests
-from tests.storage.sqlite_example import SqliteKv, SqliteLogStore
+from tests.storage.sqlite_example import EXAMPLE, SqliteKv, SqliteLogStore
 
 
 class SavesVoteOnClose(SqliteLogStore):
@@ -72,7 +72,23 @@ CAUGHT_BY = {
     KeepsObsoleteExpiries: "test_the_expiry_index_is_ordered_by_time",
 }
 
+KV_MISTAKES = {
+    "OneExpiryPerMillisecond": ("PRIMARY KEY (time_ms, version)", "PRIMARY KEY (time_ms)"),
+    "RemovesExpiriesByTime": ("AND version = ?", "AND ? > 0"),
+    "IgnoresTheVersionOfTheStart": ("start.version, until_ms", "0, until_ms"),
+    "UnsortedView": ('FROM items ORDER BY key")', 'FROM items")'),
+    "ViewOfOnePage": ('FROM items ORDER BY key")', 'FROM items ORDER BY key LIMIT 1000")'),
+    "ShortScans": ("(first, stop, limit)", "(first, stop, min(limit, 1000))"),
+    "StatsOfFirstBatch": ('db.execute("DELETE FROM stats")', "pass"),
+    "HistoryStartsAtOne": ("first or self.stats.revision + 1", "first or 1"),
+    "WrongHistorySizeAfterReopening": ("sum(length(record))", "max(length(record))"),
+}
+for name, (right, wrong) in KV_MISTAKES.items():
+    module = {"__name__": __name__}
+    exec((EXAMPLE / "ayder_sqlite/kv.py").read_text().replace(right, wrong), module)
+    CAUGHT_BY[type(name, (module["SqliteKv"],), {})] = "test_random_batches_match_a_model_across_reopenings[0]"
+
 for broken in CAUGHT_BY:
-    tests = KvBackendTests if issubclass(broken, SqliteKv) else LogStoreTests
+    tests = LogStoreTests if issubclass(broken, SqliteLogStore) else KvBackendTests
     name = f"Test{broken.__name__}"
     globals()[name] = type(name, (tests,), {"store_class": broken, "backend_class": broken})

@@ -99,11 +99,6 @@ class SqliteKv:
                 records.append((revision, record))
         return records
 
-    def moved_to(self, directory: str) -> None:
-        """Connect again, because SQLite finds its write-ahead log by the path of the database."""
-        self.close()
-        self._connect(directory)
-
     # -- in the writer thread -------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
         with self._writer.transaction() as db:
@@ -142,7 +137,6 @@ class SqliteKv:
         """Do nothing, because every commit is synced."""
 
     def close(self) -> None:
-        """Close the connections. SQLite notices if its file was moved or replaced, and then deletes nothing."""
         for database in (self._viewer, self._reader, self._writer):
             database.close()
 
