@@ -181,7 +181,7 @@ class Client {
 
   /** @type {api.Client["kv"]} */
   kv(namespace) {
-    const { warnOnce } = this.#policy;
+    const { warnOnce, timeoutMs: clientTimeoutMs } = this.#policy;
     const send = (method, key, call) => this.#policy.send(method, `/kv/${segment(namespace)}/${segment(key)}`, call);
     return {
       async get(key, { signal, timeoutMs, ...unknown } = {}) {
@@ -200,11 +200,48 @@ class Client {
         const isRenewal = Boolean(cas && ttlMs);
         return send("PUT", key, { ...call, isUrgent: isRenewal, result: (fields) => BigInt(fields.cas) });
       },
-      async delete(key, { cas, idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
+      async delete(key, { cas, idempotencyKey, signal, timeoutMs, ...unknown } = {}) {
         rejectUnknown(unknown);
-        return send("DELETE", key, { query: { cas }, idempotencyKey, signal, timeoutMs, result: (fields) => fields.deleted });
+        const common = { query: { cas }, signal, timeoutMs, result: (fields) => fields.deleted };
+        const remove = (call) => send("DELETE", key, { ...common, ...call });
+        return idempotencyKey === undefined ? deleteKey(remove, cas, timeoutMs ?? clientTimeoutMs) : remove({ idempotencyKey });
       },
     };
+  }
+}
+
+/**
+ * Delete a KV key, even from a store that has no space for an idempotency key. A condition on the key's version then makes
+ * retries safe. A deletion with `cas=0` changes nothing, and reports that version. The rules are those of the Python client.
+ */
+async function deleteKey(remove, cas, timeoutMs) {
+  const deadline = performance.now() + timeoutMs;
+  const isConditional = cas !== undefined && cas !== null;
+  let mayHaveHappened = false;
+  const onRefusedRetry = () => (mayHaveHappened = true);
+  const unknown = (cause) => {
+    const message = "the key may have been deleted: a response was lost, and the KV store is too full for an idempotency key";
+    return Object.assign(new AyderError("kv_full", message, { cause }), { outcome: "unknown" });
+  };
+
+  try {
+    return await remove({ idempotencyKey: randomUUID(), onRefusedRetry });
+  } catch (error) {
+    if (error.code !== "kv_full") throw error;
+    if (mayHaveHappened && !isConditional) throw unknown(error); // that attempt could still arrive, and delete a later value
+  }
+
+  for (let version = cas ?? 0; ; ) {
+    const remainingMs = Math.max(1, Math.ceil(deadline - performance.now()));
+    try {
+      return await remove({ query: { cas: version }, isWrite: version > 0, timeoutMs: remainingMs, onRefusedRetry });
+    } catch (error) {
+      const needsOtherVersion = error.code === "cas_mismatch" && !isConditional;
+      if (mayHaveHappened && needsOtherVersion && !error.details.current) return true;
+      if (mayHaveHappened) throw unknown(error);
+      if (!needsOtherVersion || performance.now() >= deadline) throw error;
+      version = error.details.current;
+    }
   }
 }
 
@@ -751,6 +788,10 @@ class RetryPolicy {
     this.warn = warn;
   }
 
+  get timeoutMs() {
+    return this.#timeoutMs ?? DEFAULT_TIMEOUT_MS;
+  }
+
   warnOnce = (message) => {
     if (!this.#givenWarnings.has(message)) this.warn(message);
     this.#givenWarnings.add(message);
@@ -865,6 +906,7 @@ class RetryPolicy {
           const { status, headers } = response;
           problem = errorOf(response, node);
           if (!isRetried(response)) {
+            if (mayHaveHappened) call.onRefusedRetry?.();
             const mayHaveEndedLease = problem.code === "lease_lost";
             mayHaveHappened &&= TIME_DEPENDENT_STATUSES.includes(status) || mayHaveEndedLease;
             throw giveUp(problem);

@@ -62,7 +62,7 @@ function metricWarnings(reading) {
     filled > FULL && {
       level: "warn",
       text: "The KV store is nearly full",
-      detail: `${Math.round(filled * 100)}% of kv.map_bytes is in use. Delete keys or raise that setting.`,
+      detail: `${Math.round(filled * 100)}% of kv.map_bytes is in use. Run "ayder kv usage" to see why.`,
       href: "#/keys",
     },
   ].filter(Boolean);

@@ -84,3 +84,14 @@ def test_a_store_without_space_for_an_idempotency_key_can_be_emptied(cli, tmp_pa
         assert [line.split()[:2] for line in cli("kv", "usage").lines[-2:]] == [["large", "3"], ["app", "1"]]
         assert cli("kv", "rm", "--prefix", "large").code == 0
         wait_for(lambda: cli("kv", "put", "app/new", "v").code == 0, "the store stays full")
+
+
+def test_both_budgets_are_reloaded(cli, tmp_path, monkeypatch):
+    settings = tmp_path / "ayder.toml"
+    settings.write_text("")
+    monkeypatch.setenv("AYDER_CONFIG", str(settings))
+    with Server(tmp_path) as server:
+        monkeypatch.setenv("AYDER_URL", server.start())
+        settings.write_text("kv.idempotency_budget_bytes = 4096\ntopics.idempotency_budget_bytes = 1\n")
+        wait_for(lambda: cli("kv", "usage", "-o", "json").documents[0]["idempotency_budget_bytes"] == 4096, "no KV budget")
+        wait_for(lambda: "idempotency_budget_bytes" in cli("produce", "t", "x", "--timeout=500ms").err, "no budget for topics")

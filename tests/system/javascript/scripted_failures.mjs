@@ -49,6 +49,9 @@ http.request = (node, options) => {
 const CALLS = {
   read: (client) => client.kv("n").get("k"),
   write: (client) => client.publish("t", "value"),
+  delete: (client) => client.kv("n").delete("k"),
+  "delete if": (client) => client.kv("n").delete("k", { cas: 7n }),
+  "delete with key": (client) => client.kv("n").delete("k", { idempotencyKey: "mine" }),
   once: (client) => client.request("POST", "/x", { body: "value" }),
 };
 

@@ -515,6 +515,10 @@ class KvKeys(Kind):
         await self.api.get("/kv/results?limit=10")
 
     @linear
+    async def usage(self):
+        await self.api.get("/kv?usage=1")
+
+    @linear
     async def expiry(self):
         self.api.jump(DAY_S)
         await self.api.wait_for("ayder_kv_ttl_keys", lambda keys: not keys, seconds=3 + self.count / 10_000)
