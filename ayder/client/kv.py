@@ -6,8 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from ayder.client.errors import NotFound
-from ayder.client.kv_deletion import delete_key
-from ayder.client.kv_entries import Change, Entry, delete_call, get_call, list_call, put_call, watch_call
+from ayder.client.kv_entries import Change, Entry, delete_call, delete_key, get_call, list_call, put_call, watch_call
 from ayder.client.locks import Lock
 from ayder.client.records import Data, as_bytes
 from ayder.client.requests.following import Following

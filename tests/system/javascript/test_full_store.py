@@ -6,8 +6,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from ayder.client.errors import AyderError, OutcomeUnknown
-from ayder.client.kv_deletion import delete_key
-from ayder.client.kv_entries import delete_call
+from ayder.client.kv_entries import delete_call, delete_key
 from tests.client.fake_cluster import LOST, FakeCluster, answer, parameters
 from tests.system.javascript.programs import HERE, run
 

@@ -24,7 +24,7 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.client import AyderError, OutcomeUnknown, Reply
-from ayder.client.kv_deletion import delete_key
+from ayder.client.kv_entries import delete_key
 from ayder.client.records import as_bytes
 from ayder.client.requests import retry_policy
 
