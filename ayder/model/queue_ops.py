@@ -78,7 +78,6 @@ class QueueOpKind(enum.IntEnum):
     """End the lease without counting the attempt. With partition ordering, also release all later records."""
     END_DELAY = 9
     """Make the records that are not leased due at once. Used for erased records, so that they can be removed."""
-    # The next four kinds need feature level 3.
     PAUSE = 10
     """Pause the whole queue if ``ms`` is 1, or resume it if ``ms`` is 0. The range of records is ignored."""
     CANCEL = 11
@@ -87,11 +86,19 @@ class QueueOpKind(enum.IntEnum):
     """End the records' delay or backoff. It selects records as ``CANCEL`` does."""
     NOTE_FAILURE = 13
     """Keep ``data`` as the reason why the current attempt of the leased record ``first`` failed. A ``NACK`` follows."""
-    # The remaining kinds need feature level 4.
     POSTPONE = 14
     """Release the records as ``RELEASE`` does, but redeliver them only after ``ms`` milliseconds."""
     MOVE_DELAY = 15
     """Make the records that are delayed until log time ``lease`` wait until log time ``ms`` instead. Others are unaffected."""
+
+
+LEVEL_OF_KIND: Final[dict[int, int]] = {
+    **dict.fromkeys(range(QueueOpKind.LEASE, QueueOpKind.RELEASE), 1),
+    **dict.fromkeys((QueueOpKind.RELEASE, QueueOpKind.END_DELAY), RELEASE_LEVEL),
+    **dict.fromkeys((QueueOpKind.PAUSE, QueueOpKind.CANCEL, QueueOpKind.RUN_NOW, QueueOpKind.NOTE_FAILURE), 3),
+    **dict.fromkeys((QueueOpKind.POSTPONE, QueueOpKind.MOVE_DELAY), 4),
+}
+"""The feature level that the proposer of each kind must first require."""
 
 
 class QueueOp(NamedTuple):

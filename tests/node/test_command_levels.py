@@ -6,6 +6,7 @@ Other tests would rarely notice a proposer that forgets the level, because a new
 import pytest
 
 from ayder.model import commands
+from ayder.model.queue_ops import LEVEL_OF_KIND, QueueOpKind
 from tests.support import feature_levels
 from tests.support.in_process import BELOW_LEVEL_3, running
 from tests.support.lives import node_on_disk
@@ -76,3 +77,16 @@ async def test_the_check_notices_a_command_below_its_level():
         await client.produce("t", b"v")
         await client.node.broker.proposer.execute(commands.GrowTopic(1, 9))
     assert "GrowTopic" in feature_levels.premature.pop()
+
+
+def test_every_queue_operation_has_a_level():
+    assert set(LEVEL_OF_KIND) == set(QueueOpKind)
+
+
+async def test_the_check_notices_a_queue_operation_below_its_level(monkeypatch):
+    async with running(**BELOW_LEVEL_3) as client:
+        await client.produce("t", b"v")
+        await client.call("PUT", QUEUE, {}, ok=200)
+        monkeypatch.setattr(client.node.levels, "propose", lambda _level: None)
+        await client.post(f"{QUEUE}/pause")
+    assert "needs feature level 3" in feature_levels.premature.pop()

@@ -6,7 +6,8 @@ A member that runs an older release would stop at such a command. ``tests/node/t
 import pytest
 
 from ayder.broker.writing.proposals import Proposals
-from ayder.model.commands import LEVEL_OF_TAG, NEWEST_LEVEL, RaiseLevel, SetIdempotencyPolicy, decode_block
+from ayder.model.commands import LEVEL_OF_TAG, NEWEST_LEVEL, QUEUE_OPS, RaiseLevel, SetIdempotencyPolicy, decode_block
+from ayder.model.queue_ops import LEVEL_OF_KIND, decode_ops
 from ayder.raft.driver import Driver
 
 premature = []
@@ -23,9 +24,11 @@ def _check_and_record(proposals, entry):
         # This command raises the level itself, because release 0.2.0 would not stop at ``RaiseLevel``.
         raised += [LEVEL_OF_TAG[tag] for tag, *_, command in commands if isinstance(command, SetIdempotencyPolicy)]
         level = raised_in_term[entry.term] = max(proposals._state.level, raised_in_term.get(entry.term, 0), *raised)
-        for tag, _, _, command in commands:
-            if LEVEL_OF_TAG[tag] > level:
-                premature.append(f"{command or tag} needs feature level {LEVEL_OF_TAG[tag]}, but was proposed at level {level}")
+        for tag, start, length, command in commands:
+            needs = [(command or f"tag {tag}", LEVEL_OF_TAG[tag])]
+            if tag == QUEUE_OPS:
+                needs += [(op, LEVEL_OF_KIND[op.kind]) for op in decode_ops(entry.payload, start, length)]
+            premature.extend(f"{what} needs feature level {needed}, not {level}" for what, needed in needs if needed > level)
     _proposed(proposals, entry)
 
 
