@@ -47,6 +47,8 @@ class Toy:
             raise RuntimeError("a bug")
         if request.path == b"/forbidden":
             return Response(403, b'{"error":"forbidden"}')
+        if request.path == b"/unauthorized":
+            return Response(401, b'{"error":"unauthorized"}')
         return self.body_limit
 
     def respond(self, request: Request) -> HandlerResult:

@@ -12,7 +12,8 @@ The other cluster members forward the requests of all their clients. They theref
 not count towards the total either.
 
 At a limit, a new client replaces an idle connection (``eviction.py``) of its own address. If only the total is reached, it may
-instead replace one of an address that holds at least two more, so that no address can keep all connections to itself.
+instead replace one of an address that holds at least two more, so that no address can keep all connections to itself. A client
+that keeps retrying with a revoked token is never idle, so at a limit, a 401 response also closes its connection.
 """
 
 from __future__ import annotations
@@ -51,11 +52,15 @@ class ClientCounter:
 
     def admit(self, address: str) -> bool:
         """Count a new client and return ``True``, or return ``False`` without counting it if a limit has been reached."""
-        is_below_client_limits = self._is_below_own_limit(address) and self._is_below_total_limit()
-        if not is_below_client_limits and not self._is_member_below_its_limit(address):
+        if self.is_at_limit(address):
             return False
         self._count(source_of(address))
         return True
+
+    def is_at_limit(self, address: str) -> bool:
+        """Return whether one more connection from an address would exceed a limit."""
+        is_below_client_limits = self._is_below_own_limit(address) and self._is_below_total_limit()
+        return not is_below_client_limits and not self._is_member_below_its_limit(address)
 
     def _is_below_total_limit(self) -> bool:
         """Return whether clients other than members have fewer than ``max_connections`` that are not waiting."""

@@ -37,6 +37,8 @@ from ayder.runtime.slices import call_in_turn
 _CONTINUE: Final = ((b":status", b"100"),)
 _TASK_COST: Final = 16
 """A task runs after its connection's turn, where no time slice limits it, so a turn may start only a few."""
+_BYTES_PER_EXTRA_TIMEOUT: Final = 2 << 20
+_MAX_EXTRA_TIMEOUTS: Final = 8
 logger = logging.getLogger("ayder.http.answers")
 
 
@@ -62,6 +64,8 @@ class Owner(ManagedConnection, Protocol):
 
     def close_unless_shared(self) -> None: ...
 
+    def close_gracefully(self) -> None: ...
+
     def remove(self, stream: Stream) -> None: ...
 
 
@@ -79,6 +83,8 @@ class Stream(msgspec.Struct, eq=False):
     """The request's body so far. It is ``None`` once the request is complete or rejected."""
     _body_limit: int = 0
     _received_bytes: int = 0
+    _connection_bytes_before: int = 0
+    """The body bytes that the connection had received when this request began."""
     has_request_ended: bool = False
 
     _deferred: Deferred | None = None
@@ -88,9 +94,11 @@ class Stream(msgspec.Struct, eq=False):
     _unsent: list[memoryview] = msgspec.field(default_factory=list)
     _is_body_complete: bool = False
     """Whether the response ends with the bytes in ``_unsent``."""
-    _has_response_ended: bool = False
+    has_response_ended: bool = False
     _sent_at: float = 0.0
     """When the response last made progress, or began to wait for the client."""
+    _sent_bytes: int = 0
+    _widest_window: int = 0
     _all_sent: trio.Event | None = None
     heartbeat: Callable[[], None] | None = None
 
@@ -104,6 +112,7 @@ class Stream(msgspec.Struct, eq=False):
     def begin(self, limit_or_rejection: int | Response, *, has_body: bool) -> None:
         """Prepare to read the body, or reject the request. The argument is the result of ``Application.open``."""
         request = self._request
+        self._connection_bytes_before = self._connection.frames.received_body_bytes
         if isinstance(limit_or_rejection, Response):
             self._handle(limit_or_rejection)
             return
@@ -136,10 +145,10 @@ class Stream(msgspec.Struct, eq=False):
 
     def _discard(self) -> None:
         """Drop input of a rejected request, up to a limit."""
-        if self.has_request_ended and self._has_response_ended:
+        if self.has_request_ended and self.has_response_ended:
             self.close()
         elif self._received_bytes > self._body_limit + MAX_LINGER_BYTES:
-            self.reset(ErrorCodes.NO_ERROR if self._has_response_ended else ErrorCodes.CANCEL)
+            self.reset(ErrorCodes.NO_ERROR if self.has_response_ended else ErrorCodes.CANCEL)
 
     def _submit(self, body: bytes) -> None:
         request = self._request
@@ -258,7 +267,9 @@ class Stream(msgspec.Struct, eq=False):
         self._sent_at = server.now
         self._connection.frames.send_headers(self.id, response_fields(head), not has_body)
         server.resume_soon(self._connection)
-        if response.close:
+        if response.status == 401 and server.admitted.is_at_limit(self._connection.peer):
+            self._connection.close_gracefully()
+        elif response.close:
             self._connection.close_unless_shared()
         if not has_body:
             self._end_response()
@@ -324,6 +335,9 @@ class Stream(msgspec.Struct, eq=False):
 
     def _send_frame(self, piece: bytes | memoryview) -> None:
         is_last = self._is_body_complete and not self._unsent
+        if not is_last:
+            self._sent_bytes += len(piece)
+            self._widest_window = max(self._widest_window, self._connection.frames.stream_window(self.id))
         self._connection.frames.send_data(self.id, piece, is_last)
         self._sent_at = self._connection.body_sent_at = self._server.now
         self._server.resume_soon(self._connection)
@@ -331,7 +345,7 @@ class Stream(msgspec.Struct, eq=False):
             self._end_response()
 
     def _end_response(self) -> None:
-        self._has_response_ended = True
+        self.has_response_ended = True
         if self.has_request_ended:
             self.close()
 
@@ -340,7 +354,7 @@ class Stream(msgspec.Struct, eq=False):
     def tick(self, now: float) -> float:
         """Enforce the timeouts, send any heartbeat that is due, and return when to be called again."""
         if self._unsent:
-            if now - self._stalled_since() >= self._server.write_stall_timeout:
+            if now - self._stalled_since() >= self._stall_timeout():
                 self.reset(ErrorCodes.CANCEL)
             return now
         if not self.has_request_ended:
@@ -359,16 +373,39 @@ class Stream(msgspec.Struct, eq=False):
             return self._sent_at
         return max(self._sent_at, connection.body_sent_at, connection.responses.unsent_since)
 
-    def _enforce_body_timeout(self, waited: float) -> None:
+    def _stall_timeout(self) -> float:
+        """Return how many seconds the response may be stalled.
+
+        A client may be reading steadily although its window is closed: Java reopens its window of 16 MiB only after reading half.
+        """
         server = self._server
+        extra_timeouts = min(self._uncredited_bytes() // _BYTES_PER_EXTRA_TIMEOUT, _MAX_EXTRA_TIMEOUTS)
+        return server.write_stall_timeout + extra_timeouts * server.config.write_stall_timeout_ms / 1000
+
+    def _uncredited_bytes(self) -> int:
+        """Return the bytes that have used up a closed window, or 0 if both windows are open.
+
+        A client can enlarge a window with the same frame that returns credit, so its size is taken to be the widest seen.
+        """
+        frames = self._connection.frames
+        if frames.stream_window(self.id) <= 0:
+            return min(self._widest_window, self._sent_bytes)  # a change of settings can also close it
+        if frames.connection_window <= 0:
+            return frames.widest_connection_window
+        return 0
+
+    def _enforce_body_timeout(self, waited: float) -> None:
+        """Time out a late body. The minimum rate applies to the connection, because a client may send its bodies one by one."""
+        server = self._server
+        frames = self._connection.frames
         min_bytes = (waited - server.body_grace) * server.config.body_min_bytes_per_second
         # At the minimum rate, one frame takes longer than the grace period, so the frame that is arriving counts too.
-        arrived_bytes = self._received_bytes + self._connection.frames.unparsed_bytes
+        arrived_bytes = frames.received_body_bytes - self._connection_bytes_before + frames.unparsed_bytes
         if waited < server.body_timeout and arrived_bytes >= min_bytes:
             return
         if self._body is not None:
             self._reject(RequestError(ErrorCode.REQUEST_TIMEOUT, "the body did not arrive in time"))
-        elif self._has_response_ended:
+        elif self.has_response_ended:
             self.reset(ErrorCodes.NO_ERROR)
 
     def _send_heartbeat(self) -> None:

@@ -83,6 +83,43 @@ async def test_a_response_can_close_its_connection(protocol, autojump_clock):
         assert not server.state.connections
 
 
+@pytest.mark.parametrize(
+    ("addresses", "path", "is_closed"),
+    [
+        ([1, 2], "/unauthorized", False),
+        ([1, 1], "/unauthorized", True),
+        ([1, 2, 3], "/unauthorized", True),
+        ([1, 2, 3], "/forbidden", False),
+    ],
+    ids=["below the limits", "at the limit of its address", "at the total limit", "another status"],
+)
+async def test_a_401_closes_its_connection_only_at_a_limit(protocol, addresses, path, is_closed, autojump_clock):
+    async with toy_server(protocol, max_connections=3, max_connections_per_address=2) as server:
+        client = server.connect()
+        for _ in range(3):  # the later requests match a template
+            await client.call("GET", "/")
+        for address in addresses:
+            server.state.admitted.admit(f"192.0.2.{address}")
+        assert (await client.call("GET", path)).is_complete
+        await client.settle(1 + SLACK)
+        assert client.is_closed == is_closed
+
+
+@pytest.mark.parametrize("rejected", [0, 1])
+async def test_other_requests_finish_before_a_401_closes_their_connection(protocol, rejected, autojump_clock):
+    async with toy_server(protocol, max_connections=1) as server:
+        server.state.admitted.admit("192.0.2.1")
+        client = server.connect()
+        exchanges = [await client.call("POST", "/later") for _ in range(2)]
+        server.toy.deferred[rejected].resolve(Response(401, b"revoked"))
+        await client.settle(10)
+        assert not getattr(client, "goaways", None), "some clients fail their requests in progress at a GOAWAY"
+        server.toy.deferred[1 - rejected].succeed(b"done")
+        await client.settle(1 + SLACK)
+        assert (exchanges[rejected].body, exchanges[1 - rejected].body) == (b"revoked", b"done")
+        assert client.is_closed
+
+
 async def test_a_head_times_out_even_if_bytes_trickle_in(protocol, autojump_clock):
     async with toy_server(protocol) as server:
         client = server.connect()

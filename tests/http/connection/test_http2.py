@@ -15,6 +15,7 @@ from ayder.http.connection.http2_frames import MAX_STREAM_ID, MAX_STREAMS
 from ayder.http.messages import Response
 from tests.http.corpus import CASES
 from tests.http.protocols import Http2, toy_server
+from tests.support.http2 import DEFAULT_WINDOW
 from tests.support.soak import in_soak
 
 MIB = 1 << 20
@@ -207,7 +208,63 @@ async def test_the_deadline_of_a_stop_refuses_only_requests_that_had_no_effect(a
         assert (upload.is_refused, write.is_refused, client.goaways) == (True, False, [(3, 0)])
 
 
+async def test_overlapping_uploads_that_get_401_do_not_keep_their_connection_at_a_limit(autojump_clock):
+    async with toy_server(Http2, max_connections=1) as server:
+        server.state.admitted.admit("192.0.2.1")
+        client = server.connect()
+        for _ in range(10):
+            client.request("POST", "/unauthorized", end=False)
+            await client.settle(1)
+        assert client.is_closed
+
+
 # --- flow control
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_second", "timeout_s", "status"),
+    [(1100, 60, 200), (100, 60, 408), (1100, 20, 408)],
+    ids=["fast enough", "too slow", "too long"],
+)
+async def test_the_lowest_upload_rate_applies_to_the_connection(bytes_per_second, timeout_s, status, autojump_clock):
+    async with toy_server(Http2, body_timeout_ms=timeout_s * 1000) as server:
+        server.toy.body_limit = MIB
+        client = server.connect()
+        await client.call("POST", "/", bytes(100_000))  # an earlier upload earns no time
+        uploads = [await client.call("POST", "/", end=False) for _ in range(20)]
+        for upload in uploads:
+            client.upload(upload, bytes(2 * bytes_per_second), end=True)
+            await client.settle(2)
+        assert uploads[-1].status == status
+
+
+@pytest.mark.parametrize("window_of", ["stream", "widened stream", "connection"])
+@pytest.mark.parametrize(("window", "timeouts"), [(99_000, 1), (100_000, 2), (350_000, 4), (950_000, 9)])
+async def test_a_large_closed_window_has_more_time_to_reopen(window_of, window, timeouts, monkeypatch, autojump_clock):
+    monkeypatch.setattr("ayder.http.connection.http2_stream._BYTES_PER_EXTRA_TIMEOUT", 100_000)
+    if window_of == "connection":
+        monkeypatch.setattr("tests.support.http2.LARGE_WINDOW", window - DEFAULT_WINDOW)
+    async with toy_server(Http2, write_stall_timeout_ms=1000) as server:
+        client = server.connect(window={"stream": window, "widened stream": 0, "connection": MIB}[window_of])
+        download = client.request("GET", "/large")
+        if window_of == "widened stream":
+            client.widen(download, window)
+        await client.settle(timeouts)
+        assert (len(download.body), download.reset_code) == (window, None)
+        await client.settle(0.6)
+        assert download.reset_code == ErrorCodes.CANCEL
+
+
+async def test_credited_bytes_earn_no_time(monkeypatch, autojump_clock):
+    monkeypatch.setattr("ayder.http.connection.http2_stream._BYTES_PER_EXTRA_TIMEOUT", 100_000)
+    async with toy_server(Http2, write_stall_timeout_ms=1000) as server:
+        client = server.connect(window=90_000)
+        download = await client.call("GET", "/large")
+        for _ in range(5):
+            client.widen(download, 90_000)
+            await client.settle()
+        await client.settle(1.6)
+        assert download.reset_code == ErrorCodes.CANCEL
 
 
 async def test_a_client_may_upload_megabytes_in_one_round_trip(autojump_clock):

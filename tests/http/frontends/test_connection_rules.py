@@ -186,3 +186,12 @@ async def test_a_bug_in_a_handler_is_logged_and_closes_only_its_connection(virtu
             await stream.send_all(produce())
             assert await read_all(stream) == b""
         assert "AttributeError" in caplog.text and (await exchange(other, produce()))[0].status == 200
+
+
+@both_ways
+async def test_a_401_closes_its_connection_at_a_limit(frontends):
+    async with running(frontends, http__max_connections=1) as node, slow_line(node) as stream:
+        await stream.send_all(b"POST /broker/topics/t/produce HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx")
+        (response,) = await read_some(stream, 1)
+        assert (response.status, response.headers.get(b"connection")) == (401, b"close")
+        assert await read_all(stream) == b""
