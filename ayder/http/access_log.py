@@ -8,9 +8,11 @@ header, so only a few well-known headers of such a request are kept.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
+
+import attrs
 
 from ayder.http.messages import Request, Response
 
@@ -25,10 +27,26 @@ _WEBHOOK_PATH: Final = re.compile(rb"(?:https?://[^/]*)?/*hooks/", re.IGNORECASE
 _UNPRINTABLE: Final = re.compile(rb'[^ -~]|"')
 
 
+@attrs.frozen
+class RedactingAccessLog:
+    """Wraps hypercorn's ``Logger.access``. Middleware may copy a scope or respond itself, so ``remove_secrets`` is not enough."""
+
+    _write: Callable[[dict[str, Any], dict[str, Any] | None, float], Awaitable[None]]
+
+    async def __call__(self, scope: dict[str, Any], response: dict[str, Any] | None, seconds: float) -> None:
+        logged_scope = dict(scope)
+        remove_secrets(logged_scope)
+        if response is not None:
+            response = {**response, "headers": _logged_headers(response.get("headers", ()))}
+        await self._write(logged_scope, response, seconds)
+
+
 def remove_secrets(scope: dict[str, Any]) -> None:
     """Change the scope of a plain ASGI server, which logs that same object after the response."""
     path = scope.get("raw_path") or scope["path"].encode()
-    scope.update(request_scope(Request(scope["method"], path.partition(b"?")[0], scope["query_string"], dict(scope["headers"]))))
+    method = scope.get("method", "GET")  # a WebSocket's scope has none
+    request = Request(method, path.partition(b"?")[0], scope["query_string"], dict(scope["headers"]))
+    scope.update(request_scope(request), type=scope["type"])
 
 
 def request_scope(request: Request | None) -> dict[str, Any]:

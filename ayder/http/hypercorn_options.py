@@ -7,6 +7,7 @@ and most health checks use HTTP/1.1, often with an address in place of a name.
 from __future__ import annotations
 
 import logging
+import socket
 import sys
 from functools import cached_property, partial
 from time import monotonic_ns
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 import trio
 
-from ayder.http.access_log import request_scope, response_summary
+from ayder.http.access_log import RedactingAccessLog, request_scope, response_summary
 from ayder.http.connection.server_state import ServerState
 from ayder.http.connection.transport import Hooks
 from ayder.http.messages import Request, Response
@@ -64,6 +65,29 @@ def _host_of(bind: str) -> str:
     return host if port.isdigit() else bind
 
 
+def client_port(config: Any, sockets: Any) -> int | None:
+    """Return the first TCP port of ``--bind``, if any. ``sockets`` is hypercorn's ``Sockets``, or ``None`` before it binds."""
+    if sockets is None:
+        ports = [bind.rpartition(":")[2] for bind in config.bind if not bind.startswith("unix:")]
+        return next((int(port) for port in ports if port.isdigit()), None)
+    bound = sockets.secure_sockets or sockets.insecure_sockets
+    return next((sock.getsockname()[1] for sock in bound if sock.family != socket.AF_UNIX), None)
+
+
+def guard_access_log(log: Any) -> None:
+    """Keep secrets out of hypercorn's ``Logger`` when hypercorn itself calls it. Idempotent."""
+    if not isinstance(log.access, RedactingAccessLog):
+        log.access = RedactingAccessLog(log.access)
+        _never_block(log)
+
+
+def _never_block(log: Any) -> None:
+    """Change hypercorn's ``Logger``, so that it cannot block the node when standard output is not being read."""
+    for handler in getattr(getattr(log, "access_logger", None), "handlers", ()):
+        if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stdout__:
+            handler.setStream(standard_output())
+
+
 class HypercornOptions:
     """The options of one worker. ``config`` and ``defaults`` are hypercorn's ``Config``; ``tasks`` runs its async methods."""
 
@@ -92,28 +116,31 @@ class HypercornOptions:
         """Return the hooks of a connection, given hypercorn's ``WorkerContext`` and the connection's part of an ASGI scope."""
         has_log = self._is_set("accesslog") or self._is_set("logger_class")  # --statsd-host sets the class
         checks_requests = self._server_names or self._is_set("max_requests")
+        scheme = connection_scope["scheme"]
+        is_insecure_bind = self._config.ssl_enabled and scheme == "http"
         return Hooks(
             access_log=partial(self._log, connection_scope) if has_log else None,
-            open_http2_request=partial(self._open_http2_request, worker) if checks_requests else None,
+            open_http1_request=partial(self._open_request, scheme) if is_insecure_bind else None,
+            open_http2_request=partial(self._open_http2_request, worker, scheme) if checks_requests or is_insecure_bind else None,
         )
 
-    def _open_http2_request(self, worker: Any, request: Request) -> int | Response:
+    def _open_http2_request(self, worker: Any, scheme: str, request: Request) -> int | Response:
         if self._config.max_requests is not None:
             self._tasks.start_soon(worker.mark_request)
         if self._server_names and request.header(b"host") not in self._server_names:
             return Response(404, content_type=b"")
+        return self._open_request(scheme, request)
+
+    def _open_request(self, scheme: str, request: Request) -> int | Response:
+        request.scheme = scheme
         return self._server.application.open(request)
 
     # --- the access log
 
     @cached_property
     def _hypercorn_logger(self) -> Any:
-        """Hypercorn's ``Logger``, changed so that it cannot block the node when standard output is not being read."""
-        log = self._config.log
-        for handler in getattr(getattr(log, "access_logger", None), "handlers", ()):
-            if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stdout__:
-                handler.setStream(standard_output())
-        return log
+        _never_block(self._config.log)
+        return self._config.log
 
     def _log(self, connection_scope: dict[str, Any], request: Request | None, response: Response | None, version: str) -> None:
         if self._tasks.cancel_scope.cancel_called:  # the node has stopped or failed

@@ -19,7 +19,7 @@ from ayder.http import asgi, hypercorn_options
 from ayder.http.access_log import request_scope, response_summary
 from ayder.http.messages import Request, Response
 from tests.http.hypercorn_app import open_toy
-from tests.http.sockets import GET, read_some, request
+from tests.http.sockets import GET, read_all, read_some, request
 from tests.support.http2 import connected
 from tests.support.waiting import HANG_S, until
 
@@ -79,10 +79,9 @@ async def test_the_access_log_covers_both_protocols(caplog):
     assert stream == "http GET /ticks?key=a&ticket=... 2 200 - -"
 
 
-async def test_inside_middleware_the_log_has_no_secret_and_a_connection_no_limit_of_requests(caplog, monkeypatch):
+async def test_inside_middleware_the_log_has_no_secret_and_a_connection_no_limit_of_requests(caplog):
     options = {"accesslog": ACCESS_LOGGER, "access_log_format": "%(R)s", "keep_alive_max_requests": 2, "keep_alive_timeout": 600}
     async with running(lambda app: app.__call__, **options) as worker:
-        monkeypatch.setattr(asgi, "app", worker.launch)
         async with connected(await worker.connect()) as client:
             for _ in range(4):
                 assert (await client.call("POST", "/hooks/shop/SECRET", b"x")).body == b"x"
@@ -284,3 +283,95 @@ async def test_inside_middleware_a_streamed_response_waits_while_its_window_is_c
         assert len(sent) <= 2
         client.widen(download, 800_000)
         assert len((await client.response(download)).body) == 800_000
+
+
+@pytest.mark.parametrize("is_subclass", [True, False], ids=["a subclass", "a patched class"])
+async def test_middleware_in_place_of_the_call_method_is_not_bypassed(monkeypatch, is_subclass):
+    original = asgi.AsgiLaunch.__call__
+
+    async def guarded(self, *arguments):
+        await with_login(original.__get__(self))(*arguments)
+
+    if is_subclass:
+        monkeypatch.setattr(asgi, "AsgiLaunch", type("Guarded", (asgi.AsgiLaunch,), {"__call__": guarded}))
+    else:
+        monkeypatch.setattr(asgi.AsgiLaunch, "__call__", guarded)
+    async with running(keep_alive_timeout=600) as worker, connected(await worker.connect()) as client:
+        assert (await client.call("GET", "/private")).status == 401
+
+
+async def test_without_the_lifespan_the_error_says_that_mounting_is_unsupported():
+    def mount(app):
+        async def site(scope, receive, send):
+            if scope["type"] == "lifespan":
+                await receive()
+                raise NotImplementedError
+            await app(scope, receive, send)
+
+        return site
+
+    async with running(mount, keep_alive_timeout=600) as worker, connected(await worker.connect()) as client:
+        response = await client.call("GET", "/bus/health")
+    assert response.status == 500
+    assert b"under a prefix is unsupported" in response.body
+
+
+@pytest.mark.parametrize("middleware", [lambda app: app, with_login], ids=["bare", "inside middleware"])
+async def test_a_node_without_clients_hands_over_when_a_program_stops_serving(middleware, monkeypatch):
+    stopped = []
+
+    async def begin_stop(node):
+        await trio.testing.wait_all_tasks_blocked()
+        stopped.append(node)
+
+    monkeypatch.setattr("tests.http.hypercorn_app.Opened.begin_stop", begin_stop)
+    config = Config.from_mapping({"bind": "127.0.0.1:0", "errorlog": None})
+    await hypercorn.trio.serve(middleware(asgi.AsgiLaunch(open_toy)), config, shutdown_trigger=trio.lowlevel.checkpoint)
+    assert len(stopped) == 1
+
+
+async def test_inside_middleware_a_stop_completes_or_refuses_each_http2_request():
+    async with running(with_login, keep_alive_timeout=600) as worker, connected(await worker.connect()) as client:
+        upload = client.request("POST", "/", b"a", end=False)
+        await client.call("GET", "/")
+        worker.stop.set()
+        await trio.testing.wait_all_tasks_blocked()
+        assert (await client.call("GET", "/")).is_refused
+        client.upload(upload, b"b", end=True)
+        await client.until(lambda: client.goaways)
+        assert (upload.body, upload.is_complete) == (b"ab", True)
+
+
+async def test_inside_middleware_a_stop_answers_a_request_in_transit(monkeypatch):
+    monkeypatch.setattr("ayder.http.hypercorn_connections.DRAIN_QUIET_SECONDS", HANG_S)
+    async with running(with_login, keep_alive_timeout=600) as worker, await worker.connect() as stream:
+        await stream.send_all(GET)
+        await stream.receive_some()
+        worker.stop.set()
+        await trio.testing.wait_all_tasks_blocked()
+        await stream.send_all(GET)
+        assert b"connection: close" in (await read_all(stream)).lower()
+
+
+async def test_inside_middleware_a_client_that_does_not_read_cannot_prevent_a_stop(monkeypatch):
+    monkeypatch.setenv("TOY_DRAIN_TIMEOUT_MS", "0")
+    monkeypatch.setattr(asgi, "DRAIN_MARGIN_S", 0)
+    async with running(with_login, keep_alive_timeout=600) as worker, await worker.connect() as stream:
+        await stream.send_all(request("/flood"))
+        await until(lambda: worker.launch.server.application.waiting)
+        await trio.testing.wait_all_tasks_blocked()
+        worker.stop.set()
+        await until(lambda: worker.launch.server is None)
+
+
+async def test_inside_middleware_the_lowest_upload_rate_applies_to_the_connection(monkeypatch, mock_clock):
+    monkeypatch.setenv("TOY_BODY_GRACE_MS", "5000")
+    monkeypatch.setenv("TOY_BODY_MIN_BYTES_PER_SECOND", "10")
+    async with running(with_login) as worker, connected(await worker.connect()) as client:
+        waiting = client.request("POST", "/", end=False)
+        for _ in range(3):
+            await client.call("POST", "/", bytes(100))
+            mock_clock.jump(4)
+        mock_clock.rate = 1
+        client.upload(waiting, b"x", end=True)
+        assert (await client.response(waiting)).status == 200

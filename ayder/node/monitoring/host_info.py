@@ -180,15 +180,8 @@ def _certificates(config: Config) -> Iterable[Certificate]:
                 yield {"for": used_for, "file": path, "ends_s": None, "error": str(error)}
 
 
-def _listeners(config: Config) -> tuple[tuple[str, bool], ...]:
-    """Return the host of each listener for clients, and whether it uses TLS."""
-    if config.started_with is not None and config.started_with.listeners:
-        return config.started_with.listeners
-    return ((config.http.host, bool(config.http.tls_certificate)),)
-
-
 def _client_transport(config: Config) -> _Transport:
-    listeners = _listeners(config)
+    listeners = config.listeners
     if not all(uses_tls or is_loopback(host) for host, uses_tls in listeners):
         return "http"
     return "https" if any(uses_tls for _, uses_tls in listeners) else "loopback"
@@ -198,5 +191,5 @@ def _who_may_use_dev(config: Config) -> _DevTokenUsers:
     """Return which clients can use the documented development token: ``nobody``, ``this machine`` or ``everybody``."""
     if all(token.sha256 != token_hash(DEV_TOKEN) for token in config.auth.tokens):
         return "nobody"
-    is_local = config.dev_is_local or all(is_loopback(host) for host, _ in _listeners(config))
+    is_local = config.dev_is_local or all(is_loopback(host) for host, _ in config.listeners)
     return "this machine" if is_local else "everybody"

@@ -10,7 +10,7 @@ from tests.support.ports import free_ports
 from tests.support.server import Server, by_hypercorn_alone, hypercorn_environment
 from tests.system.cluster.local import Cluster
 
-_HYPERCORN = "import sys\nfrom hypercorn.__main__ import main\nsys.exit(main(sys.argv[1:]))\n"
+HYPERCORN = "import sys\nfrom hypercorn.__main__ import main\nsys.exit(main(sys.argv[1:]))\n"
 """What the ``hypercorn`` command runs, in a form that the fork server accepts."""
 
 
@@ -39,7 +39,7 @@ class HypercornCluster(Cluster):
         flags = ["--worker-class", "trio", "--workers", "0"]
         flags += ["--certfile", str(self._certificate), "--keyfile", str(self._certificate)]
         flags += ["--bind", f"127.0.0.1:{self.tls_ports[name]}", "--insecure-bind", f"127.0.0.1:{self.client_ports[name]}"]
-        return [sys.executable, "-c", _HYPERCORN, *flags, "ayder.http.asgi:app"]
+        return [sys.executable, "-c", HYPERCORN, *flags, "ayder.http.asgi:app"]
 
     def _environment(self, name, data, _settings):
         files = {"AYDER_CONFIG": str(self._directory / name / "ayder.toml"), "SSL_CERT_FILE": str(self.authority)}

@@ -83,7 +83,7 @@ def _node_details(context: Context, index: int, name: NodeId) -> api.Member:
         priority = DEFAULT_PRIORITY
         host = ALL_IPV4_ADDRESSES if http.host == ALL_ADDRESSES else http.host  # a URL cannot contain `*`
         http_addr = format_address(host, context.node.http_port)
-        http_url = f"https://{http_addr}" if http.tls_certificate else f"http://{http_addr}"
+        http_url = f"{context.config.client_scheme}://{http_addr}"
     return {
         "index": index,
         "node_id": name,

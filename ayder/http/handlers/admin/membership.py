@@ -229,11 +229,10 @@ def _this_node(context: Context, body: MemberBody) -> tuple[PeerEndpoint, Member
         return configured, MemberAddress(name, format_address(*configured.bind), member.client_url, member.priority)
     if given is None:
         raise invalid("this_node", _NEEDS_THIS_NODE)
-    scheme = "https" if config.http.tls_certificate else "http"
     try:
         host, port = parse_address(given.advertise_addr)
         http_addr = given.http_addr or format_address(host, context.node.http_port)
-        address = member_address(name, given.advertise_addr, http_addr, DEFAULT_PRIORITY, scheme)
+        address = member_address(name, given.advertise_addr, http_addr, DEFAULT_PRIORITY, config.client_scheme)
     except ValueError as error:
         raise invalid("this_node", str(error)) from error
     return PeerEndpoint((host, port), _tls(context, given, host)), address
