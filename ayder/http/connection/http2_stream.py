@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from ayder.http.connection.head_reader import RequestError, body_too_large, over_body_budget
-from ayder.http.connection.http1 import MAX_LINGER_BYTES
+from ayder.http.connection.http1 import MAX_EXTRA_STALL_TIMEOUTS, MAX_LINGER_BYTES
 from ayder.http.connection.http2_fields import response_fields
 from ayder.http.connection.http2_frames import MAX_FRAME_BYTES, ErrorCodes, Frames
 from ayder.http.connection.response_queue import MAX_UNFLUSHED_BYTES, ResponseQueue
@@ -38,7 +38,6 @@ _CONTINUE: Final = ((b":status", b"100"),)
 _TASK_COST: Final = 16
 """A task runs after its connection's turn, where no time slice limits it, so a turn may start only a few."""
 _BYTES_PER_EXTRA_TIMEOUT: Final = 2 << 20
-_MAX_EXTRA_TIMEOUTS: Final = 8
 logger = logging.getLogger("ayder.http.answers")
 
 
@@ -379,7 +378,7 @@ class Stream(msgspec.Struct, eq=False):
         A client may be reading steadily although its window is closed: Java reopens its window of 16 MiB only after reading half.
         """
         server = self._server
-        extra_timeouts = min(self._uncredited_bytes() // _BYTES_PER_EXTRA_TIMEOUT, _MAX_EXTRA_TIMEOUTS)
+        extra_timeouts = min(self._uncredited_bytes() // _BYTES_PER_EXTRA_TIMEOUT, MAX_EXTRA_STALL_TIMEOUTS)
         return server.write_stall_timeout + extra_timeouts * server.config.write_stall_timeout_ms / 1000
 
     def _uncredited_bytes(self) -> int:

@@ -14,7 +14,7 @@ from ayder.http.connection import http2, http2_frames
 from ayder.http.connection.http2_frames import MAX_STREAM_ID, MAX_STREAMS
 from ayder.http.messages import Response
 from tests.http.corpus import CASES
-from tests.http.protocols import Http2, toy_server
+from tests.http.protocols import Http1, Http2, toy_server
 from tests.support.http2 import DEFAULT_WINDOW
 from tests.support.soak import in_soak
 
@@ -253,6 +253,18 @@ async def test_a_large_closed_window_has_more_time_to_reopen(window_of, window, 
         assert (len(download.body), download.reset_code) == (window, None)
         await client.settle(0.6)
         assert download.reset_code == ErrorCodes.CANCEL
+
+
+async def test_the_leader_waits_as_long_for_a_follower_that_relays_a_download(autojump_clock):
+    async with toy_server(Http1, write_stall_timeout_ms=1000) as server:
+        server.toy.stream = lambda send: send(bytes(MIB))
+        follower = server.connect()
+        follower.reads = False
+        await follower.call("GET", "/stream", headers={"ayder-forwarded-by": "n2"})
+        await trio.sleep(9)
+        assert server.state.connections
+        await trio.sleep(3)
+        assert not server.state.connections
 
 
 async def test_credited_bytes_earn_no_time(monkeypatch, autojump_clock):

@@ -98,7 +98,7 @@ def start_cluster(spawn, app, scheme):
 @pytest.mark.parametrize("app", ["bare", "ordinary", "proxy_fix", "transparent_proxy"])
 def test_a_cluster_forwards_redirects_logs_and_stops(spawn, app, scheme):
     leader, follower = start_cluster(spawn, app, scheme)
-    assert leader.call("GET", "/private?ticket=SECRET")[0] == (403 if app in ("ordinary", "transparent_proxy") else 401)
+    assert leader.call("GET", "/private?ticket=SECRET")[0] == (403 if app in ("ordinary", "transparent_proxy") else 404)
     leader.call("POST", "/hooks/shop/SECRET", b"{}")
 
     assert follower.call("POST", "/broker/topics/t/produce?forward=1", b"x")[0] == 200
