@@ -55,7 +55,13 @@ _PRICES = {"espresso beans": 14.5, "mug": 8.5, "grinder": 64.95, "filter papers"
 def _start(server: Server, folder: Path, patch: str) -> Node:
     settings = folder / "tokens.toml"
     settings.write_text(
-        scoped_tokens(reader="consume:public", viewer="read:*", observer="read:shop.*,kv:shop.*", sender="produce:shop.*")
+        scoped_tokens(
+            reader="consume:public",
+            viewer="read:*",
+            observer="read:shop.*,kv:shop.*",
+            sender="produce:shop.*",
+            team="admin:team-*",
+        )
     )
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("AYDER_CONFIG", str(settings))

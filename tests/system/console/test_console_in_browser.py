@@ -187,6 +187,29 @@ def test_a_missing_scope_is_reported_and_other_views_still_work(browser: Browser
     assert browser.evaluate("sessionStorage.length") == 0
 
 
+def test_a_team_manages_only_the_topics_that_match_its_scope(browser: Browser, node: Node) -> None:
+    sign_in(browser, node, "team")
+    browser.click("nav a", "Topics")
+    browser.click("summary", "New topic")
+    browser.fill("Name", "foreign")
+    browser.press("Enter")
+    browser.see("This token lacks the scope 'admin:foreign'.")
+    browser.fill("Name", "team-events")
+    browser.press("Enter")
+    browser.see("Created team-events")
+
+    browser.click(".tabs a", "Settings")
+    browser.fill("Retention (hours)", "1")
+    browser.press("Enter")
+    browser.click("dialog button", "Set retention")
+    browser.see("Retention updated.")
+    browser.click("button", "Delete topic")
+    browser.until("document.querySelector('dialog button.danger')?.disabled")
+    browser.type("team-events")
+    browser.press("Enter")
+    browser.see("team-events was deleted.")
+
+
 def test_the_curl_command_repeats_the_request(browser: Browser, node: Node) -> None:
     node.call("POST", "/broker/topics", {"name": "shell", "partitions": 1})
     sign_in(browser, node)

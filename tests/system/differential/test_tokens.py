@@ -33,7 +33,7 @@ def all_sqs_requests():
     return [two_teams.filled(request, team) for request in repeatable for team in TEAMS]
 
 
-def cases():
+def all_cases():
     shared = {
         "setup": [request for team in TEAMS for request in two_teams.setup_requests(team)],
         "sqs_setup": [fields for team in TEAMS for fields in two_teams.sqs_setup_requests(team)],
@@ -44,11 +44,13 @@ def cases():
     return with_tokens + [shared | {"scopes": scopes, "is_anonymous": True} for scopes in ANONYMOUS]
 
 
-def test_tokens_keep_their_rights_statuses_and_scope_fields(tmp_path):
+@pytest.mark.parametrize("third", range(3))
+def test_tokens_keep_their_rights_statuses_and_scope_fields(third, tmp_path):
+    cases = all_cases()[third::3]
     source = released_source(NEWEST, tmp_path, ("ayder", "tests/support/in_process.py"))
-    released = run_in(source, "tokens", cases(), tmp_path / "released.pickle")
-    current = run_in(ROOT, "tokens", cases(), tmp_path / "current.pickle")
+    released = run_in(source, "tokens", cases, tmp_path / "released.pickle")
+    current = run_in(ROOT, "tokens", cases, tmp_path / "current.pickle")
 
     assert {200, 400, 401, 403, 404, 409} <= {status for outcomes in released for _, status, _, _ in outcomes}
-    for case, expected, actual in zip(cases(), released, current, strict=True):
+    for case, expected, actual in zip(cases, released, current, strict=True):
         assert actual == expected, case["scopes"]
