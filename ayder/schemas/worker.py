@@ -27,7 +27,28 @@ async def in_worker(work: Callable[[], Made]) -> Made:
     except LookupError:
         limiter = trio.CapacityLimiter(1)
         _limiter.set(limiter)
-    return await trio.to_thread.run_sync(call_and_release_memory, work, limiter=limiter)
+    return await in_thread(work, limiter)
+
+
+async def in_thread(work: Callable[[], Made], limiter: trio.CapacityLimiter | None = None) -> Made:
+    """Run ``work`` in a thread, and leave no reference cycle if it raises.
+
+    An exception that Trio carries out of a thread ends up in a cycle with the frames of all callers, which hold the value that
+    was being decoded. So it is handed over in a list instead, which no longer refers to it when it is raised.
+    """
+    results: list[Made] = []
+    errors: list[Exception] = []
+
+    def attempt() -> None:
+        try:
+            results.append(call_and_release_memory(work))
+        except Exception as error:
+            errors.append(error)
+
+    await trio.to_thread.run_sync(attempt, limiter=limiter)
+    if errors:
+        raise errors.pop()
+    return results.pop()
 
 
 def call_and_release_memory(work: Callable[[], Made]) -> Made:
@@ -36,7 +57,7 @@ def call_and_release_memory(work: Callable[[], Made]) -> Made:
     try:
         return work()
     except Undecodable as error:
-        # An exception that leaves a thread ends up in a reference cycle, and its frames hold the partly decoded value.
+        # Its frames hold the partly decoded value, which must be freed before its memory can be released.
         error.__traceback__ = error.__cause__ = error.__context__ = None
         raise
     finally:

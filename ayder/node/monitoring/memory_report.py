@@ -62,6 +62,10 @@ class MemoryReport:
         uses["kv"] = self._state.kv.memory_bytes
         return uses
 
+    def known_bytes(self) -> int:
+        """Return the memory of the uses that are cheap to estimate."""
+        return sum(self._uses_without_queues().values())
+
     async def describe(self) -> MemoryUse:
         uses = self._uses_without_queues()
         uses["queues"] = await self._all_queue_bytes()
