@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ayder.broker.state.topics import TopicCatalogue
-from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.cursors import TopicCursors, _issued
 from ayder.model.commands import CreateTopic, Retention
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import read_receipts, write_receipts
@@ -37,7 +37,9 @@ def with_checksum(content):
 @drawn(30)
 @given(POSITIONS)
 def test_cursors_round_trip_up_to_the_largest_offset(position):
-    assert CURSORS.position(CURSORS.cursor(position)) == position
+    text = CURSORS.cursor(position)
+    _issued.clear()  # so that it is decoded
+    assert CURSORS.position(text) == position
 
 
 @pytest.mark.slow
