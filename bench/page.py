@@ -52,8 +52,18 @@ def readme_table(headlines: Mapping[str, str]) -> str:
     """Return the README's table. All figures in a row must come from one experiment."""
     rows = [
         (
-            "**Single writes to three nodes, with TLS and idempotency keys**",
-            "**{production}**",
+            "**Single writes to three nodes, with TLS, idempotency keys and 20 live consumers that commit every second**",
+            "**{consumed}**",
+            "NATS JetStream, acknowledging each message: {consumed_synced} if it syncs each write, {consumed_default} by default",
+        ),
+        (
+            "Median time to delivery at 1,000 such writes/s, committing every second",
+            "{delivery}",
+            "NATS JetStream, acknowledging each message: {delivery_synced} if it syncs each write, {delivery_default} by default",
+        ),
+        (
+            "The same writes without consumers",
+            "{production}",
             "NATS JetStream: {production_synced} if it syncs each write, {production_default} by default",
         ),
         ("The same once compression and key expiry begin", "{sustained_ratio} of the first seconds' rate", ""),

@@ -29,10 +29,12 @@ from bench import (
     kv,
     large_state,
     links,
+    live_consumers,
     modes,
     produce,
     queries,
     raw_http,
+    replicated_kv,
     restart,
     saturation,
     sqs,
@@ -48,6 +50,7 @@ from bench.records import Loader
 
 TARGET_RATE = 50_000
 RATE_STEP = 2500
+DELIVERY_RATE = 1000
 
 
 class Scale(NamedTuple):
@@ -111,6 +114,44 @@ def production(scale: Scale) -> Section:
     with three_nodes.systems(scale.root, is_production=True) as loads:
         found = in_turns(scale.rounds(7), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
     return Section(table(BESIDE_NATS, beside_nats("Production", found)), rates_of("production", found))
+
+
+def consumers(scale: Scale) -> Section:
+    with live_consumers.systems(scale.root) as loads:
+        highest = in_turns(scale.rounds(5), {key: partial(load, scale.seconds(1.5), 0) for key, load in loads.items()})
+        paced = in_turns(scale.rounds(3), {key: partial(load, scale.seconds(2), DELIVERY_RATE) for key, load in loads.items()})
+
+    ours = (three_nodes.AYDER, live_consumers.Commits.INTERVAL)
+    rates = [
+        (*key, figure(rate), f"{rate / highest[ours][0]:.2f}", us(generator_us))
+        for key, (rate, _, _, generator_us) in highest.items()
+    ]
+    deliveries = {key: at_fixed_rate(DELIVERY_RATE, *figures[:3]) for key, figures in paced.items()}
+    tables = (
+        table(("System", "Commits", "Highest records/s", "÷ the first row", "Load generator's CPU"), rates),
+        table(("System", "Commits", "Records/s", "Delivery: p50", "p99"), [(*key, *cells) for key, cells in deliveries.items()]),
+    )
+
+    headlines = {}
+    synced = (three_nodes.NATS_SYNCED, live_consumers.NATS_ACKS)
+    default = (three_nodes.NATS_DEFAULT, live_consumers.NATS_ACKS)
+    for suffix, key in {"": ours, "_synced": synced, "_default": default}.items():
+        _, p50, _ = deliveries[key]
+        headlines[f"consumed{suffix}"] = f"{figure(highest[key][0])}/s"
+        headlines[f"delivery{suffix}"] = p50 or "not sustained"
+    return Section("\n\n".join(tables), headlines)
+
+
+def kv_cluster(scale: Scale) -> Section:
+    def rate_of(load: replicated_kv.Load, operation: str) -> list[float]:
+        return [load(operation, scale.records(10_000))]
+
+    rows = []
+    with replicated_kv.systems(scale.root) as loads:
+        for operation in (replicated_kv.PUT, replicated_kv.GET):
+            found = in_turns(scale.rounds(5), {system: partial(rate_of, load, operation) for system, load in loads.items()})
+            rows += [(operation, system, figure(rate), f"{rate / found['ayder'][0]:.2f}") for system, (rate,) in found.items()]
+    return Section(table(("Operation", "System", "Requests/s", "÷ ayder"), rows))
 
 
 def zones(scale: Scale) -> Section:
@@ -741,6 +782,8 @@ def large_operations(scale: Scale) -> Section:
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        consumers,
+        kv_cluster,
         protocols,
         request_costs,
         cluster_sizes,

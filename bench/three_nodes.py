@@ -16,6 +16,7 @@ from typing import Any
 
 from bench import closed_loop, nats, produce
 from bench.cluster import Nodes, cluster
+from bench.node import Node
 
 Load = Callable[[int, float], closed_loop.Result]
 """Measures a number of connections for some seconds."""
@@ -54,13 +55,20 @@ def app_request(port: int, user: int, body: bytes, parameters: str = "") -> byte
     return head.encode() + body
 
 
-def publication(inbox: str, *, is_production: bool) -> bytes:
-    body = value()
+def publication(inbox: str, body: bytes, *, is_production: bool) -> bytes:
     if not is_production:
         return f"PUB t.0 {inbox} {len(body)}\r\n".encode() + body + b"\r\n"
     headers = f"NATS/1.0\r\nNats-Msg-Id: {unique_key()}\r\n\r\n"
     head = f"HPUB t.{random.randrange(produce.TOPICS)} {inbox} {len(headers)} {len(headers) + len(body)}\r\n{headers}"
     return head.encode() + body + b"\r\n"
+
+
+def connect(stack: ExitStack, node: Node) -> socket.socket:
+    sock = stack.enter_context(socket.create_connection(("127.0.0.1", node.port), timeout=10))
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if node.tls:
+        return stack.enter_context(node.tls.wrap_socket(sock, server_hostname="127.0.0.1"))
+    return sock
 
 
 @contextmanager
@@ -78,13 +86,7 @@ def ayder_cluster(root: Path, *, is_production: bool, **settings: Any) -> Iterat
             leader = nodes.nodes[nodes.leader()]
             requests = [request(leader.port, user, parameters) for user in range(DISTINCT_REQUESTS)]
             with ExitStack() as stack:
-                sockets = []
-                for _ in range(connections):
-                    sock = stack.enter_context(socket.create_connection(("127.0.0.1", leader.port), timeout=10))
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    if leader.tls:
-                        sock = stack.enter_context(leader.tls.wrap_socket(sock, server_hostname="127.0.0.1"))
-                    sockets.append(sock)
+                sockets = [connect(stack, leader) for _ in range(connections)]
                 return closed_loop.run(dict.fromkeys(sockets, requests), HTTP, seconds, leader.cpu_s)
 
         yield nodes, load
@@ -101,7 +103,7 @@ def nats_load(servers: nats.Servers, *, is_production: bool) -> Load:
                 inbox = f"inbox.{secrets.token_hex(8)}"
                 sock = stack.enter_context(nats.connect(port, inbox, servers.tls))
                 requests[sock] = [
-                    publication(inbox, is_production=is_production) for _ in range(DISTINCT_REQUESTS // connections)
+                    publication(inbox, value(), is_production=is_production) for _ in range(DISTINCT_REQUESTS // connections)
                 ]
             return closed_loop.run(requests, JETSTREAM, seconds)
 
