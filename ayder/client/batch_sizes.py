@@ -4,8 +4,8 @@ A batch is stored atomically, and in one partition if it has no keys, so batches
 After that they shrink, because a large one would hold up a slow link, and with it other clients' writes if that link is
 between the nodes. They grow again while requests are quick.
 
-The first large batch may therefore meet a slow link. It gets extra time for its upload, because once it has been sent, it
-cannot be split without the risk of duplicates.
+The first large batch may therefore meet a slow link. Unless the user has set a timeout, it gets extra time for its upload,
+because once it has been sent, it cannot be split without the risk of duplicates.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
-"""Deletions, purges and seeks whose retries spare what was written after their first attempt.
+"""Purges and seeks whose retries spare what was written after their first attempt.
 
-These endpoints take no idempotency key. So the client first reads what the request is meant for, which is the topic's ID or
-its current end, and sends that with every attempt. If it cannot, it sends the request once, and a lost response raises
-``OutcomeUnknown``.
+These endpoints take no idempotency key. So the client first reads the topic's current end, and sends that with every attempt.
+If it cannot, it sends the request once, and a lost response raises ``OutcomeUnknown``.
 
-A leader before 0.11.0 would ignore the ID, and the end of a purge. The client therefore checks with the leader before a retry.
+A leader before 0.11.0 would ignore the end of a purge. The client therefore checks with the leader before a retry.
 """
 
 from __future__ import annotations
@@ -13,44 +12,27 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from ayder.client.errors import Forbidden, Invalid, NotFound, OutcomeUnknown
+from ayder.client.errors import Forbidden, Invalid, NotFound
 from ayder.client.records import as_bytes
 from ayder.client.requests.plans import Plan, Reply
 from ayder.client.requests.retry_policy import Call, RetryPolicy
 from ayder.client.requests.session import path_segment
 
 
-def delete_topic(policy: RetryPolicy, topic: str) -> Plan[None]:
-    """Delete the topic that has this name now, and never a later one."""
-    path = f"/broker/topics/{path_segment(topic)}"
-    topic_id = yield from _read_field(policy, path, "topic_id")
-    request = Call("DELETE", path, lambda _reply: None, {"topic_id": topic_id}, repeatable=bool(topic_id))
-    request.before_repeating = partial(_require_same_topic, policy, path, topic_id)
-    try:
-        yield from policy.execute(request)
-    except OutcomeUnknown as error:
-        if error.code != "topic_not_found":  # otherwise the retry has found that the topic is gone
-            raise
-
-
 def post_with_end_cursor(policy: RetryPolicy, topic: str, group: str, path: str, fields: Mapping[str, object]) -> Plan[Any]:
     """Send a reset or a purge that ignores the records that ``topic`` gets from now on. Return the response's fields."""
+    deadline = policy.now() + policy.timeout
     cursor = yield from _read_field(policy, f"/broker/topics/{path_segment(topic)}/records?from=latest&limit=1", "next_cursor")
     if cursor:
-        request = Call("POST", path, Reply.json, body=as_bytes({**fields, "end_cursor": cursor}))
+        request = Call("POST", path, Reply.json, body=as_bytes({**fields, "end_cursor": cursor}), timeout=deadline - policy.now())
         request.before_repeating = partial(_require_end_cursor_support, policy, topic, group)
         try:
             return (yield from policy.execute(request))
         except Invalid as error:
             if not _is_from_older_node(error):
                 raise
-    return (yield from policy.execute(Call("POST", path, Reply.json, body=as_bytes(fields), repeatable=False)))
-
-
-def _require_same_topic(policy: RetryPolicy, path: str, topic_id: str | None, timeout: float) -> Plan[None]:
-    fields = yield from policy.execute(Call("GET", path, lambda reply: dict(reply.json()), changes=False, timeout=timeout))
-    if fields.get("topic_id") != topic_id:
-        raise NotFound("the topic was deleted and recreated", code="topic_not_found")
+    request = Call("POST", path, Reply.json, body=as_bytes(fields), repeatable=False, timeout=deadline - policy.now())
+    return (yield from policy.execute(request))
 
 
 def _require_end_cursor_support(policy: RetryPolicy, topic: str, group: str, timeout: float) -> Plan[None]:

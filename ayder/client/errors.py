@@ -57,7 +57,7 @@ class OutcomeUnknown(AyderError):
     def can_repeat(self) -> bool:
         """Whether ``repeat()`` is safe.
 
-        It is false for a request that could take effect twice, such as an erasure or the deletion of a group.
+        It is false for a request that could take effect twice, such as a redrive, or the deletion of a group that has changed.
         """
         return self.again is not None
 

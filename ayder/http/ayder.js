@@ -37,6 +37,8 @@ const CLEANUP_MS = 5000;
 const HANDLER_CLEANUP_MS = 2000;
 /** Each call in flight needs a connection, and by default a node accepts 100 from all the programs of a remote machine. */
 const MAX_IN_FLIGHT = 32;
+/** For calls whose `timeoutMs` the program has set, because their wait for a slot counts towards it. */
+const MAX_IN_FLIGHT_WITH_DEADLINE = 90;
 const MAX_URGENT_IN_FLIGHT = 16;
 /** A longer delay overflows the timers of Node.js, which then fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
@@ -57,6 +59,7 @@ const REFUSALS_OF_A_RETRY = {
   release: ["finished", "given_back", "taken_over"],
 };
 const URGENT_PATH = /^\/broker\/(commit|queue\/[^/]+\/[^/]+\/(receive|extend|ack|nack|release|dead-letter))$/;
+const LEASE_PATH = /^\/broker\/queue\/[^/]+\/[^/]+\/(extend|ack|nack|release|dead-letter)(\?|$)/;
 const DESTRUCTIVE_PATH = /^\/broker\/(erase|delete-before|groups\/[^/]+\/reset|queue\/[^/]+\/[^/]+\/(purge|discard))$/;
 
 /** @implements {api.AyderError} */
@@ -84,9 +87,9 @@ export class PermanentError extends Error {
 export function connect(options = {}) {
   const { urls = process.env.AYDER_URL || "http://127.0.0.1:1109", token = process.env.AYDER_TOKEN ?? "dev", ...rest } = options;
   const logWarning = (message) => console.warn(`ayder: ${message}`);
-  const { ca, timeoutMs, maxInFlight = MAX_IN_FLIGHT, onWarning = logWarning, ...unknown } = rest;
+  const { ca, timeoutMs, maxInFlight, onWarning = logWarning, ...unknown } = rest;
   rejectUnknown(unknown);
-  requireInteger("maxInFlight", maxInFlight, 1, Number.MAX_SAFE_INTEGER);
+  if (maxInFlight !== undefined) requireInteger("maxInFlight", maxInFlight, 1, Number.MAX_SAFE_INTEGER);
   const nodes = String(urls).split(",").map(addressOf);
   if (nodes.includes("")) throw new TypeError("a node's address must be http://HOST:PORT or https://HOST:PORT");
   return new Client(new RetryPolicy(nodes, { token: token.trim(), ca, timeoutMs, maxInFlight, warn: onWarning }));
@@ -436,6 +439,7 @@ class Lease {
  * - Receiving. It becomes free again if the response has no job for it.
  * - Running a job. After a failure is reported, the slot is free.
  * - Acknowledging. One request at a time acknowledges all finished jobs, and also receives the next jobs for their slots.
+ *   If a rate limit refuses that, a plain acknowledgement follows, to which the limit does not apply.
  *
  * One request extends all leases. That includes those of finished jobs, because an acknowledgement may need a retry.
  *
@@ -549,6 +553,10 @@ class Worker {
       started = messages.length;
       for (const message of messages) this.#runJob(message);
       return started;
+    } catch (error) {
+      if (!call.body || error.code !== "rate_limited") throw error;
+      await this.#report("ack", { receipts: call.body.ack }, undefined, error.outcome === "unknown");
+      return 0;
     } finally {
       this.#free(slots - started);
     }
@@ -606,7 +614,7 @@ class Worker {
         await this.#report("ack", { receipts });
         this.#free(receipts.length);
       } else {
-        const receiving = this.#receive(receipts.length, { body: { ack: receipts } });
+        const receiving = this.#receive(receipts.length, { body: { ack: receipts }, finalCode: "rate_limited" });
         await receiving.catch((error) => this.policy.warn(`${this.path}: jobs may be redelivered: ${error.message}`));
       }
       for (const receipt of receipts) this.#leases.delete(receipt);
@@ -647,8 +655,8 @@ class Worker {
   }
 
   /** Send an outcome, and return whether the node handled it. If not, the jobs are redelivered when their leases expire. */
-  async #report(action, body, timeoutMs = undefined) {
-    const result = (fields, { wasRepeated }) => this.#warnOfLost(action, fields, wasRepeated);
+  async #report(action, body, timeoutMs = undefined, wasSentBefore = false) {
+    const result = (fields, { wasRepeated }) => this.#warnOfLost(action, fields, wasRepeated || wasSentBefore);
     const call = { body, timeoutMs, result, tolerates: "lease_lost", isUrgent: true };
     try {
       await this.policy.send("POST", `${this.path}/${action}`, call);
@@ -772,13 +780,18 @@ class RetryPolicy {
   #timeoutMs;
   #agents;
   #slots;
+  /** A call with the default timeout needs one of these too. */
+  #slotsWithoutDeadline;
   #urgentSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
+  /** Extensions and outcomes are exempt from a rate limit, for which the other urgent calls may be waiting. */
+  #leaseSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
   #succeededAt = -Infinity;
   #lastWarning = "";
   #givenWarnings = new Set();
 
   constructor(nodes, { token, ca, timeoutMs, maxInFlight, warn }) {
-    this.#slots = new Semaphore(maxInFlight);
+    this.#slots = new Semaphore(maxInFlight ?? MAX_IN_FLIGHT_WITH_DEADLINE);
+    this.#slotsWithoutDeadline = maxInFlight === undefined ? new Semaphore(MAX_IN_FLIGHT) : undefined;
     this.#nodes = nodes;
     this.#preferred = nodes[0];
     this.#authorization = token ? { authorization: `Bearer ${token}` } : {};
@@ -826,19 +839,28 @@ class RetryPolicy {
     const firstTimeoutAt = this.#timeoutAt(call);
     const isDefault = call.timeoutMs === undefined && this.#timeoutMs === undefined;
     const timeoutAt = () => (isDefault ? Math.max(firstTimeoutAt, this.#succeededAt + DEFAULT_TIMEOUT_MS) : firstTimeoutAt);
-    const slots = call.isUrgent ? this.#urgentSlots : this.#slots;
-    if (!(await slots.acquire(timeoutAt, signal))) {
-      const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
-      const error = signal?.aborted ? abortedBy(signal) : new AyderError("unreachable", message, { temporary: true });
-      throw Object.assign(error, { idempotencyKey });
-    }
+    const acquired = [];
     try {
+      for (const slots of this.#semaphoresFor(path, call.isUrgent, isDefault)) {
+        if (!(await slots.acquire(timeoutAt, signal))) {
+          const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
+          const error = signal?.aborted ? abortedBy(signal) : new AyderError("unreachable", message, { temporary: true });
+          throw Object.assign(error, { idempotencyKey });
+        }
+        acquired.push(slots);
+      }
       const result = await this.#retry(`${method} ${path}`, request, timeoutAt(), call);
       this.#succeededAt = performance.now();
       return result;
     } finally {
-      slots.release();
+      for (const slots of acquired) slots.release();
     }
+  }
+
+  #semaphoresFor(path, isUrgent, hasDefaultTimeout) {
+    if (isUrgent) return [LEASE_PATH.test(path) ? this.#leaseSlots : this.#urgentSlots];
+    if (hasDefaultTimeout && this.#slotsWithoutDeadline) return [this.#slotsWithoutDeadline, this.#slots];
+    return [this.#slots];
   }
 
   /**
@@ -846,6 +868,7 @@ class RetryPolicy {
    *
    * - `call.signal` interrupts an attempt, whereas `call.retriesUntil` only prevents the next one.
    * - `call.tolerates` is the code of an error whose response counts as a result.
+   * - `call.finalCode` is the code of an error that is not retried, whatever its status.
    * - `call.firstSilenceMs` ends a silent first attempt early, which leaves time for a retry within a short timeout.
    * - `details` has the response's `headers`, and `wasRepeated`: whether an earlier attempt may have taken effect.
    */
@@ -905,6 +928,7 @@ class RetryPolicy {
         } else {
           const { status, headers } = response;
           problem = errorOf(response, node);
+          if (problem.code === call.finalCode) throw giveUp(problem);
           if (!isRetried(response)) {
             if (mayHaveHappened) call.onRefusedRetry?.();
             const mayHaveEndedLease = problem.code === "lease_lost";
@@ -915,7 +939,11 @@ class RetryPolicy {
           if (status === 429 || status === 503) delayMs = Math.max(delayMs, retryAfterMs(headers["retry-after"]));
         }
         if (mayHaveHappened && !repeatable) throw giveUp(problem);
-        if (this.#preferred === node) this.#preferred = this.#nodes[(this.#nodes.indexOf(node) + 1) % this.#nodes.length];
+        // A node that refuses only this call is still the best one for the others. The next one may be silent.
+        const isOnlyRefused = problem.status === 429 || problem.code === "overloaded";
+        if (this.#preferred === node && !isOnlyRefused) {
+          this.#preferred = this.#nodes[(this.#nodes.indexOf(node) + 1) % this.#nodes.length];
+        }
       }
       delayMs *= 1 + 0.2 * Math.random(); // clients that were rejected together should not retry together
       problem.temporary = isAnyTrusted;

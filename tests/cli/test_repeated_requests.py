@@ -136,6 +136,7 @@ NOT_SENT_TWICE = {
     "result_acks._send": "tasks have their rows in tests/system/lost_responses",
     "sending.produce": "a transaction with an idempotency key",
     "deployment._delete_schedule": "a deployment wants the schedule gone, whenever it was created",
+    "erasures.erase_request": "a retry starts a second erasure of the same keys, as API-1 says",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
     "pipeline_output._describe_or_create": "the same request as Topic.create",
     "pipeline._send": "a transaction whose condition fails the second time",

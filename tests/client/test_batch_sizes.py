@@ -2,7 +2,9 @@
 
 import pytest
 
+from ayder.client import Client
 from ayder.client.batch_sizes import BatchSizer
+from tests.client.fake_cluster import answer
 
 MAX_BYTES = 4 << 20
 TOTAL_BYTES = 200 << 20
@@ -56,3 +58,14 @@ def test_a_trickle_of_small_batches_does_not_lower_the_limit():
     for seconds in (0.01, 0.0, 0.2):
         sizer.record(100, seconds)
     assert sizer.limit_bytes == MAX_BYTES
+
+
+@pytest.mark.parametrize(("options", "wait_s"), [({}, 35), ({"timeout": 30}, 30), ({"timeout": 600}, 35)])
+def test_the_time_for_an_upload_extends_only_the_default_timeout(monkeypatch, options, wait_s):
+    requests = []
+    with Client("http://a", **options) as client:
+        monkeypatch.setattr(client._session.policy, "now", lambda: 0.0)
+        monkeypatch.setattr(client.backend.http, "exchange", lambda request: requests.append(request) or answer(200))
+        with client.topic("t").producer() as producer:
+            producer.send("x" * (2 << 20))
+    assert [round(request.silence_s) for request in requests] == [wait_s]

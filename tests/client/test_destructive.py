@@ -7,7 +7,8 @@ from contextlib import nullcontext
 import pytest
 
 from ayder.client import Client, OutcomeUnknown
-from ayder.client.destructive import delete_topic, post_with_end_cursor
+from ayder.client.deletions import TopicDeletion
+from ayder.client.destructive import post_with_end_cursor
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, parameters
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
@@ -26,14 +27,14 @@ def purge(cluster):
 @pytest.mark.parametrize("retry", [answer(200), GONE], ids=["not applied", "applied late"])
 def test_a_deletion_survives_a_failover(retry):
     cluster = FakeCluster(a=[FIRST, LOST, DOWN], b=[FIRST, retry])
-    cluster.run(delete_topic(cluster.policy(), "t"))
+    cluster.run(TopicDeletion(cluster.policy(), "t").run())
     assert parameters(cluster.asked[-1]) == {"topic_id": "first"}
 
 
 @pytest.mark.parametrize("topic", [GONE, answer(200, {"topic_id": "second"})], ids=["gone", "recreated"])
 def test_a_deletion_does_not_rely_on_the_leader_to_check_the_id(topic):
     cluster = FakeCluster(a=[FIRST, LOST, DOWN], b=topic)
-    cluster.run(delete_topic(cluster.policy(), "t"))
+    cluster.run(TopicDeletion(cluster.policy(), "t").run())
     assert [request.method for request in cluster.asked].count("DELETE") == 1
 
 

@@ -21,7 +21,9 @@ from ayder.cli.remote.waiting import report_retries
 from ayder.cli.requests import Call, as_curl, json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
+from ayder.client.deletions import deletion_at
 from ayder.client.destructive import post_with_end_cursor
+from ayder.client.requests import retry_policy
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import RetryPolicy
 
@@ -35,6 +37,7 @@ class Node:
         self._closing: ExitStack = options.closing
         self._reports_retries = is_terminal() and not options.quiet
         self._limit = options.timeout
+        self._has_explicit_timeout = options.has_explicit_timeout
         try:
             self.timeout_s = duration_ms(options.timeout) / 1000
         except ValueError as error:
@@ -43,8 +46,9 @@ class Node:
     @cached_property
     def client(self) -> Client:
         """The client, created on first use and closed when the command finishes."""
+        timeout_s = self.timeout_s if self._has_explicit_timeout else None
         try:
-            client = Client(self.target.urls, token=self.target.token, timeout=self.timeout_s)
+            client = Client(self.target.urls, token=self.target.token, timeout=timeout_s)
         except ValueError as error:
             raise UsageError(str(error)) from None
         if self._reports_retries:
@@ -57,6 +61,13 @@ class Node:
             self.print_call(call)
             raise CommandExit(DONE)
         key = secrets.token_hex(12) if call.needs_key and "Idempotency-Key" not in call.headers else None
+        if call.upload_s:  # the ``wait`` of ``api`` would also extend an explicit ``--timeout``
+            headers = {**call.headers, "idempotency-key": key} if key else call.headers
+            upload = retry_policy.Call(call.method, call.target, lambda reply: reply, {}, call.body or b"", headers)
+            upload.repeatable = call.is_repeatable
+            upload.upload_s = call.upload_s
+            reply: Reply = self.run(lambda policy: policy.execute(upload))
+            return reply
         return self.client.api(
             call.method,
             call.target,
@@ -65,7 +76,7 @@ class Node:
             idempotency_key=key,
             repeatable=call.is_repeatable or None,
             timeout=timeout_s,
-            wait=(call.query.get("wait_ms") or 0) / 1000 + call.upload_s,
+            wait=(call.query.get("wait_ms") or 0) / 1000,
         )
 
     def json(self, call: Call, timeout_s: float | None = None) -> Any:
@@ -75,8 +86,10 @@ class Node:
         return self.json(Call("GET", path_of(*segments), query))
 
     def delete(self, *segments: str) -> Any:
-        """Send a deletion once. A retry could delete something that was created since with the same name."""
-        return self.json(Call("DELETE", path_of(*segments), is_repeatable=False))
+        """Delete the resource at a path. A retry spares one that was created since with the same name."""
+        if self._is_printing or not all(segments):  # the node reports an empty name
+            return self.json(Call("DELETE", path_of(*segments), is_repeatable=False))
+        return self.run(lambda policy: deletion_at(policy, *segments).run())
 
     def post_with_end_cursor(self, topic: str, group: str, path: str, fields: dict[str, Any]) -> Any:
         """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""

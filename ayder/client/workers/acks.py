@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeAlias
 from ayder.client.errors import AyderError, Conflict, Refused
 from ayder.client.records import as_bytes
 from ayder.client.requests.plans import Event, Plan, Reply, Wait
-from ayder.client.requests.retry_policy import Call, json_of
+from ayder.client.requests.retry_policy import RATE_LIMITED, Call, json_of
 from ayder.client.requests.session import Session
 
 ACK_DELAY_S = 0.05
@@ -119,6 +119,8 @@ class AckBuffer:
             request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout, is_urgent=True)
             request.on_unknown = note_unknown_outcome
             request.first_silence_s = timeout / 2
+            request.restarts_timeout = True
+            request.final_codes = (RATE_LIMITED,) if endpoint == "receive" else ()
             try:
                 response, rejections = yield from self._policy.execute(request)
                 messages = response.get("messages", [])
@@ -128,8 +130,8 @@ class AckBuffer:
             except AyderError as error:
                 if "refused" in error.details:
                     self._report_rejections(jobs, error.details["refused"])
-                elif endpoint == "receive" and isinstance(error, Refused):
-                    return []  # the node may have rejected only the receive parameters, so keep the jobs for a later request
+                elif endpoint == "receive" and (isinstance(error, Refused) or error.code == RATE_LIMITED):
+                    return []  # the node may have rejected only the receive, so keep the jobs for a later request
                 else:
                     self._report(jobs, error)
             with self._lock:

@@ -262,3 +262,14 @@ def test_a_read_that_times_out_waiting_for_a_leader_reports_the_lost_quorum(call
     with pytest.raises(kind) as raised:
         nodes.run(nodes.policy().execute(call))
     assert raised.value.code == code
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_retry_after_delays_only_the_call_that_got_it(status) -> None:
+    nodes = FakeCluster(a=DONE)
+    policy = nodes.policy()
+    poll = policy.execute(SLOW_READ)
+    next(poll)
+    assert poll.send(answer(status, retry_after="20")).seconds == 20
+    nodes.run(policy.execute(WRITE))
+    assert nodes.now < 1001

@@ -137,3 +137,16 @@ def test_a_loop_can_collect_several_batches_of_a_partition(ayder):
         with job:
             pass
     assert [(job.text, job.lost) for job in jobs] == [("0", False), ("1", False), ("2", False)]
+
+
+@pytest.mark.parametrize("is_buffered", [False, True])
+@pytest.mark.parametrize("share", [0.55, 0.95])
+def test_an_acknowledgement_may_take_most_of_the_lease(is_buffered, share):
+    def respond_slowly(exchange):
+        node.now += min(exchange.silence_s, share * LEASE)
+        return SILENT if exchange.silence_s < share * LEASE else rejected("finished")
+
+    node = QueueNode()
+    with node.queue.worker() as worker, next(worker.jobs(lease=LEASE) if is_buffered else node.jobs) as job:
+        node.nodes["http://a:80"] = respond_slowly
+    assert not job.lost

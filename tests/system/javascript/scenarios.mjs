@@ -300,6 +300,56 @@ export async function aBurstOutlastsTheDefaultTimeoutOnlyWhileItMakesProgress() 
   assert.equal(await countSent(200, { timeoutMs: 30_000 }), 2);
 }
 
+export async function aBurstWithATimeoutIsSentNinetyAtATime() {
+  const cases = [[PATIENT, {}, 90], [{}, PATIENT, 90], [{}, {}, 32], [{ maxInFlight: 5 }, PATIENT, 5]];
+  const { request } = http;
+  for (const [options, callOptions, expected] of cases) {
+    const proxied = await throughProxy(() => ({ status: 200 }), options);
+    let sent = 0;
+    http.request = (...parameters) => ++sent && request(...parameters);
+    const burst = Promise.all(range(95).map(() => proxied.request("GET", "/", callOptions)));
+    await new Promise((resolve) => process.nextTick(resolve)); // after the calls have started, but before any I/O
+    assert.equal(sent, expected);
+    await burst;
+  }
+}
+
+const RATE_LIMITED = { status: 429, headers: { "retry-after": "60" }, body: '{"error":"rate_limited"}' };
+
+export async function aRateLimitDelaysNoAcknowledgement() {
+  await fill(["a"]);
+  let receives = 0;
+  const limited = await throughProxy((url, pass) => {
+    const isRefused = url.includes("/commit") || (url.includes("/receive") && ++receives > 1);
+    return isRefused ? RATE_LIMITED : pass();
+  });
+  const commits = Promise.allSettled(range(20).map(() => limited.request("POST", "/broker/commit", { signal })));
+  const working = work(() => {}, {}, limited);
+  await until(async () => receives > 1 && (await jobs()).length === 0);
+  stop.abort();
+  await Promise.all([working, commits]);
+  assert.deepEqual(warnings, []);
+}
+
+export async function aRefusedLongPollSendsNoOtherCallToASilentNode() {
+  const listen = async (respond) => {
+    const server = http.createServer(respond);
+    await once(server.listen(0, "127.0.0.1").unref(), "listening");
+    return `127.0.0.1:${server.address().port}`;
+  };
+  const full = await listen(({ url }, response) => {
+    response.writeHead(url.includes("wait_ms") ? 503 : 200, { connection: "close" }).end('{"error":"overloaded"}');
+  });
+  let unanswered = 0;
+  const both = connect({ ...PATIENT, urls: [full, await listen(() => (unanswered += 1))] });
+  const polling = assert.rejects(both.request("GET", "/", { query: { wait_ms: LONG_LEASE_MS }, signal }), { code: "aborted" });
+  await until(() => unanswered === 1);
+  await both.request("GET", "/");
+  assert.equal(unanswered, 1);
+  stop.abort();
+  await polling;
+}
+
 export async function leasesAndLongPollsDoNotWaitBehindABurst() {
   await fill(["a", "b"]);
   const cas = await client.kv(topic).put("lock", "");
@@ -310,7 +360,7 @@ export async function leasesAndLongPollsDoNotWaitBehindABurst() {
     if (url.includes("/extend")) extended.resolve();
     return pass();
   });
-  const burst = Promise.all(range(50).map((value) => busy.publish(`${topic}.burst`, value)));
+  const burst = Promise.all(range(100).map((value) => busy.publish(`${topic}.burst`, value)));
 
   await busy.kv(topic).put("lock", "", { cas, ttlMs: LONG_LEASE_MS });
   await busy.request("GET", `/broker/topics/${topic}/records`, { query: { wait_ms: 1 } });

@@ -1,14 +1,15 @@
-"""The rows of deletions, purges, seeks and settings, in Python and the CLI. None may harm what was written after it."""
+"""The rows of deletions, purges, seeks and settings, in Python and the CLI. Only an erasure may affect later writes."""
 
 import pytest
 
 from ayder.client import OutcomeUnknown
 from tests.support.soak import in_soak
-from tests.system.lost_responses.table import Excepted, row
+from tests.system.lost_responses.table import DELAY_FAULTS, RESPONSE_FAULTS, Excepted, row
 
 BOTH = ("drop-response", "last")
 UNKNOWN = 3
 DELAYED = "A seek or a change of settings takes effect each time that it arrives"
+LATE_DELETION = "or before a delayed attempt arrives"
 
 
 def write_when_lost(cell, write):
@@ -89,28 +90,48 @@ def test_a_retried_purge_does_not_bring_back_a_later_job(cell):
     assert cell.unread() == []
 
 
-SENT_ONCE = {
+DELETIONS = {
     "group": (lambda client, name: client.group(name).delete(), "group rm NAME"),
     "queue": (lambda client, name: client.queue(name, name).delete(), "queue rm NAME NAME"),
     "schedule": (lambda client, name: client.schedule(name).delete(), "schedule rm NAME"),
-    "erase": (lambda client, name: client.erase("k", name), "erase k -t NAME"),
 }
+LOSSES = ("drop-request", "drop-response")
 
 
-@pytest.mark.parametrize(("action", "caller"), list(cases(SENT_ONCE, ["group"])))
-@row()
-def test_a_deletion_without_a_precondition_reports_an_unknown_outcome(cell, action, caller):
-    def create_everything():
-        cell.fill("key", ["kept"])
-        cell.direct.schedule(cell.name).put(cell.name + ".ticks", "tick", every=86_400)
+def create_everything(cell, order):
+    cell.fill(order, [order])
+    cell.direct.schedule(cell.name).put(cell.name + ".ticks", order, every=86_400)
 
-    create_everything()
-    ensure_written = write_when_lost(cell, create_everything)
-    assert call(cell, caller, *SENT_ONCE[action]) == (cell.proxy.victim is None)
-    ensure_written()
-    assert list(cell.topic.read())[-1].text == "kept"
-    assert cell.queue.info()["order"] == "key"
-    assert cell.direct.schedule(cell.name).delete()
+
+@pytest.mark.parametrize(("action", "caller"), list(cases(DELETIONS, ["queue"])))
+@row(in_ci=LOSSES)
+def test_a_deletion_succeeds_if_nothing_else_happens(cell, action, caller):
+    create_everything(cell, "key")
+    assert call(cell, caller, *DELETIONS[action])
+    assert cell.direct.schedule(cell.name).delete() == (action != "schedule")
+    assert cell.queue.delete() == (action == "schedule")
+
+
+@pytest.mark.parametrize(("action", "caller"), list(cases(DELETIONS, ["group"])))
+@row(Excepted(faults=DELAY_FAULTS, request="DELETE", failure="deleted again", sentence=LATE_DELETION), only="DELETE")
+def test_a_deletion_spares_a_successor_and_reports_an_unknown_outcome(cell, action, caller):
+    create_everything(cell, "key")
+    is_response_lost = cell.fault in RESPONSE_FAULTS
+    if is_response_lost:
+        write_when_lost(cell, lambda: create_everything(cell, "none"))
+    assert call(cell, caller, *DELETIONS[action]) != is_response_lost
+    if not is_response_lost:
+        create_everything(cell, "none")
+    cell.proxy.deliver()
+    assert [cell.direct.schedule(cell.name).delete(), cell.queue.delete()] == [True, True], "deleted again"
+
+
+@pytest.mark.parametrize("caller", ["blocking", "async", "cli"])
+@row(in_ci=LOSSES)
+def test_an_erasure_is_repeated(cell, caller):
+    cell.fill(values=["private"])
+    assert call(cell, caller, lambda client, name: client.erase("k", name), "erase k -t NAME")
+    assert cell.stored() == [""]
 
 
 @row(Excepted(faults=("last",), request="/pause|/reset", failure="undone", sentence=DELAYED), in_ci=BOTH)

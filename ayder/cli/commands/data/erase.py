@@ -19,8 +19,9 @@ from ayder.cli.output.progress import say
 from ayder.cli.parsing.keys import split_key
 from ayder.cli.remote.listing import print_json, report_result, report_warnings
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.requests import json_call, path_of
 from ayder.cli.runner import Options
+from ayder.client.erasures import erase_request
 
 _POLL_S: Final = 0.5
 
@@ -39,7 +40,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: Options) -> None:
     node = Node(options)
-    response = node.json(_request(options))
+    response = _start(node, options)
     report_warnings(response)
     reported = ""
     while options.wait and not response["done"] and "incomplete" not in response:
@@ -55,12 +56,13 @@ def run(options: Options) -> None:
     report_result(options, response, _summary(response))
 
 
-def _request(options: Options) -> Call:
+def _start(node: Node, options: Options) -> Any:
+    """Start the erasure or look it up, and return its status."""
     names_any = bool(options.keys or options.topic or options.all_topics or options.stored)
     if options.id is not None:
         if names_any:
             raise UsageError("--id shows an earlier erasure and cannot be combined with keys or topics")
-        return Call("GET", path_of("broker", "erase", options.id))
+        return node.get("broker", "erase", options.id)
     if not names_any:
         raise UsageError("nothing to erase; give a record key with --topic or --all-topics, or --stored NAMESPACE/KEY")
     if bool(options.keys) != bool(options.topic or options.all_topics):
@@ -73,8 +75,9 @@ def _request(options: Options) -> Call:
         "topics": "*" if options.all_topics else options.topic,
         "stored": [{"namespace": namespace, "key": _encoded(key)} for namespace, key in stored],
     }
-    # A retry would also erase what was written with these keys meanwhile.
-    return json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"})._replace(is_repeatable=False)
+    if options.curl:
+        return node.json(json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"}))
+    return node.run(lambda policy: policy.execute(erase_request(body)))
 
 
 def _encoded(key: str) -> str:
