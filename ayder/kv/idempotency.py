@@ -200,6 +200,12 @@ def namespace_of_once(body: bytes | bytearray) -> bytes:
     return match[0]
 
 
+def wrapped_tag(body: bytes) -> int:
+    """Return the tag of the command in a KV_ONCE body."""
+    _digest, _window_ms, _entries, _identity_length, tag, _minimum_s = _ONCE_HEADER.unpack_from(body)
+    return int(tag)
+
+
 def split_once(body: bytes | bytearray) -> tuple[bytes, bytes]:
     """Return the header and the identity with which a KV_ONCE body begins. ``repeated_result`` reads nothing else."""
     _digest, _window_ms, _entries, identity_length, _tag, _minimum_s = _ONCE_HEADER.unpack_from(body)

@@ -13,7 +13,6 @@ from __future__ import annotations
 from typing import Protocol
 
 from ayder.model.entries import HardState, LogEntry, LogIndex, NodeId, Placement
-from ayder.model.errors import AyderError
 from ayder.raft.messages import Message
 from ayder.storage.interface import SegmentInfo
 
@@ -37,7 +36,10 @@ class BlockSource(Protocol):
         """
 
     def frees_disk(self, index: LogIndex) -> bool:
-        """Return whether the proposed entry at ``index`` only frees disk space, and so may use the space reserved for that."""
+        """Return whether the proposed entry at ``index`` helps to free disk space, and may use the reserve for that."""
+
+    def followers_filled(self, names: tuple[NodeId, ...]) -> None:
+        """Note the other voters whose full disks leave no majority with space. ``names`` is empty once there is one again."""
 
     def leadership_lost(self) -> None:
         """Handle the loss of leadership.
@@ -48,8 +50,8 @@ class BlockSource(Protocol):
     def progressed(self) -> None:
         """Note that more entries have been synced on this node or on a follower."""
 
-    def refused(self, error: AyderError) -> None:
-        """Fail the requests in the most recently proposed log entry, which was not written and never will be."""
+    def refused(self) -> None:
+        """Fail the requests in the most recently proposed log entry, which did not fit on the disk and never will be written."""
 
     def expire(self, now_ns: int) -> None:
         """Fail the requests whose deadline has passed. ``now_ns`` is the time on the monotonic clock."""

@@ -21,6 +21,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.time_slices import TimeSlice
+from ayder.broker.writing.disk_admission import Purpose
 from ayder.broker.writing.entry_size import EntryTooLarge
 from ayder.broker.writing.erased_copies import Copy
 from ayder.broker.writing.proposer import Proposer
@@ -369,7 +370,8 @@ class DeadLetterWriter:
         commands = [(QUEUE_OPS, body), *runs]
         # ``copies`` links each new record to its original, so that a concurrent erasure of the original also erases the copy.
         copies_by_command = dict(enumerate(copies.values(), 1))  # command 0 is QUEUE_OPS
-        verdict = await self._proposer.execute_guarded(Guard(conditions, len(commands)), commands, copies=copies_by_command)
+        guard = Guard(conditions, len(commands))
+        verdict = await self._proposer.execute_guarded(guard, commands, copies=copies_by_command, purpose=Purpose.PROGRESS)
         # ``failed`` is the index of the failed condition, if any. Index 0 means a lost lease, and the others a deleted target.
         if verdict.failed:
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)

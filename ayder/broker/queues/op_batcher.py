@@ -17,6 +17,7 @@ import attrs
 
 from ayder.broker.state.in_flight import Refused
 from ayder.broker.state.queues import OpsApplied
+from ayder.broker.writing.disk_admission import Purpose
 from ayder.broker.writing.pending_block import PendingBlock
 from ayder.broker.writing.proposals import Proposals
 from ayder.broker.writing.proposer import Proposer
@@ -30,6 +31,7 @@ Outcome = int | tuple[Refused, ...]
 leased records it is the (offset, reason) of each rejected record.
 """
 _LEASE: Final = int(QueueOpKind.LEASE)
+_PROGRESS = Purpose.PROGRESS
 _ACK: Final = int(QueueOpKind.ACK)
 
 
@@ -169,10 +171,10 @@ class OpBatcher:
     _block: PendingBlock | None = None
     commands_begun: int = 0
 
-    def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> None:
+    def add(self, ops: Sequence[QueueOp], waiter: OpWaiter, purpose: Purpose = _PROGRESS) -> None:
         """Submit operations. If this raises ``AyderError``, none was submitted."""
         more = encode_op(ops[0]) if len(ops) == 1 else b"".join(map(encode_op, ops))
-        self._append(self._proposals.admit(len(more)), more)
+        self._append(self._proposals.admit(len(more), purpose), more, purpose)
         command = self._open
         assert command is not None
         command.open_ops.clear()
@@ -192,14 +194,14 @@ class OpBatcher:
             self._add_one(_LEASE, partition, offset, 0, ms, waiter)
             return
         op = QueueOp(_LEASE, partition, offset, 1, 0, ms, array("Q", (key,)))
-        self._start_op(self._proposals.admit(OP_BYTES + KEY_BYTES), op, waiter)
+        self._start_op(self._proposals.admit(OP_BYTES + KEY_BYTES, _PROGRESS), op, waiter)
 
     def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> None:
         """Submit an operation of ``kind`` on one record.
 
         If the previous operation of that kind ends just before ``offset``, it is extended instead.
         """
-        block = self._proposals.admit(OP_BYTES)
+        block = self._proposals.admit(OP_BYTES, _PROGRESS)
         command = self._open
         if command is not None and block is self._block:
             merged = command.open_ops.get(kind)
@@ -216,7 +218,7 @@ class OpBatcher:
     def _start_op(self, block: PendingBlock, op: QueueOp, waiter: SingleRecordWaiter) -> None:
         """Submit a new operation on one record."""
         encoded = encode_op(op)
-        self._append(block, encoded)
+        self._append(block, encoded, _PROGRESS)
         command = self._open
         assert command is not None
         merged = _MergedOp(command.count, len(command.body) - len(encoded), op.partition, op.first, op.lease, op.ms, [waiter])
@@ -225,7 +227,7 @@ class OpBatcher:
             command.open_ops[op.kind] = merged
         (command.acks if op.kind == _ACK else command.leases).append(merged)
 
-    def _append(self, block: PendingBlock, more: bytes) -> None:
+    def _append(self, block: PendingBlock, more: bytes, purpose: Purpose) -> None:
         """Append encoded operations to this queue's open command in ``block``, starting one if necessary."""
         if self._open is not None and block is self._block:
             self._open.body += more
@@ -234,7 +236,7 @@ class OpBatcher:
             return
         self._open = _Command(self._queue_id, self._proposer.deadline_ns(), self._release, block.callbacks)
         self._open.body += more
-        self._block = self._proposer.submit_open(QUEUE_OPS, self._open.body, self._open)
+        self._block = self._proposer.submit_open(QUEUE_OPS, self._open.body, self._open, purpose)
         self.commands_begun += 1
 
     def _release(self, command: _Command) -> None:

@@ -16,6 +16,7 @@ from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
+from ayder.broker.writing.disk_admission import Purpose
 from ayder.broker.writing.proposer import Proposer
 from ayder.model.commands import QUEUE_OPS, CommitOffset, CommitOffsets, Guard, encode_command
 from ayder.model.errors import AyderError, ErrorCode
@@ -62,12 +63,12 @@ def _marks_from(records: InFlightRecords, number: int, start: int) -> list[Queue
 
 async def _reset(proposer: Proposer, queue: Queue, resets: CommitOffsets, marks: Sequence[QueueOp]) -> None:
     if not marks:
-        await proposer.execute(resets)
+        await proposer.execute(resets, purpose=Purpose.DELETION)
         return
     encoded_marks = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, marks))
     commands = [encode_command(resets), (QUEUE_OPS, encoded_marks)]
     # A guard without conditions only keeps the commands in one entry, so that no lease or crash comes between them.
-    await proposer.execute_guarded(Guard((), len(commands)), commands)
+    await proposer.execute_guarded(Guard((), len(commands)), commands, purpose=Purpose.DELETION)
 
 
 async def _finish_each(coordinator: QueueCoordinator, queue: Queue, topic: Topic, number: int, end: int) -> int:

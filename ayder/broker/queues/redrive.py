@@ -42,6 +42,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
+from ayder.broker.writing.disk_admission import Purpose
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 
@@ -314,8 +315,9 @@ class _Redrive:
                 ErrorCode.QUEUE_BUSY,
                 f"the group {self._progress.group!r} of topic {self._dead.name!r} is reserved for redrive; set its order to none",
             )
+        purpose = Purpose.DELETION if self._options.discard else Purpose.DATA
         with trio.CancelScope(shield=True):  # the next redrive must find the operations applied; the write has a timeout
-            return await submit_and_wait(self._dispatcher, ops)
+            return await submit_and_wait(self._dispatcher, ops, purpose)
         raise AssertionError("nothing cancels the shielded scope")
 
     def _next_batch(self, limit: int) -> list[_Selected]:

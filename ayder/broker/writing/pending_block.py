@@ -44,14 +44,13 @@ import attrs
 import msgspec
 
 from ayder.broker.state.machine import Appended, Result
+from ayder.broker.writing.disk_admission import Purpose
 from ayder.broker.writing.erased_copies import Copy, without_erased
 from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.commands import (
     BLOCK_HEADER_BYTES,
     COMMAND_HEADER_BYTES,
     KV_CLOCK_TICK,
-    KV_DELETE,
-    KV_EXPIRE,
     KV_TAGS,
     RECORD_KEYS,
     RUN,
@@ -60,20 +59,13 @@ from ayder.model.commands import (
     DeleteTopic,
     Guard,
     ResultWaiter,
-    SetRetention,
     StreamStep,
-    TrimPartitions,
     encode_block,
     encode_command,
 )
 from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import RUN_HEADER_BYTES, encode_fields, encode_one, has_retry_identity, peek_run
-
-FREES_DISK_COMMANDS = (DeleteTopic, SetRetention, TrimPartitions)
-"""Commands that allow disk space to be freed, and are therefore accepted on a full disk."""
-FREES_DISK_KV_TAGS = frozenset((KV_DELETE, KV_EXPIRE))
-"""The tags of the key-value (KV) commands that do the same."""
 
 Encoded = tuple[int, bytes | bytearray]
 """An encoded command: the *tag* that identifies its type, and its body. A ``bytearray`` body may change until ``encode``."""
@@ -168,8 +160,8 @@ class PendingBlock:
     """The earliest deadline of any waiter."""
     size_bytes: int = BLOCK_HEADER_BYTES
     """Approximate length of the encoded payload."""
-    frees_disk: bool = True
-    """Whether all commands free disk space, in which case the block may use the space reserved for a full disk."""
+    purpose: Purpose = Purpose.TRIM
+    """The least purpose for which the block was admitted, which decides how much of the disk reserve it may use."""
     deleted_topics: tuple[str, ...] = ()
     """The names of the topics that the block deletes."""
 
@@ -284,7 +276,6 @@ class PendingBlock:
         run = self._open_runs[uid] = OpenRun(uid)
         self._commands.append(run)
         self._waiters.append(run.waiters)  # the same list, so it grows with the run
-        self.frees_disk = False
         self.size_bytes += _RUN_OVERHEAD_BYTES
         return run
 
@@ -293,7 +284,6 @@ class PendingBlock:
         # Close the partition's open run. A later record that joined it would overtake the records of this one.
         if self._open_runs:
             self._open_runs.pop(uid, None)
-        self.frees_disk = False
         self._add_with_waiter((RUN, run), waiter)
 
     def add_batch(self, runs: Sequence[tuple[int, bytes]], waiters: Sequence[AppendWaiter], retry_identity: bytes) -> None:
@@ -313,14 +303,12 @@ class PendingBlock:
     def add_command(self, command: Command, waiter: ResultWaiter) -> None:
         """Add a control command, such as the creation of a topic."""
         self._open_runs.clear()  # otherwise later records would join an earlier run, and overtake this command
-        self.frees_disk = self.frees_disk and isinstance(command, FREES_DISK_COMMANDS)
         if isinstance(command, DeleteTopic):
             self.deleted_topics += (command.name,)
         self._add_with_waiter(encode_command(command), waiter)
 
     def add_encoded(self, tag: int, body: bytes | bytearray, waiter: ResultWaiter | None) -> None:
         """Add an encoded command that adds no records, such as a KV write. Without a waiter, its result is discarded."""
-        self.frees_disk = self.frees_disk and tag in FREES_DISK_KV_TAGS
         if waiter is None:
             self._add_without_waiter(tag, body)
         else:
@@ -336,7 +324,6 @@ class PendingBlock:
         * The commands are those of a transaction whose conditions the leader has already checked.
         """
         self._open_runs.clear()  # as in ``add_command``
-        self.frees_disk = False
         self._add_with_waiter(leading, waiter)
         for tag, body in dependents:
             self._add_without_waiter(tag, body)

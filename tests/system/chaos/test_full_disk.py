@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.ports import free_ports
 from tests.support.server import Server
-from tests.support.small_disks import resize
+from tests.support.small_disks import mounted, resize
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
 from tests.system.chaos.http_client import Blocking, Reply
@@ -218,21 +218,9 @@ def test_deleting_records_is_enough_to_recover_from_a_full_disk(disk_of_30_mib: 
 @pytest.fixture
 def disks_of_three(tmp_path: Path) -> Iterator[dict[str, Path]]:
     """Mount a 24 MiB file system for each of three nodes."""
-    if os.geteuid() != 0:
-        pytest.skip("mounting a tmpfs needs root")
     disks = {name: tmp_path / "cluster" / name / "disk" for name in ("n1", "n2", "n3")}
-    mounted = []
-    try:
-        for disk in disks.values():
-            disk.mkdir(parents=True)
-            command = ["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", str(disk)]
-            if subprocess.run(command, capture_output=True, check=False).returncode:
-                pytest.skip("no tmpfs can be mounted here")
-            mounted.append(disk)
+    with mounted(disks.values(), "24m"):
         yield disks
-    finally:
-        for disk in mounted:
-            subprocess.run(["umount", "--lazy", str(disk)], check=True)
 
 
 def test_deleting_records_is_enough_to_recover_a_cluster_of_full_disks(disks_of_three: dict[str, Path], tmp_path: Path) -> None:
