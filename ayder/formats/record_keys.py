@@ -1,16 +1,39 @@
-"""Takes a record's key from a field of its JSON value. This also works for CSV columns, once rows are converted to JSON."""
+r"""Takes a record's key from a field of its JSON value. This also works for CSV columns, once rows are converted to JSON.
+
+A dot in a path such as ``a.b.c`` may separate two names, or be part of one. The first of these readings that gives a key is used:
+
+1. At each level, all the rest of the path is one name, or else its first segment is. This comes first, because a record's key
+   must not change between releases.
+2. Each segment is a name or an array index, and ``\.`` is a dot within a name.
+3. The same, but each level takes the longest name that it has.
+
+The last two are those of a query (``streams/fields/expressions.py``). Unlike a query, this module decodes only the objects and
+arrays on the path, so a number keeps its spelling, and invalid text in another field does no harm.
+"""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final
 
 import msgspec
 
+from ayder.formats.lenient_json import readable
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 _SHOWN_FIELDS: Final = 8
+_MAX_ARRAY_BYTES: Final = 1 << 20
+"""No query decodes a larger value, and listing its items could block the event loop."""
+_MAX_SEGMENTS_IN_NAME: Final = 16
+_ARRAY_INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
+_UNESCAPED_DOT: Final = re.compile(r"(?<!\\)\.")
+_NOT_JSON: Final = (msgspec.MsgspecError, UnicodeError, RecursionError)
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_string = msgspec.json.Decoder(str).decode
 
 
@@ -18,29 +41,77 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
     """Return the field ``field`` of the JSON object ``value`` as a record key. The work done is reported to ``meter``.
 
     A string gives its text, and a number or boolean its JSON form. Anything else, or an empty string, raises ``ValueError``.
-    A dot in ``field`` selects a nested field, unless a field has that exact name.
     """
-    rest = field
     try:
-        while True:
-            meter.spend(3 + len(value) // 20)  # estimated microseconds of parsing
-            fields = _decode_object(value)
-            if rest in fields:
-                name = rest
-                rest = ""
-            else:
-                name, _, rest = rest.partition(".")
-            if name not in fields:
-                known = ", ".join(known_name[:40] for known_name in islice(fields, _SHOWN_FIELDS))
-                raise ValueError(f"it has no field {field!r} (found: {known or 'none'})")
-            value = bytes(fields[name])
-            if not rest:
-                break
+        return _key(_find_by_whole_name, value, field, meter)
+    except ValueError:
+        meter.spend(10 + len(value) // 4)
+        if (repaired := _repaired(value)) is not value:
+            return key_from_field(repaired, field, meter)
+        if "." in field and value.lstrip().startswith(b"{"):
+            for max_segments in (1, _MAX_SEGMENTS_IN_NAME):
+                with suppress(ValueError):
+                    return _key(partial(_find_like_query, max_segments), value, field, meter)
+        raise
+
+
+def _repaired(value: bytes) -> bytes:
+    """Return the JSON object as a query reads it, without ``NaN`` or lone surrogates, or else ``value`` itself."""
+    with suppress(ValueError, *_NOT_JSON):
+        if (text := readable(value)) is not value and _decode_object(text):
+            return text
+    return value
+
+
+def _key(find: Callable[[bytes, str, WorkMeter], bytes], record: bytes, field: str, meter: WorkMeter) -> bytes:
+    try:
+        value = find(record, field, meter)
         key = _decode_string(value).encode() if value.startswith(b'"') else value
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except _NOT_JSON:
         raise ValueError(f"it is not a JSON object with the field {field!r}") from None
     if value.startswith((b"{", b"[")):
         raise ValueError(f"its field {field!r} is an object or array")
     if not key or value == b"null":
         raise ValueError(f"its field {field!r} is empty")
     return key
+
+
+def _find_by_whole_name(value: bytes, field: str, meter: WorkMeter) -> bytes:
+    rest = field
+    while rest:
+        meter.spend(3 + len(value) // 20)  # estimated microseconds of parsing
+        fields = _decode_object(value)
+        if rest in fields:
+            return bytes(fields[rest])
+        name, _, rest = rest.partition(".")
+        if name not in fields:
+            known = ", ".join(known_name[:40] for known_name in islice(fields, _SHOWN_FIELDS))
+            raise ValueError(f"it has no field {field!r} (found: {known or 'none'})")
+        value = bytes(fields[name])
+    return value
+
+
+def _find_like_query(max_segments: int, value: bytes, field: str, meter: WorkMeter) -> bytes:
+    """Follow a path, taking at each level the longest name of up to ``max_segments``. Raises ``ValueError`` if there is none."""
+    segments = [segment.replace("\\.", ".") for segment in _UNESCAPED_DOT.split(field)]
+    while segments:
+        meter.spend(3 + len(segments) + len(value) // 20)
+        if value.startswith(b"["):
+            value = _array_item(value, segments.pop(0))
+            continue
+        fields = _decode_object(value)
+        for count in range(min(max_segments, len(segments)), 0, -1):
+            if (name := ".".join(segments[:count])) in fields:
+                break
+        else:
+            raise ValueError("no such field")
+        value = bytes(fields[name])
+        del segments[:count]
+    return value
+
+
+def _array_item(array: bytes, segment: str) -> bytes:
+    if _ARRAY_INDEX.fullmatch(segment) and len(array) <= _MAX_ARRAY_BYTES:
+        with suppress(IndexError):
+            return bytes(_decode_array(array)[int(segment)])
+    raise ValueError("no such item")

@@ -27,7 +27,7 @@ class PartitionReceipt(TypedDict):
 
 class BatchReceipt(Ok, Produced):
     first_offset: Offset
-    count: Positive
+    count: Count
     results: NotRequired[list[PartitionReceipt]]
 
 

@@ -21,7 +21,7 @@ from ayder.client import producer
 from ayder.client.sql import value_types
 from ayder.client.transport import async_transport
 from ayder.config import webhook_settings
-from ayder.config.settings import Config, settings
+from ayder.config.settings import DEFAULT_PRODUCE_RECORDS, Config, settings
 from ayder.formats import csv_rows, json_depth
 from ayder.http.connection import http2_frames
 from ayder.http.fan_out.limiter import MAX_FILTERS_PER_TOPIC
@@ -139,7 +139,8 @@ TABLES = {
         setting("Consumer groups", "topics.max_groups"),
         setting("Record key", "topics.max_key_bytes"),
         setting("Headers of a record", "topics.max_headers_per_record"),
-        setting("Records in a batch, or operations in a transaction", "topics.max_batch_records"),
+        count("Records in a batch, unless `topics.max_batch_records` is set", DEFAULT_PRODUCE_RECORDS),
+        setting("Operations in a transaction", "topics.max_batch_records"),
         count("Receipts in a transaction: twice `topics.max_batch_records`", 2 * _OPERATIONS),
         setting("Ranges of consecutive records among those receipts", "topics.max_batch_records"),
         count("Offsets in a commit request, or `topics.max_batch_records` if that is more", commit._MAX_EXPANDED),

@@ -1,12 +1,13 @@
-"""The recipes of examples/telemetry/README.md, with the real syslog-ng and OpenTelemetry exporter."""
+"""The recipes of the manual for logs and traces, at a follower, with the real syslog-ng and OpenTelemetry exporter."""
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -14,21 +15,28 @@ import pytest
 
 from ayder.client import Client
 from tests.support.examples import text_fits
-from tests.support.ports import free_ports
-from tests.support.server import Server
 from tests.support.waiting import HANG_S, wait_for
+from tests.system.cluster.local import Cluster
 from tests.system.docs.pages import ROOT, examples, text_of
 
 pytestmark = pytest.mark.slow
+GUIDE = text_of("guides/log-shipping.md")
 _, LOGS, TRACES = text_of("../examples/telemetry/README.md").split("\n## ")
 
 
 @pytest.fixture
-def server(tmp_path):
-    (port,) = free_ports(1)  # a fixed port, so that syslog-ng finds the node again after a restart
-    with Server(tmp_path / "node", http__port=port) as server:
-        server.start()
-        yield server
+def cluster(tmp_path):
+    with Cluster(tmp_path / "cluster") as cluster:
+        cluster.start()
+        cluster.wait_founded()
+        yield cluster
+
+
+@pytest.fixture
+def server(cluster):
+    """A follower, which redirects writes by default."""
+    leader = cluster.wait_leader()
+    return next(node for name, node in cluster.nodes.items() if name != leader)
 
 
 @pytest.fixture
@@ -53,6 +61,50 @@ def run(server, directory):
         assert not block.shown or text_fits(block.shown, done.stdout), done.stdout
 
     return run
+
+
+@contextmanager
+def syslog_ng(directory, url):
+    files = ["--cfgfile", directory / "syslog-ng.conf", "--persist-file", directory / "positions"]
+    files += ["--control", directory / "control", "--pidfile", directory / "foreground-pid"]
+    settings = {"LOG_FILE": str(directory / "app.log"), "AYDER_URL": url, "AYDER_TOKEN": "dev"}
+    with subprocess.Popen(["syslog-ng", "--foreground", "--no-caps", *files], env=os.environ | settings) as shipper:
+        try:
+            yield
+        finally:
+            shipper.kill()
+
+
+def test_every_url_for_a_sender_works_at_a_follower(cluster, server, directory):
+    recipes = GUIDE + TRACES + (directory / "syslog-ng.conf").read_text()
+    targets = re.findall(r"/broker/topics/[^\s\"'`]+", recipes)
+    assert len(targets) >= 6
+    for target in targets:
+        assert cluster.client(server.node_id).request("POST", target, b'{"message":"hello"}').status == 200, target
+
+
+@pytest.mark.skipif(not shutil.which("syslog-ng"), reason="syslog-ng is not installed")
+def test_syslog_ng_ships_raw_lines_through_a_leader_kill(cluster, server, directory):
+    (directory / "syslog-ng.conf").write_text(re.search(r"@version[^@]*?\n};\n", GUIDE)[0])
+    shapes = [b'{"agent":"caf\xe9","n":%d}', b'  "total": %d,', b'"quoted %d"', b"\xff\xfe %d", b'[{"cut":%d', b"\x1f\x8b\x08%d"]
+    lines = [shapes[number % len(shapes)] % number for number in range(9000)]
+    leader = cluster.wait_leader()
+
+    with Client(server.url, token="dev") as client, (directory / "app.log").open("wb", buffering=0) as log:
+
+        def stored():
+            return [record.value for record in client.topic("logs").read()]
+
+        cluster.client(leader).request("POST", "/broker/topics", b'{"name":"logs","partitions":1}')
+        log.write(b"\n" * 200)  # whole batches of empty lines
+        log.write(b"\n".join(lines[:6000]) + b"\n")
+        with syslog_ng(directory, server.url):
+            wait_for(stored)
+            cluster.kill(leader)
+            log.write(b"\n".join(lines[6000:]) + b"\n")
+            cluster.wait_leader()
+            wait_for(lambda: stored()[-1] == lines[-1], interval=0.5)
+        assert list(dict.fromkeys(stored())) == lines  # a retried batch may be stored twice
 
 
 @pytest.mark.skipif(not shutil.which("syslog-ng"), reason="syslog-ng is not installed")
@@ -87,21 +139,10 @@ def test_syslog_ng_repeats_a_batch_after_any_number_of_timeouts(directory):
             self.send_error(504)
 
     (directory / "app.log").write_text("one line\n")
-    files = ["--cfgfile", directory / "syslog-ng.conf", "--persist-file", directory / "positions"]
-    files += ["--control", directory / "control", "--pidfile", directory / "foreground-pid"]
-    with HTTPServer(("127.0.0.1", 0), TimesOut) as node:
+    with HTTPServer(("127.0.0.1", 0), TimesOut) as node, syslog_ng(directory, f"http://127.0.0.1:{node.server_port}"):
         node.timeout = HANG_S
-        settings = {
-            "LOG_FILE": str(directory / "app.log"),
-            "AYDER_URL": f"http://127.0.0.1:{node.server_port}",
-            "AYDER_TOKEN": "t",
-        }
-        with subprocess.Popen(["syslog-ng", "--foreground", "--no-caps", *files], env=os.environ | settings) as shipper:
-            try:
-                for _ in range(4):  # one more than its default number of attempts
-                    node.handle_request()
-            finally:
-                shipper.kill()
+        for _ in range(4):  # one more than its default number of attempts
+            node.handle_request()
     assert [json.loads(body)["message"] for body in bodies] == ["one line"] * 4
 
 
@@ -121,7 +162,7 @@ def test_the_otlp_exporter_writes_spans_that_sql_reads(server, run):
     for _ in range(512):
         provider.get_tracer("test").start_span("full", attributes={f"attribute.{n}": n for n in range(16)}).end()
     spans = recorded.get_finished_spans()
-    url = f"{server.url}/broker/topics/traces/produce"
+    url = f"{server.url}/broker/topics/traces/produce?forward=1"
     sender = exporter.OTLPSpanExporter(url, headers={"Authorization": "Bearer dev"}, compression=Compression.Gzip)
     assert sender.export(spans) is SpanExportResult.SUCCESS
     sender.shutdown()

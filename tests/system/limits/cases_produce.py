@@ -11,7 +11,8 @@ from tests.system.limits.generator import INT64, KIB, KV_BODY, MIB, NAME, PRODUC
 PRODUCE = "POST /broker/topics/{topic}/produce"
 BATCH = "POST /broker/topics/{topic}/produce-ndjson"
 TRANSACTION = "POST /broker/transaction"
-RECORDS = 10_000
+RECORDS = 100_000
+OPERATIONS = 10_000
 KEY = Range(4 * KIB)
 HEADERS = Range(64, 0)
 IDEMPOTENCY_KEY = Range(512, 0)
@@ -184,14 +185,14 @@ def transaction_fields(api, key, headers, value, names, ttl_ms, group, idempoten
     return Request("/broker/transaction", {"operations": operations}, idempotency(api, idempotency_key), watch=("/kv/n",))
 
 
-@case(TRANSACTION, body_limit=PRODUCE_BODY, operations=Range(RECORDS, minimum=1))
+@case(TRANSACTION, body_limit=PRODUCE_BODY, operations=Range(OPERATIONS, minimum=1))
 def transaction_of_records(api, operations):
     topic = api.shared_topic()
     body = {"operations": [{"produce": {"topic": topic, "value": ""}}] * operations}
     return Request("/broker/transaction", body, verify=appends(api, topic, operations))
 
 
-@case(TRANSACTION, body_limit=PRODUCE_BODY, heavy=True, operations=Range(RECORDS, RECORDS), idempotency_key=OneOf(0, 512),
+@case(TRANSACTION, body_limit=PRODUCE_BODY, heavy=True, operations=Range(OPERATIONS, OPERATIONS), idempotency_key=OneOf(0, 512),
       kind=OneOf("produce", "put", "delete", "commit"), size=OneOf(1, 700))  # fmt: skip
 def transaction_of_many_operations(api, operations, idempotency_key, kind, size):
     topic, group = api.shared_topic(1024, records=1), api.name(min(size + 8, NAME - 1))

@@ -3,7 +3,8 @@
 Read ``routes.py`` first.
 
 ``routes.py`` has the handlers. They parse the request (``options.py``, ``ndjson.py``), choose a partition (``submission.py``)
-and give the broker an object whose callbacks send the response (``responses.py``). These terms are used throughout:
+and give the broker the records (``batches.py``), with an object whose callbacks send the response (``responses.py``). These terms
+are used throughout:
 
 * A *batch of lines* has one value per line, and goes to one partition. In a *typed batch*, each line is a JSON object that
   may also give the record's key, headers, and partition or priority.

@@ -1,5 +1,7 @@
 """Parses the body of a batch request: lines of text or JSON (``split_lines``), CSV (``csv_lines``) or typed records.
 
+``raw_lines`` serves ``format=lines``. It examines nothing, because a log shipper cannot repair a line that is rejected.
+
 Lines are returned as the log stores them: all values in one byte string, and an array of their end positions. A line that
 consists of one JSON string is stored as the string's content. A typical body (LF between lines, and no line that is a JSON
 string) is stored unchanged, and is split only to find the line ends. ``formats/record_files.py`` handles other text encodings,
@@ -71,6 +73,16 @@ class Lines(NamedTuple):
         return values
 
 
+def raw_lines(body: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> Lines:
+    """Split ``body`` at LF or CRLF, skipping empty lines, so that none may remain. Raise ``AyderError`` if there are too many."""
+    meter.allocate(len(body))
+    stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(body, meter))
+    lines = _joined(islice(filter(None, stripped), max_records + 1))
+    if lines.count:
+        _check_count(lines.count, max_records)
+    return lines
+
+
 def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter: WorkMeter = UNMETERED) -> Lines:
     """Split ``body`` into records at LF or CRLF, skipping empty lines. JSON in another layout is split into its values.
 
@@ -78,6 +90,17 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     invalid_request if there are none or the JSON is invalid, or unsupported_media_type for MessagePack or Protobuf data that
     would lose bytes. Text is accepted with those content types too, because some shippers declare one whatever they send.
     """
+    try:
+        return _split_unless_binary(body, max_records, content_type, meter)
+    except AyderError as error:
+        if error.code is not ErrorCode.INVALID_REQUEST or not body:
+            raise
+        raise AyderError(
+            error.code, f"{error.message}. To store every line as it is, add format=lines", **error.details
+        ) from None
+
+
+def _split_unless_binary(body: bytes, max_records: int, content_type: bytes, meter: WorkMeter) -> Lines:
     is_binary = _BINARY_TYPE.search(content_type) and _is_binary(body, meter)
     if not is_binary:
         return _split_text(body, max_records, content_type, meter)
@@ -116,7 +139,8 @@ def _binary_batch() -> AyderError:
     return AyderError(
         ErrorCode.UNSUPPORTED_MEDIA_TYPE,
         "a batch is split into lines, which would damage this MessagePack or Protobuf data; nothing was stored. Send JSON lines "
-        "(in Fluent Bit, format json_lines), one value to /produce, or binary values as value_b64 with format=records",
+        "(in Fluent Bit, format json_lines), one value to /produce, or binary values as value_b64 with format=records. If it is "
+        "text after all, add format=lines",
         parameter="Content-Type",
     )
 
@@ -151,6 +175,7 @@ def _split_text(body: bytes, max_records: int, content_type: bytes, meter: WorkM
     # 3. The typical body, which is stored unchanged.
     if b"\r" not in text and (are_objects or _can_store_unchanged(text)):
         _check_count(line_breaks + 1, max_records)
+        meter.spend(line_breaks // 4)
         lines = lines or text.split(b"\n")
         # Each value ends after the lengths of all lines so far, plus one LF for each earlier line.
         total_lengths = accumulate(map(len, lines))
@@ -176,7 +201,7 @@ def _json_lines(text: bytes, max_records: int, content_type: bytes, meter: WorkM
     if document is not None:
         if document != stray.position:
             problem += f", so the document that starts in line {_line_number(text, lines, document)} cannot be read"
-        raise _invalid_body(InvalidFile(f"{problem}; to store every line as it is, send Content-Type: text/plain", number))
+        raise _invalid_body(InvalidFile(problem, number))
     return _line_values(lines)._replace(warning=f"{problem}; every line was stored as a record")
 
 
@@ -339,21 +364,34 @@ class _BatchLine(JsonRecord):
 _decode_line = msgspec.json.Decoder(_BatchLine).decode
 
 
-def keyed_records(lines: Lines, field: str, max_key_bytes: int, meter: WorkMeter = UNMETERED) -> list[TypedRecord]:
-    """Give each value the key in its JSON field ``field``. Raise ``AyderError`` with the number of a record that has none."""
+class KeyField(NamedTuple):
+    """The JSON field that holds each record's key. If it ``is_optional``, a record without a valid key gets none."""
+
+    path: str
+    is_optional: bool
+
+
+def keyed_records(lines: Lines, field: KeyField, max_key_bytes: int, meter: WorkMeter = UNMETERED) -> list[TypedRecord]:
+    """Give each value the key in its field. Raise ``AyderError`` with the number of a record that needs one and has none."""
     records = []
     meter.allocate(len(lines.values))
     for number, value in enumerate(lines.each(), 1):
         try:
-            key = key_from_field(value, field, meter)
+            key = key_from_field(value, field.path, meter)
         except ValueError as error:
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"record {number} has no key: {error}", parameter="key_field") from None
+            key = _no_key(field, f"record {number} has no key: {error}")
         if len(key) > max_key_bytes:
-            message = f"record {number}: the key is {len(key)} bytes long; the maximum is {max_key_bytes}"
-            raise AyderError(ErrorCode.INVALID_REQUEST, message, parameter="key_field")
+            key = _no_key(field, f"record {number}: the key is {len(key)} bytes long; the maximum is {max_key_bytes}")
         meter.allocate(_RECORD_OVERHEAD_BYTES + len(key))
         records.append(TypedRecord(Record(value, key), None))
     return records
+
+
+def _no_key(field: KeyField, problem: str) -> bytes:
+    if field.is_optional:
+        return b""
+    message = f"{problem}. To store such a record without a key, add key_optional=1"
+    raise AyderError(ErrorCode.INVALID_REQUEST, message, parameter="key_field") from None
 
 
 def parse_records(

@@ -6,7 +6,7 @@ from typing import Final
 
 from ayder.broker.queues.delays import MAX_DELAY_MS
 from ayder.formats.csv_numbers import DECIMALS
-from ayder.http.parsing.parameter_types import Bytes, Integer, Text
+from ayder.http.parsing.parameter_types import Bytes, Flag, Integer, Text
 from ayder.http.parsing.shared_parameters import ACK_PARAMETERS, EPOCH, IDEMPOTENCY_HEADER, TRACE_HEADERS
 
 PARTITION: Final = Integer("partition", "Target partition. By default it is chosen by key, or round-robin without a key")
@@ -21,13 +21,15 @@ BATCH_KEY: Final = Bytes("key", "The key of every record that has none of its ow
 FORMAT: Final = Text(
     "format",
     "csv: the body is a CSV file, and each row becomes a record. records: each line is an object with a record's "
-    "value, key, headers and partition, as with the content type application/vnd.ayder.records+ndjson",
-    warn_unless=("csv", "records", "ndjson", "jsonl", "json"),
+    "value, key, headers and partition, as with the content type application/vnd.ayder.records+ndjson. lines: each line is "
+    "stored as it is, without detecting JSON or encodings",
+    warn_unless=("csv", "records", "lines", "ndjson", "jsonl", "json"),
 )
 DECIMAL: Final = Text("decimal", "Decimal notation of the numbers in the CSV file", choices=DECIMALS)
 MISSING: Final = Text("missing", "What markers such as NA become among a CSV file's numbers", choices=("text", "null"))
 KEY_FIELD: Final = Text("key_field", "JSON field or CSV column that holds each record's key")
+KEY_OPTIONAL: Final = Flag("key_optional", "Store a record without a key if key_field finds none, instead of rejecting the batch")
 
 _OF_ANY_WRITE: Final = (PARTITION, IDEMPOTENCY_KEY, *ACK_PARAMETERS, EPOCH, IDEMPOTENCY_HEADER)
 OF_RECORD: Final = (*_OF_ANY_WRITE, KEY, DELAY_MS, DELIVERY_TIME, *TRACE_HEADERS, PRIORITY)
-OF_BATCH: Final = (*_OF_ANY_WRITE, BATCH_KEY, FORMAT, DECIMAL, MISSING, KEY_FIELD, PRIORITY)
+OF_BATCH: Final = (*_OF_ANY_WRITE, BATCH_KEY, FORMAT, DECIMAL, MISSING, KEY_FIELD, PRIORITY, KEY_OPTIONAL)

@@ -255,18 +255,6 @@ async def test_a_duplicate_batch_reports_what_the_original_stored() -> None:
         assert len(await values(client)) == 3
 
 
-@pytest.mark.slow
-async def test_a_batch_is_limited_to_ten_thousand_lines() -> None:
-    """More than a thousand lines and 64 KB in one request."""
-    async with running() as client:
-        await with_topic(client)
-        lines = [b"%d" % n for n in range(10_000)]
-        assert (await client.post("/broker/topics/t/produce-ndjson?partition=0", b"\n".join(lines)))["count"] == 10_000
-        refused = await client.post("/broker/topics/t/produce-ndjson?partition=0", b"\n".join([*lines, b"x"]), ok=413)
-        assert (refused["error"], refused["max_records"]) == ("payload_too_large", 10_000)
-        assert await values(client) == lines
-
-
 async def test_a_typed_batch_spans_partitions() -> None:
     async with running() as client:
         await with_topic(client)

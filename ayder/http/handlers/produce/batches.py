@@ -1,0 +1,260 @@
+"""Encodes a parsed batch for its partitions, and passes it to the broker. ``routes.py`` defines the terms.
+
+The base class ``Submission`` (``submission.py``) holds ``_context``, ``_request`` and ``_metadata``. The subclasses here define
+``submit``, which passes the records to the broker, and ``values``, which lists them for validation. They inherit the rest:
+
+* ``respond`` calls ``submit`` at once if it can. Otherwise it returns ``Work`` for one of the next two.
+* ``create_topic`` creates the missing topic, and then continues with ``check_and_submit``.
+* ``check_and_submit`` checks the values against the topic's rules, and then calls ``submit``.
+* ``stored_digest`` looks up the request's idempotency key in ``first_partition``, that of its first record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+import attrs
+
+from ayder.broker.rocket.partitions import RocketTopic
+from ayder.broker.rocket.topics import ROCKET
+from ayder.broker.state.topics import Topic
+from ayder.broker.writing.pending_block import AppendWaiter
+from ayder.formats.csv_rows import delimiter_of
+from ayder.formats.trace_headers import without_trace_headers
+from ayder.http.awaiting import response_of
+from ayder.http.context import require_ready
+from ayder.http.handlers.produce.batch_defaults import encode_lines, require_defaults_fit, with_defaults
+from ayder.http.handlers.produce.delay_warnings import delay_warning, first_delay_warning, with_warning
+from ayder.http.handlers.produce.ndjson import Lines
+from ayder.http.handlers.produce.options import (
+    by_partition,
+    most_extreme_partition,
+    retry_identity_of,
+)
+from ayder.http.handlers.produce.responses import LinesAck, TypedBatchAck, TypedRunWaiter
+from ayder.http.handlers.produce.retry_identity import request_digest
+from ayder.http.handlers.produce.rocket import store_lines, store_records
+from ayder.http.handlers.produce.submission import (
+    Submission,
+    choose_partition,
+    metadata_with_warning,
+    partition_count,
+    require_no_epoch,
+)
+from ayder.http.messages import Deferred, Response, Work
+from ayder.http.parsing.records import TypedRecord
+from ayder.http.threads import parse_in_thread
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.runs import encode_records
+
+_MAX_RECORDS_ENCODED_INLINE = 3_000
+
+
+class EmptySubmission(Submission):
+    """Acknowledges a body without lines. A shipper sends one for a log's empty line, and would repeat it after an error."""
+
+    __slots__ = ()
+
+    def submit(self, topic: Topic) -> Response:
+        context = self._context.on_node()
+        partition = self.first_partition(topic)
+        if topic.storage == ROCKET:
+            memory = context.rocket.topic(topic)
+            offset = memory.partitions[partition].next_offset
+            claims = memory.claims
+        else:
+            offset = topic.partitions[partition].next_offset
+            claims = b'"batch_id":%d,%b' % (context.broker.state.applied_index, context.claims.committed)
+        body = b'{"ok":true,"first_offset":%d,"count":0,"partition":%d,%b,"duplicate":false}' % (offset, partition, claims)
+        return Response(200, body)
+
+    def values(self) -> Sequence[bytes]:
+        return ()
+
+
+@attrs.define(eq=False)
+class LinesSubmission(Submission):
+    """Submits a batch with one value per line to a single partition."""
+
+    _lines: Lines
+
+    def __attrs_post_init__(self) -> None:
+        require_defaults_fit(self._context.config, self._metadata, self._lines.count)
+        self._metadata = metadata_with_warning(self._metadata, self._lines.warning)
+
+    def submit(self, topic: Topic) -> Deferred | Response:
+        context = self._context
+        metadata = self._metadata
+        lines = self._lines
+        if not lines.count:
+            return EmptySubmission(context, self._request, metadata).submit(topic)
+        if topic.storage == ROCKET:
+            return store_lines(context.on_node(), self._request, topic, metadata, lines)
+        require_no_epoch(metadata)
+
+        partition = self.first_partition(topic)
+        ack_options = with_warning(metadata.options.ack, delay_warning(context, topic, partition, metadata.headers))
+        write_ack = LinesAck.start(context, ack_options, topic.write_mode, partition)
+
+        retry_identity = retry_identity_of(metadata.idempotency_key, self._request.body)
+        run = encode_lines(topic.topic_id, partition, lines, metadata, retry_identity)
+        uid = topic.partitions[partition].uid
+        waiter = context.duplicate_keys.for_run(write_ack, uid, run) if retry_identity else write_ack
+        context.broker.produce_run(uid, run, waiter)
+        return write_ack
+
+    def values(self) -> Sequence[bytes]:
+        return self._lines.each()
+
+    async def check_and_submit(self) -> Response:
+        """Validate and submit the lines. If they fail the schema and look like CSV, suggest ``format=csv`` in the error."""
+        try:
+            return await super().check_and_submit()
+        except AyderError as error:
+            if error.code is not ErrorCode.SCHEMA_MISMATCH:
+                raise
+            looks_like_csv = delimiter_of(self.values()[:3]) is not None
+            if not looks_like_csv:
+                raise
+            raise AyderError(error.code, f"{error.message}. If this is a CSV file, add format=csv", **error.details) from None
+
+
+class _EncodedBatch(NamedTuple):
+    """A batch of records that was encoded for ``topic`` and spread over ``partition_count`` partitions."""
+
+    topic: Topic
+    partition_count: int
+    runs: dict[int, bytes]
+    """The encoded records, by partition number."""
+    warning: str
+
+
+@attrs.define(eq=False)
+class TypedSubmission(Submission):
+    """Submits a batch in which each record may have its own key, headers and partition."""
+
+    _records: Sequence[TypedRecord]
+    """Each is a pair: the record, and the partition that its line asks for, or ``None``."""
+    _encoded: _EncodedBatch | None = None
+    """The cached result of ``encode``."""
+    _cached_untraced_body: bytes | None = None
+
+    def __attrs_post_init__(self) -> None:
+        self._records = with_defaults(self._context.config, self._metadata, self._records)
+
+    def partition_to_check(self) -> int | None:
+        """Return the requested partition that is most likely to be out of range, to validate before creating the topic."""
+        default = self._metadata.options.partition
+        requested = [default if partition is None else partition for _, partition in self._records]
+        return most_extreme_partition(requested)
+
+    def _memory(self, topic: Topic) -> RocketTopic | None:
+        return self._context.on_node().rocket.topic(topic) if topic.storage == ROCKET else None
+
+    def partition_count(self, topic: Topic) -> int:
+        """Return the number of partitions over which records without an explicit partition are spread."""
+        requested, key = self.first_placement()
+        return partition_count(self._context.broker, topic, requested, key, self._metadata.idempotency_key, self._memory(topic))
+
+    def round_robin_partition(self, topic: Topic) -> int | None:
+        """Return the partition for the records that have neither a key nor a requested partition. They all go to the same one.
+
+        Return ``None`` if there are no such records, or if the request's idempotency key or ``partition`` parameter places them.
+        """
+        if self._metadata.idempotency_key or self._metadata.options.partition is not None:
+            return None
+        are_all_placed = all(record.key or requested is not None for record, requested in self._records)
+        if are_all_placed:
+            return None
+        return choose_partition(self._context.broker, topic, None, b"", b"", rocket=self._memory(topic))
+
+    async def encode_and_respond(self) -> Response:
+        """Encode the records in a thread, so that ``submit`` finds them cached and does not block the event loop."""
+        require_ready(self._context)
+        topic = self._context.broker.state.catalogue.by_name.get(self._metadata.topic)
+        if topic is not None:
+            count = self.partition_count(topic)
+            round_robin_partition = self.round_robin_partition(topic)
+            await parse_in_thread(lambda _meter: self.encode(topic, count, round_robin_partition), None)
+            require_ready(self._context)
+        return await response_of(self.respond())
+
+    def _cached(self, topic: Topic) -> _EncodedBatch | None:
+        """Return the result of ``encode``, unless the topic has been created or changed since."""
+        encoded = self._encoded
+        is_current = encoded is not None and encoded.topic is topic and encoded.partition_count == self.partition_count(topic)
+        return encoded if is_current else None
+
+    def encode(self, topic: Topic, count: int, round_robin_partition: int | None) -> _EncodedBatch:
+        """Encode the records for ``count`` partitions, and cache the result. Raises ``AyderError``.
+
+        This may run in a thread, so the caller chooses ``round_robin_partition``: only the event loop may advance that.
+        """
+        broker = self._context.broker
+        idempotency_key = self._metadata.idempotency_key
+
+        def place(requested: int | None, key: bytes) -> int:
+            if round_robin_partition is not None and requested is None and not key:
+                return round_robin_partition
+            return choose_partition(broker, topic, requested, key, idempotency_key, count)
+
+        groups = by_partition(self._records, self._metadata.options.partition, place)
+        runs = {partition: encode_records(topic.topic_id, partition, records) for partition, records in groups.items()}
+        self._untraced_body()  # fill its cache here, possibly in a thread, so that ``submit`` does not block the event loop
+
+        warnings = (first_delay_warning(self._context, topic, partition, records) for partition, records in groups.items())
+        warning = max(warnings)  # an empty string sorts first, so this is a warning if there is one
+        self._encoded = _EncodedBatch(topic, count, runs, warning)
+        return self._encoded
+
+    def submit(self, topic: Topic) -> Deferred | Work:
+        context = self._context
+        metadata = self._metadata
+        if topic.storage != ROCKET:
+            require_no_epoch(metadata)
+        encoded = self._cached(topic)
+        if encoded is None:
+            if len(self._records) > _MAX_RECORDS_ENCODED_INLINE:
+                return Work(self.encode_and_respond)
+            encoded = self.encode(topic, self.partition_count(topic), self.round_robin_partition(topic))
+        if topic.storage == ROCKET:
+            return store_records(context.on_node(), self._request, topic, metadata, encoded.runs, self._untraced_body())
+
+        runs = [(topic.partitions[partition].uid, run) for partition, run in encoded.runs.items()]
+
+        # Each partition has its own result, and so its own waiter. The response is sent when all have reported.
+        ack_options = with_warning(metadata.options.ack, encoded.warning)
+        write_ack = TypedBatchAck.start(context, ack_options, topic.write_mode, len(runs))
+        waiters: Sequence[AppendWaiter]
+        waiters = [TypedRunWaiter(write_ack, partition, write_ack.deadline_ns) for partition in encoded.runs]
+
+        retry_identity = b""
+        if metadata.idempotency_key:
+            stored_digest = partial(self.stored_digest, topic)
+            digest = request_digest(context, self._request.body, self._untraced_body(), stored_digest)
+            retry_identity = digest + metadata.idempotency_key
+            waiters = context.duplicate_keys.for_batch(waiters, runs)
+        context.broker.produce_batch(runs, waiters, retry_identity=retry_identity)
+        return write_ack
+
+    def _untraced_body(self) -> bytes:
+        """Return the body by which a retry is recognised: without the records' trace headers, which differ between attempts."""
+        if self._cached_untraced_body is None:
+            body = self._request.body
+            if self._metadata.idempotency_key and any(record.headers for record, _ in self._records):
+                values = (record.value for record, _ in self._records)
+                body = without_trace_headers(body, values)
+            self._cached_untraced_body = body
+        return self._cached_untraced_body
+
+    def values(self) -> Sequence[bytes]:
+        return [record.value for record, _ in self._records]
+
+    def first_placement(self) -> tuple[int | None, bytes]:
+        """Return the first record's requested partition (or ``None``) and its key."""
+        record, requested = self._records[0]
+        if requested is None:
+            requested = self._metadata.options.partition
+        return requested, record.key

@@ -1,0 +1,71 @@
+"""A key field is found wherever a query finds it, and gives the key that it gave in release 0.11.0."""
+
+import json
+import random
+from contextlib import suppress
+
+import pytest
+
+from ayder.formats.record_keys import key_from_field
+from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.streams.fields.expressions import getter
+from ayder.streams.rules import NEWEST
+
+NAMES = ["a", "b", "0", "a.b", "b.0", "a.a.b"]
+
+
+def random_value(chance, depth):
+    kind = chance.choice(["object", "object", "array", "scalar"]) if depth else "scalar"
+    if kind == "object":
+        return {name: random_value(chance, depth - 1) for name in chance.sample(NAMES, 4)}
+    if kind == "array":
+        return [random_value(chance, depth - 1) for _ in range(chance.randrange(3))]
+    return chance.choice([None, float("nan"), "\ud83d", chance.randrange(1000), f"k{chance.randrange(1000)}"])
+
+
+def as_in_earlier_releases(value, path):
+    if not isinstance(value, dict):
+        return None
+    name, _, rest = path.partition(".")
+    return value[path] if path in value else as_in_earlier_releases(value.get(name), rest)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(10))
+def test_the_earlier_key_comes_first_and_then_that_of_a_query(seed):
+    chance = random.Random(seed)
+    found_only_by_queries = 0
+    for _ in range(30):
+        stored = json.dumps({name: random_value(chance, 2) for name in chance.sample(NAMES, 4)}).encode()
+        record = JsonCodec(Decode()).decode(stored)
+        for _ in range(20):
+            path = ".".join(chance.choices([*NAMES, "1", r"a\.b"], k=chance.randint(1, 3)))
+            earlier, queried = as_in_earlier_releases(record, path), getter(path, NEWEST)(record)
+            expected = [str(value).encode() for value in (earlier, queried) if isinstance(value, str | int)]
+            if expected:
+                assert key_from_field(stored, path) == expected[0], (stored, path)
+                found_only_by_queries += earlier is None
+            else:
+                with suppress(ValueError):  # any other exception fails the test
+                    key_from_field(stored, path)
+    assert found_only_by_queries
+
+
+@pytest.mark.parametrize(
+    ("value", "path", "key"),
+    [
+        (b'{"a":{"b":1},"a.b":2}', "a.b", b"2"),
+        (b'{"a":{"b":1},"a.b":2,"c":NaN}', "a.b", b"2"),
+        (b'{"a":[{"b":1.50e1}],"c":"\xe9"}', "a.0.b", b"1.50e1"),
+        (b'\xef\xbb\xbf{"a":true}', "a", b"true"),
+        (b'{"a":1}', "a.", b"1"),
+    ],
+)
+def test_examples(value, path, key):
+    assert key_from_field(value, path) == key
+
+
+@pytest.mark.parametrize("value", [b'{"0":[]}', b'{"0":[NaN]}', b'{"0":[[1]]}', b"[[1]]", b"NaN text", b"\xff\xfe"])
+def test_a_record_without_a_usable_field_has_no_key(value):
+    with pytest.raises(ValueError, match="field"):
+        key_from_field(value, "0.0")
