@@ -27,7 +27,7 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.writing.pending_block import AppendWaiter
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.runs import Run
+from ayder.model.runs import Run, encode_one
 
 _MAX_WAITING: Final = 10_000
 _PAGE_BYTES: Final = 1 << 20
@@ -35,20 +35,23 @@ _ALL_BYTES: Final = 1 << 62
 
 
 class Duplicate(NamedTuple):
-    """The record keys of a request for one partition, and where the first use of its idempotency key stored its records."""
+    """The records of a request for one partition, and where the first use of its idempotency key stored its records."""
 
     uid: int
     base_offset: int
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
-    keys: Sequence[bytes]
+    sent: Run
 
     def differs_from(self, page: Page) -> bool:
         """Return whether any record of ``page``, which is a part of the stored records, has another key."""
         for piece in page.slices:
             run = piece.cached.run
+            is_whole_request = (piece.cached.base_offset, run.count) == (self.base_offset, self.count)
+            if is_whole_request and run.encoded_keys() == self.sent.encoded_keys():
+                continue
             start = piece.cached.base_offset + piece.first - self.base_offset
             stored = run.keys(piece.first, piece.last)
-            sent = self.keys[start : start + len(stored)]
+            sent = self.sent.keys(start, start + len(stored))
             for index, stored_key, sent_key in zip(range(piece.first, piece.last), stored, sent, strict=True):
                 if stored_key != sent_key and not _is_erased(run, index):
                     return True
@@ -56,7 +59,7 @@ class Duplicate(NamedTuple):
 
     def fits(self, partition: Partition) -> bool:
         """Return whether the request has as many records here as the first. Other keys can spread a batch differently."""
-        return self.count == len(self.keys) and self.base_offset + self.count <= partition.next_offset
+        return self.count == self.sent.count and self.base_offset + self.count <= partition.next_offset
 
     def unread(self, partition: Partition, offset: int) -> range:
         """Return the offsets of the stored records from ``offset`` on, without those that retention has deleted."""
@@ -75,9 +78,9 @@ def _is_erased(run: Run, index: int) -> bool:
     return run.headers(index, index + 1) == [ERASED_HEADERS] and not run.value(index)
 
 
-def keys_of(run: bytes) -> list[bytes]:
-    decoded = Run(run)
-    return decoded.keys(0, decoded.count)
+def run_with_key(key: bytes) -> Run:
+    """Return the ``Duplicate.sent`` of a single record, of which only the key is compared."""
+    return Run(encode_one(0, 0, b"", key, b""))
 
 
 class _Check(NamedTuple):
@@ -198,9 +201,9 @@ class _CheckingWaiter(msgspec.Struct, eq=False):
         if not duplicate:
             self.waiter.appended(base_offset, count, log_index, duplicate)
             return
-        keys = keys_of(self.run) if self.run else [self.key]
+        sent = Run(self.run) if self.run else run_with_key(self.key)
         acknowledge = partial(self.waiter.appended, base_offset, count, log_index, duplicate)
-        self.checks.check(Duplicate(self.uid, base_offset, count, keys), self.waiter, acknowledge)
+        self.checks.check(Duplicate(self.uid, base_offset, count, sent), self.waiter, acknowledge)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
         """Never called, because only the commit shows whether a request with an idempotency key is a duplicate."""

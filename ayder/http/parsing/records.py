@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 import msgspec
 
@@ -60,8 +59,11 @@ class JsonRecord(JsonKeyValue):
     timestamp_ms: int | None = None
 
 
-class TypedRecord(NamedTuple):
-    """A valid record, such as one line of ``application/vnd.ayder.records+ndjson``."""
+class TypedRecord(msgspec.Struct, frozen=True, gc=False):
+    """A valid record, such as one line of ``application/vnd.ayder.records+ndjson``.
+
+    The garbage collector tracks neither this nor ``Record``, because visiting those of a large batch would block the event loop.
+    """
 
     record: Record
     partition: int | None

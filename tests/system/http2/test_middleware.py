@@ -94,7 +94,7 @@ def start_cluster(spawn, app, scheme):
     return leader, follower
 
 
-@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("scheme", [pytest.param("http", marks=pytest.mark.soak), "https"])
 @pytest.mark.parametrize("app", ["bare", "ordinary", "proxy_fix", "transparent_proxy"])
 def test_a_cluster_forwards_redirects_logs_and_stops(spawn, app, scheme):
     leader, follower = start_cluster(spawn, app, scheme)

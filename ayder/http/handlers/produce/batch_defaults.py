@@ -17,7 +17,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 
-import attrs
+from msgspec.structs import replace
 
 from ayder.config.settings import Config
 from ayder.http.handlers.produce.ndjson import Lines
@@ -104,8 +104,9 @@ def with_defaults(config: Config, metadata: ProduceMetadata, records: Sequence[T
         return encode_headers(checked)
 
     completed = []
-    for record, partition in records:  # ``partition`` is the one that the line asks for, or ``None``
+    for line in records:
+        record = line.record
         key = record.key or default_key
         headers = with_default_headers(record.headers)
-        completed.append(TypedRecord(attrs.evolve(record, key=key, headers=headers), partition))
+        completed.append(TypedRecord(replace(record, key=key, headers=headers), line.partition))
     return completed

@@ -79,10 +79,12 @@ class LinesSubmission(Submission):
     """Submits a batch with one value per line to a single partition."""
 
     _lines: Lines
+    _retry_identity: bytes = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         require_defaults_fit(self._context.config, self._metadata, self._lines.count)
         self._metadata = metadata_with_warning(self._metadata, self._lines.warning)
+        self._retry_identity = retry_identity_of(self._metadata.idempotency_key, self._request.body)
 
     def submit(self, topic: Topic) -> Deferred | Response:
         context = self._context
@@ -91,17 +93,16 @@ class LinesSubmission(Submission):
         if not lines.count:
             return EmptySubmission(context, self._request, metadata).submit(topic)
         if topic.storage == ROCKET:
-            return store_lines(context.on_node(), self._request, topic, metadata, lines)
+            return store_lines(context.on_node(), self._request, topic, metadata, lines, self._retry_identity)
         require_no_epoch(metadata)
 
         partition = self.first_partition(topic)
         ack_options = with_warning(metadata.options.ack, delay_warning(context, topic, partition, metadata.headers))
         write_ack = LinesAck.start(context, ack_options, topic.write_mode, partition)
 
-        retry_identity = retry_identity_of(metadata.idempotency_key, self._request.body)
-        run = encode_lines(topic.topic_id, partition, lines, metadata, retry_identity)
+        run = encode_lines(topic.topic_id, partition, lines, metadata, self._retry_identity)
         uid = topic.partitions[partition].uid
-        waiter = context.duplicate_keys.for_run(write_ack, uid, run) if retry_identity else write_ack
+        waiter = context.duplicate_keys.for_run(write_ack, uid, run) if self._retry_identity else write_ack
         context.broker.produce_run(uid, run, waiter)
         return write_ack
 
@@ -136,7 +137,6 @@ class TypedSubmission(Submission):
     """Submits a batch in which each record may have its own key, headers and partition."""
 
     _records: Sequence[TypedRecord]
-    """Each is a pair: the record, and the partition that its line asks for, or ``None``."""
     _encoded: _EncodedBatch | None = None
     """The cached result of ``encode``."""
     _cached_untraced_body: bytes | None = None
@@ -147,7 +147,7 @@ class TypedSubmission(Submission):
     def partition_to_check(self) -> int | None:
         """Return the requested partition that is most likely to be out of range, to validate before creating the topic."""
         default = self._metadata.options.partition
-        requested = [default if partition is None else partition for _, partition in self._records]
+        requested = [default if line.partition is None else line.partition for line in self._records]
         return most_extreme_partition(requested)
 
     def _memory(self, topic: Topic) -> RocketTopic | None:
@@ -165,7 +165,7 @@ class TypedSubmission(Submission):
         """
         if self._metadata.idempotency_key or self._metadata.options.partition is not None:
             return None
-        are_all_placed = all(record.key or requested is not None for record, requested in self._records)
+        are_all_placed = all(line.record.key or line.partition is not None for line in self._records)
         if are_all_placed:
             return None
         return choose_partition(self._context.broker, topic, None, b"", b"", rocket=self._memory(topic))
@@ -243,18 +243,19 @@ class TypedSubmission(Submission):
         """Return the body by which a retry is recognised: without the records' trace headers, which differ between attempts."""
         if self._cached_untraced_body is None:
             body = self._request.body
-            if self._metadata.idempotency_key and any(record.headers for record, _ in self._records):
-                values = (record.value for record, _ in self._records)
+            if self._metadata.idempotency_key and any(line.record.headers for line in self._records):
+                values = (line.record.value for line in self._records)
                 body = without_trace_headers(body, values)
             self._cached_untraced_body = body
         return self._cached_untraced_body
 
     def values(self) -> Sequence[bytes]:
-        return [record.value for record, _ in self._records]
+        return [line.record.value for line in self._records]
 
     def first_placement(self) -> tuple[int | None, bytes]:
         """Return the first record's requested partition (or ``None``) and its key."""
-        record, requested = self._records[0]
+        first = self._records[0]
+        requested = first.partition
         if requested is None:
             requested = self._metadata.options.partition
-        return requested, record.key
+        return requested, first.record.key

@@ -76,6 +76,7 @@ class Lines(NamedTuple):
 def raw_lines(body: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> Lines:
     """Split ``body`` at LF or CRLF, skipping empty lines, so that none may remain. Raise ``AyderError`` if there are too many."""
     meter.allocate(len(body))
+    meter.spend(body.count(b"\n") // 2)
     stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(body, meter))
     lines = _joined(islice(filter(None, stripped), max_records + 1))
     if lines.count:

@@ -110,7 +110,7 @@ def test_an_oversized_batch_is_rejected_before_it_is_split(
 # -- typed lines --------------------------------------------------------------------------------------------------
 def parse(*lines: bytes) -> list[tuple[Record, int | None]]:
     body = b"\n".join(lines)
-    return [tuple(each) for each in parse_records(body, max_records=50, max_key_bytes=8, max_headers=2)]  # type: ignore[misc]
+    return [(each.record, each.partition) for each in parse_records(body, max_records=50, max_key_bytes=8, max_headers=2)]
 
 
 def test_typed_lines() -> None:

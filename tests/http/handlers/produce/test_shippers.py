@@ -1,5 +1,6 @@
 """What log shippers need: large batches, raw lines and optional keys."""
 
+import gc
 import os
 import random
 
@@ -8,7 +9,7 @@ import trio
 
 from ayder.cli.parsing.record_input import batches as cli_batches
 from ayder.http.handlers.produce import batches
-from ayder.http.handlers.produce.ndjson import raw_lines
+from ayder.http.handlers.produce.ndjson import KeyField, keyed_records, raw_lines
 from tests.http.handlers.produce.stored_records import values, with_topic
 from tests.support.in_process import running
 
@@ -55,6 +56,12 @@ async def test_many_records_are_not_prepared_on_the_event_loop(storage, monkeypa
             await client.post("/broker/topics", {"name": "t", "storage": storage})
         await client.post(f"{BATCH}?key_field=k", b'{"k":1}\n' * 3)
     assert calls == [("with_defaults", False), ("by_partition", False)]
+
+
+def test_parsed_records_do_not_lengthen_garbage_collections():
+    (line,) = keyed_records(raw_lines(b'{"k":1}', 1), KeyField("k", False), 10)
+    assert not gc.is_tracked(line)
+    assert not gc.is_tracked(line.record)
 
 
 def test_raw_lines_are_those_that_the_command_line_sends():
