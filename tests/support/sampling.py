@@ -2,7 +2,8 @@
 
 * Of a test marked ``sampled``, ``make test`` runs a tenth of the cases. The others get the mark ``slow``.
 * Of a test marked ``slow`` or ``chaos``, ``make test-slow`` runs a third. The others get the mark ``extra``, and ``make soak``
-  runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file.
+  runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file. The mark ``all_cases`` exempts
+  a test from this.
 
 Both shares are rounded up. A sample depends only on the names of the cases. It is drawn at random, because every tenth row of a
 table could have the same value in one column, but the cases for the newest release come first.
@@ -18,13 +19,14 @@ from tests.support.releases import NEWEST
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "sampled: make test runs a tenth of its cases, and make test-slow runs the others")
+    config.addinivalue_line("markers", "all_cases: make test-slow runs every case of this slow test")
     config.addinivalue_line("markers", "extra: a slow test that CI leaves to make soak")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests by their marks
 def pytest_collection_modifyitems(items):
     in_ci = [item for item in items if not _has_any(item, "soak", "extra")]
-    slow = [item for item in in_ci if _has_any(item, "slow", "chaos") and not _has_any(item, "smoke")]
+    slow = [item for item in in_ci if _has_any(item, "slow", "chaos") and not _has_any(item, "smoke", "all_cases")]
     sampled = [item for item in in_ci if _has_any(item, "sampled") and not _has_any(item, "slow")]
     for case in _outside_the_sample(slow, one_in=3):
         case.add_marker(pytest.mark.extra)
