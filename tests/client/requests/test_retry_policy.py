@@ -88,6 +88,15 @@ def test_a_write_that_gets_429_is_retried_with_its_key_after_a_pause() -> None:
     assert nodes.now >= 1002.0
 
 
+@pytest.mark.parametrize("timeout", [0.5, 2.55, 10])
+@pytest.mark.parametrize("third", [names("http://a:80"), names("http://a:80", 503), DOWN], ids=["307", "503", "down"])
+def test_the_leaders_rejection_is_raised_instead_of_a_followers_redirect(third, timeout) -> None:
+    full = Reply(503, {"retry-after": "1"}, b'{"error":"storage_full","outcome":"not_applied"}')
+    nodes = FakeCluster(a=full, b=names("http://a:80"), c=third)
+    with pytest.raises(Unavailable, match="storage_full"):
+        nodes.run(nodes.policy(timeout=timeout).execute(WRITE))
+
+
 def test_redirects_to_a_dead_leader_are_retried_with_backoff() -> None:
     followers = [names("http://a:80")] * 20 + [names("http://b:80")]
     nodes = FakeCluster(a=DOWN, b=[*followers[:5], DONE], c=followers)
