@@ -40,7 +40,7 @@ POLLED = re.compile(r"(?m)(^ayder (status|doctor|api GET)\b|^cat status.txt| --t
 
 def in_line(text: str) -> str:
     """Normalise what varies between runs: the findings about the machine, rates, replication lag and column widths."""
-    text = re.sub(r"(?m)^(ok|warning) +(clock|limits|growth) .*\n", "", text)
+    text = re.sub(r"(?m)^(ok|warning) +(clock|limits|resources|growth) .*\n", "", text)
     text = re.sub(r"(?m)^warning( +space .* are free)\. Fix: .*", r"ok\1", text)
     text = re.sub(r" · .*", "", text)  # the size and rate that a slow command adds to its summary
     return re.sub(r"(?<= ready )\d+", "0", re.sub(" +", " ", text))

@@ -73,8 +73,9 @@ async def _resources(context: Context) -> list[api.ResourceUse]:
 
 def _state_hashes(context: Context) -> dict[str, str]:
     state = context.broker.state
-    hashes = [*context.broker.recent_hashes, (state.applied_index, state.state_hash)]
-    return {str(index): state_hash.hex() for index, state_hash in hashes}
+    hashes = context.broker.recent_hashes.by_index()
+    hashes[state.applied_index] = state.state_hash  # it may have come from a checkpoint
+    return {str(index): state_hash.hex() for index, state_hash in hashes.items()}
 
 
 def raise_feature_level(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
