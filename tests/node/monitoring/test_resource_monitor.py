@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from ayder.model.commands import SetIdempotencyPolicy
 from ayder.model.errors import ErrorCode
 from ayder.model.resources import LimitReached, Resource, Use
 from ayder.node.monitoring.resource_monitor import WARNING_S, ResourceMonitor
@@ -10,6 +11,8 @@ from tests.http.scrapes import only, scrape
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
 from tests.support.sqs import Sqs
+
+SMALL_POLICY = SetIdempotencyPolicy(window_entries=8, minimum_ms=120_000, memory_bytes=1000)
 
 
 @pytest.mark.parametrize(
@@ -66,3 +69,28 @@ async def test_only_recent_idempotency_keys_count_against_the_budget(monkeypatch
         assert first > 0
         clocks.pass_ms(121_000)
         assert await write_keys(range(24, 36)) == first / 2
+
+
+@pytest.mark.parametrize("storage", ["sealed", "rocket"])
+async def test_a_burst_of_idempotency_keys_is_measured_and_reported(storage, monkeypatch):
+    monkeypatch.setattr("ayder.broker.writing.idempotency.configured_policy", lambda _config: SMALL_POLICY)
+    monkeypatch.setattr("ayder.broker.rocket.topics.configured_policy", lambda _config: SMALL_POLICY)
+    async with running(topics__idempotency_window_entries=8) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1, "storage": storage})
+        for number in range(40):
+            reply = await client.call("POST", f"/broker/topics/t/produce?idempotency_key=k{number}", b"1")
+        assert reply.status == 429
+        assert only(await scrape(client), "ayder_limit_use_ratio", resource="idempotency_keys") >= 1
+        (warning,) = (await client.get("/ready"))["warnings"]
+        assert "topics.idempotency_memory_bytes" in warning
+
+
+async def test_event_streams_are_measured_and_reported():
+    async with running(http__max_stream_subscribers=2) as client:
+        await client.produce("t", b"1")
+        headers = {b"accept": b"text/event-stream"}
+        responses = [await client.ask("GET", "/broker/topics/t/records", headers=headers) for _ in range(3)]
+        assert [response.status for response in responses] == [200, 200, 503]
+        assert only(await scrape(client), "ayder_limit_use_ratio", resource="waiting_clients") == 1
+        (warning,) = (await client.get("/ready"))["warnings"]
+        assert "event streams" in warning
