@@ -207,6 +207,20 @@ async def test_a_poll_stays_on_the_old_leader_after_a_transfer(virtual_time, sta
         assert values((await pollers.response())[1]) == ["1"]
 
 
+async def test_a_transfer_waits_until_the_parked_polls_are_confirmed(virtual_time, stays_parked, monkeypatch):
+    async with polled_cluster("http1", **RARE_HEARTBEATS) as (cluster, pollers):
+        driver, successor = pollers.leader.node.driver, await eligible(cluster.followers[0])
+        deliver = hold_messages(monkeypatch, pollers.leader, HeartbeatReply)
+        await pollers.add()
+        driver.consensus.transfer_leadership(successor)
+        driver.advance()
+        await trio.sleep(1)
+        assert driver.ready
+        deliver(HeartbeatReply)
+        await trio.sleep(1)
+        assert cluster.leader_name == successor
+
+
 @over_both_protocols
 async def test_a_stop_ends_a_poll_with_an_empty_page(virtual_time, stays_parked, protocol):
     async with polled_cluster(protocol, **RARE_HEARTBEATS) as (cluster, pollers):
