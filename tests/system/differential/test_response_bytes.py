@@ -27,7 +27,6 @@ VARYING = {
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
 ADDED = {
     "/admin/checkup": "resources tokens state_hashes",
-    "GET /broker/records": "unmatched",
 }
 """The same for fields that the newest release does not have."""
 NEW_REQUESTS = []

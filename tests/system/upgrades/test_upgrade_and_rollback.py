@@ -25,7 +25,9 @@ def replace_release(cluster, load, code, *, sender, worker):
     assert [sender.get(job) for job in jobs] == list(cluster.names)
 
 
-@pytest.mark.parametrize(("release", "level"), [in_soak("0.7.0", 6), in_soak("0.8.0", 6), in_soak("0.9.0", 7), ("0.10.0", 7)])
+@pytest.mark.parametrize(
+    ("release", "level"), [in_soak("0.7.0", 6), in_soak("0.8.0", 6), in_soak("0.9.0", 7), in_soak("0.10.0", 7), ("0.11.0", 7)]
+)
 def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, level, tmp_path):
     (tmp_path / "old").mkdir()
     source = released_source(release, tmp_path / "old")
