@@ -4,10 +4,10 @@ A dot in a path such as ``a.b.c`` may separate two names, or be part of one. The
 
 1. At each level, all the rest of the path is one name, or else its first segment is. This comes first, because a record's key
    must not change between releases.
-2. Each segment is a name or an array index, and ``\.`` is a dot within a name.
-3. The same, but each level takes the longest name that it has.
+2. Each segment is a name or an array index, and ``\.`` is a dot within a name. If there is no such field, each level takes
+   the longest name that it has.
 
-The last two are those of a query (``streams/fields/expressions.py``). Unlike a query, this module decodes only the objects and
+The second is that of a query (``streams/fields/expressions.py``). Unlike a query, this module decodes only the objects and
 arrays on the path, so a number keeps its spelling, and invalid text in another field does no harm.
 """
 
@@ -16,7 +16,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -49,9 +48,8 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
         if (repaired := _repaired(value)) is not value:
             return key_from_field(repaired, field, meter)
         if "." in field and value.lstrip().startswith(b"{"):
-            for max_segments in (1, _MAX_SEGMENTS_IN_NAME):
-                with suppress(ValueError):
-                    return _key(partial(_find_like_query, max_segments), value, field, meter)
+            with suppress(ValueError):
+                return _key(_find_like_query, value, field, meter)
         raise
 
 
@@ -91,7 +89,14 @@ def _find_by_whole_name(value: bytes, field: str, meter: WorkMeter) -> bytes:
     return value
 
 
-def _find_like_query(max_segments: int, value: bytes, field: str, meter: WorkMeter) -> bytes:
+def _find_like_query(value: bytes, field: str, meter: WorkMeter) -> bytes:
+    try:
+        return _follow(value, field, meter, max_segments=1)
+    except (ValueError, msgspec.ValidationError):  # the latter if the path leads through a scalar
+        return _follow(value, field, meter, max_segments=_MAX_SEGMENTS_IN_NAME)
+
+
+def _follow(value: bytes, field: str, meter: WorkMeter, *, max_segments: int) -> bytes:
     """Follow a path, taking at each level the longest name of up to ``max_segments``. Raises ``ValueError`` if there is none."""
     segments = [segment.replace("\\.", ".") for segment in _UNESCAPED_DOT.split(field)]
     while segments:

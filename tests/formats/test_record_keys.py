@@ -2,7 +2,6 @@
 
 import json
 import random
-from contextlib import suppress
 
 import pytest
 
@@ -46,7 +45,7 @@ def test_the_earlier_key_comes_first_and_then_that_of_a_query(seed):
                 assert key_from_field(stored, path) == expected[0], (stored, path)
                 found_only_by_queries += earlier is None
             else:
-                with suppress(ValueError):  # any other exception fails the test
+                with pytest.raises(ValueError, match="field"):
                     key_from_field(stored, path)
     assert found_only_by_queries
 

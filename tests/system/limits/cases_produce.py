@@ -149,7 +149,7 @@ def csv_with_long_column_names(api, stored):
     return csv_request(api, 2000, 16, stored // 32_000, "")
 
 
-@case(BATCH, body_limit=PRODUCE_BODY, heavy=True, rows=Range(RECORDS, 100), columns=OneOf(4, 40, 400), name=OneOf(4, 100, 4000),
+@case(BATCH, body_limit=PRODUCE_BODY, heavy=True, rows=OneOf(100, 10_000), columns=OneOf(4, 40, 400), name=OneOf(4, 100, 4000),
       cell=OneOf("", "1", "\x01" * 8, "true"), storage=STORAGE)  # fmt: skip
 def csv_that_expands(api, rows, columns, name, cell, storage):
     return csv_request(api, rows, columns, name, cell, storage)
