@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 import attrs
 
@@ -41,7 +41,6 @@ from ayder.model.commands import (
     TrimPartitions,
 )
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.storage.reserve import Reserve
 
 
 class Purpose(enum.IntEnum):
@@ -81,6 +80,16 @@ def purpose_of_encoded(tag: int, body: bytes) -> Purpose:
     if tag == KV_ONCE:
         tag = wrapped_tag(body)
     return Purpose.DELETION if tag in FREES_DISK_KV_TAGS else Purpose.DATA
+
+
+class Reserve(Protocol):
+    """The bytes that are left for each purpose. ``storage/reserve.py`` implements it."""
+
+    @property
+    def progress_bytes(self) -> int: ...
+
+    @property
+    def deletion_bytes(self) -> int: ...
 
 
 @attrs.define(eq=False)
