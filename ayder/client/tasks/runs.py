@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from ayder.client.errors import AyderError
-from ayder.client.kv_entries import Entry
+from ayder.client.kv_entries import Entry, list_call
 from ayder.client.requests.plans import Blocks
 from ayder.client.tasks import results
 from ayder.client.tasks.definitions import Definition
@@ -56,6 +56,8 @@ class WorkflowRun:
         """The lifetime of the keys that are written."""
         self.head = WorkflowHead()
         self.outcomes: dict[str, bytes] = {}
+        self.has_more_pages = False
+        """Whether ``read_outcomes`` needs further requests."""
         self._store = store
         self._namespace = store.results_namespace
         self._unread: Iterator[Entry] = iter(())
@@ -76,9 +78,15 @@ class WorkflowRun:
         self.outcomes |= {entry.key: entry.value for entry in self._unread}
 
     def _list_keys(self) -> Iterator[Entry]:
-        for entry in self._store.client.kv(self._namespace).items(self.prefix):
-            self._expires_at[entry.key] = entry.expires_at.timestamp() if entry.expires_at else math.inf
-            yield entry
+        after = b""
+        self.has_more_pages = True
+        while self.has_more_pages:
+            listing = self._store.execute(list_call(f"/kv/{self._namespace}", self.prefix, after))
+            after = listing.next_after or b""
+            self.has_more_pages = bool(after)
+            for entry in listing.entries:
+                self._expires_at[entry.key] = entry.expires_at.timestamp() if entry.expires_at else math.inf
+                yield entry
 
     def renew(self, started_at: float) -> None:
         """Rewrite the keys that expire sooner than ``keep_s`` after a Unix time. All outcomes must have been read."""
