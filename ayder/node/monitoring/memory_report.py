@@ -104,7 +104,7 @@ class MemoryReport:
 
     def advice(self, queue_bytes: int) -> str:
         """Return the largest uses of memory, and how to free some for the queues."""
-        uses = Counter(self._uses_without_queues(), queues=queue_bytes)
+        uses = Counter(self._uses_without_queues() | {"queues": queue_bytes})
         largest = ", ".join(f"{name.replace('_', ' ')} {size / (1 << 20):,.1f} MiB" for name, size in uses.most_common(2))
         remedy = "find an unneeded queue with `ayder queue ls`, stop its workers and run `ayder queue rm TOPIC GROUP`"
         if uses["idempotency_keys"] > queue_bytes:
