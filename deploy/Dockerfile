@@ -18,6 +18,8 @@ COPY ayder ayder
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
     --no-index --no-deps --no-build-isolation . \
     && /opt/ayder/bin/python -P -c 'import ayder.http.coalescing._sockets'
+COPY release/notices.py ./
+RUN /opt/ayder/bin/python -P notices.py >/opt/ayder/THIRD-PARTY-NOTICES.txt
 
 FROM ${PYTHON_IMAGE}
 RUN groupadd --system --gid 10001 ayder \

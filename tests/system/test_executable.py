@@ -286,3 +286,10 @@ def test_the_systemd_unit_starts_this_file_and_hears_from_the_node(root):
             root.run("produce", "t", "x")
             launcher.terminate()
             assert launcher.wait(HANG_S) == 0
+
+
+def test_it_carries_the_licence_notices(built, tmp_path):
+    titles = re.findall(r"^={80}\n(\S+).*\n={80}$", BareRoot(tmp_path, built).run("docs", "notices"), re.MULTILINE)
+    assert {"Python", "crc32c", "lmdb", "trio", "pyinstaller"} <= set(titles)
+    assert any(title.startswith("libssl") for title in titles)
+    assert not any(title.startswith("libreadline") for title in titles), "it is under the GPL"

@@ -103,6 +103,7 @@ def test_the_image_serves(buildah: Buildah, tmp_path: Path) -> None:
             assert b'"offset":0' in answer.read()
         buildah("run", *inside, "python", "/usr/local/lib/ayder/healthcheck.py")
         buildah("run", *inside, "python", "-c", "import cryptography, obstore")
+        assert "GNU LESSER GENERAL PUBLIC LICENSE" in buildah("run", *inside, "cat", "/opt/ayder/THIRD-PARTY-NOTICES.txt")
         node = below(run.pid)[-1]  # the innermost
         assert user_of(node) == USER
         os.kill(node, signal.SIGTERM)
