@@ -78,7 +78,7 @@ function jobStatus(job, ofTask) {
 function failureReason({ reason, last_failure: failure }) {
   if (!reason && !failure) return null;
   const title = reason ? "Failure reason" : `Why attempt ${failure.attempt} failed`;
-  return [h("h2", {}, title), h("pre.value", {}, reason ?? failure.reason)];
+  return [h("h2", {}, title), h("pre.value", { tabindex: 0 }, reason ?? failure.reason)];
 }
 
 async function recordParts(topic, job, signal) {

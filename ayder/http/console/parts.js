@@ -131,7 +131,7 @@ export function errorNotice(error, title = "Request failed") {
 
 /** Create a collapsible section with the curl command for a request. */
 export const curlDetails = (...call) =>
-  h("details", {}, h("summary", {}, "Show curl command"), h("pre.value", {}, asCurl(...call)));
+  h("details", {}, h("summary", {}, "Show curl command"), h("pre.value", { tabindex: 0 }, asCurl(...call)));
 
 /** Create a labelled input from the `control` element, with an optional hint below it. */
 export const field = (label, control, hint) =>

@@ -117,16 +117,16 @@ export function dump(content) {
 
 /** Create the element that displays a value. If `text` is null, the bytes in `content` are shown as a hex dump. */
 export function valueView(text, content = null) {
-  if (text === null) return h("pre.value.binary", {}, dump(content));
+  if (text === null) return h("pre.value.binary", { tabindex: 0 }, dump(content));
   if (text === "") return h("p.quiet", {}, "The value is empty.");
   if (text.length > MAX_FORMATTED || !isJson(text)) return longText(text);
   const plain = formatJson(text, (token) => token).join("");
-  return plain.length > MAX_HIGHLIGHTED ? longText(plain) : h("pre.value", {}, formatJson(text, highlighted));
+  return plain.length > MAX_HIGHLIGHTED ? longText(plain) : h("pre.value", { tabindex: 0 }, formatJson(text, highlighted));
 }
 
 /** Show a text in parts, because laying out several megabytes at once would freeze the page. */
 function longText(text) {
-  const shown = h("pre.value", {}, text.slice(0, SHOWN_AT_ONCE));
+  const shown = h("pre.value", { tabindex: 0 }, text.slice(0, SHOWN_AT_ONCE));
   if (text.length <= SHOWN_AT_ONCE) return shown;
   let end = SHOWN_AT_ONCE;
   const label = () => `Show more (${plural(text.length - end, "character")} left)`;

@@ -43,6 +43,12 @@ def go(browser: Browser, place: str) -> None:
     browser.evaluate(f"void (location.hash = {json.dumps(place)})")
 
 
+def visit(browser, place, text):
+    browser.evaluate("document.querySelector('.view')?.replaceChildren()")
+    go(browser, f"#/{place}")
+    browser.until(f"document.querySelector('main').innerText.includes({json.dumps(text)})")
+
+
 def rows(browser: Browser, selector: str) -> list[dict[str, str]]:
     """Wait for the table within an element to have rows, and return the text of their cells by column."""
     cells = "Object.fromEntries([...row.cells].map((cell) => [cell.dataset.title, cell.innerText.trim()]))"

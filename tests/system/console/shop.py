@@ -50,6 +50,23 @@ PAYMENT = {"type": "record", "name": "Payment", "fields": [
 ]}  # fmt: skip
 _CUSTOMERS = ("Zoë Müller", "Ada Okafor", "Kenji Sato", "Inés García", "Tom Becker", "Priya Nair")
 _PRICES = {"espresso beans": 14.5, "mug": 8.5, "grinder": 64.95, "filter papers": 3.2, "kettle": 49.0}
+VIEWS = {
+    "overview": "× payload", "topics": "payments", "topics/orders": "50 records", "topics/orders/groups": "6 h",
+    "topics/orders/partitions": "142", "topics/payments": "Zoë Müller",
+    "groups": "6 h", "groups/analytics": "Lost to retention\n42",
+    "queues": "mailer", "queues/emails/mailer?state=dead": "mailbox", "queues/emails/mailer": "timed out",
+    "schedules": "Europe/Berlin",
+    "query?q=orders+group+by+item+select+sum(total)+as+revenue": "5 rows from",
+}  # fmt: skip
+"""The console's views of the shop, each with a text that shows that it has loaded."""
+ADMIN_VIEWS = {
+    "webhooks": "No outbound webhooks",
+    "streams": "running",
+    "keys/flags": "free-shipping",
+    "schemas/payment": "paid_at",
+    "streams/revenue": "Definition",
+    "cluster": "standalone",
+}
 
 
 def _start(server: Server, folder: Path, patch: str) -> Node:

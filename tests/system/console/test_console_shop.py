@@ -14,8 +14,8 @@ import pytest
 from tests.support.server import Server
 from tests.support.waiting import wait_for
 from tests.system.console.chromium import CHROMIUM
-from tests.system.console.helpers import Node, go, sign_in
-from tests.system.console.shop import add_jobs
+from tests.system.console.helpers import Node, go, sign_in, visit
+from tests.system.console.shop import ADMIN_VIEWS, VIEWS, add_jobs
 
 pytestmark = [
     pytest.mark.soak,
@@ -23,22 +23,6 @@ pytestmark = [
     pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path"),
 ]
 PREVIEWS = "[...document.querySelectorAll('.record .preview')].map((preview) => preview.textContent)"
-VIEWS = {
-    "overview": "× payload", "topics": "payments", "topics/orders": "50 records", "topics/orders/groups": "6 h",
-    "topics/orders/partitions": "142", "topics/payments": "Zoë Müller",
-    "groups": "6 h", "groups/analytics": "Lost to retention\n42",
-    "queues": "mailer", "queues/emails/mailer?state=dead": "mailbox", "queues/emails/mailer": "timed out",
-    "schedules": "Europe/Berlin",
-    "query?q=orders+group+by+item+select+sum(total)+as+revenue": "5 rows from",
-}  # fmt: skip
-ADMIN_VIEWS = {
-    "webhooks": "No outbound webhooks",
-    "streams": "running",
-    "keys/flags": "free-shipping",
-    "schemas/payment": "paid_at",
-    "streams/revenue": "Definition",
-    "cluster": "standalone",
-}
 
 
 @pytest.fixture
@@ -48,12 +32,6 @@ def snap(browser, tmp_path):
         browser.screenshot(Path(os.environ.get("CONSOLE_SCREENSHOTS", tmp_path)) / f"{name}.png")
 
     return save
-
-
-def visit(browser, place, text):
-    browser.evaluate("document.querySelector('.view')?.replaceChildren()")
-    go(browser, f"#/{place}")
-    browser.until(f"document.querySelector('main').innerText.includes({json.dumps(text)})")
 
 
 def reload(browser):
