@@ -21,6 +21,7 @@ from tests.system.docs.pages import DOCS, QUICK_START, ROOT, examples, guides, t
 
 NOT_RUN = {
     "guides/django-and-fastapi.md": "it quotes the shop, which tests/system/shop runs with PostgreSQL",
+    "guides/postgresql-events.md": "it needs PostgreSQL, so tests/system/test_postgresql_outbox.py runs it",
     "guides/spark.md": "it needs Spark and Java, so tests/system/spark runs it",
 }
 PAGES = [page for page in guides() if page not in NOT_RUN and any(examples(text_of(page)))]
