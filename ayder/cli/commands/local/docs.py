@@ -4,6 +4,7 @@ Examples:
   ayder docs                                    list the pages
   ayder docs guides/kv-store                    show a page; kv-store is enough
   ayder docs --search visibility timeout        exit status 1 if nothing matches
+  ayder docs --search "How do I delete old messages?"
   ayder docs deploy/compose.yaml > compose.yaml
   cp -r "$(ayder docs --directory)/examples" .
 """
@@ -43,7 +44,7 @@ _SECTIONS: Final = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("page", metavar="PAGE", nargs="?", help="name of a page, an example or a deployment file")
-    parser.add_argument("--search", metavar="WORD", nargs="+", help="list the sections that contain all the words, best first")
+    parser.add_argument("--search", metavar="WORD", nargs="+", help="list the sections that best match the words or question")
     parser.add_argument("--directory", action="store_true", help="print the directory in which the manual is installed")
 
 
@@ -78,11 +79,11 @@ def _print_matches(query: str) -> None:
     pages = {name: path.read_text(encoding="utf-8") for name, path in manual.files().items() if path.suffix == ".md"}
     matches = search(pages, query)
     if not matches:
-        raise CommandExit(REFUSED, f"no section of the manual matches {query!r}; try fewer or different words")
+        raise CommandExit(REFUSED, f"no section of the manual matches {query!r}; try different words")
     for match in matches[:_MAX_MATCHES]:
         print(f"{match.page}: {match.heading}\n    {match.context}")
     if len(matches) > _MAX_MATCHES:
-        print(f"showing the best {_MAX_MATCHES} of {len(matches)} matches; add a word to narrow the search", file=sys.stderr)
+        print(f"showing the best {_MAX_MATCHES} of {len(matches)} matches", file=sys.stderr)
 
 
 def _list() -> str:

@@ -1,30 +1,49 @@
-"""Full-text search of the manual, using a temporary SQLite FTS5 index with one row per section."""
+"""Full-text search of the manual, using a temporary SQLite FTS5 index with one row per section.
+
+A query is a list of keywords, or a question. Keywords find the sections that have all of them, or failing that any of them.
+A question always finds those with any of its words, because its answer seldom repeats them all. A word also matches the terms
+that the glossary's table of synonyms gives for it.
+"""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import closing
-from typing import Final, NamedTuple
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from itertools import pairwise, product
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
 _SCHEMA: Final = "CREATE VIRTUAL TABLE sections USING fts5(page UNINDEXED, title, heading, body, tokenize='porter unicode61')"
-# Titles come first. A section has rank 2 if its heading has the words, or has some and the page's title has the others. It has
-# rank 1 if the page's title has any of them too. Decision records never do, because they repeat the subjects of the guides.
-# Within a rank, a lower bm25() is better. It is negative, and its arguments weight the columns.
-# Pages for contributors count less.
-_QUERY: Final = """
-    SELECT page, heading, highlight(sections, 3, :mark, '') FROM sections WHERE sections MATCH :expression
-    ORDER BY
-        CASE
-            WHEN page LIKE 'internals/adr/%' OR rowid NOT IN (SELECT rowid FROM sections(:all_in_headings)) THEN 3
-            WHEN rowid NOT IN (SELECT rowid FROM sections(:any_in_title)) THEN 2
-            ELSE 1
-        END,
-        bm25(sections, 0, 4, 8, 1) * CASE WHEN page LIKE 'internals/%' OR page LIKE 'changelog%' THEN 0.6 ELSE 1 END,
-        rowid
-"""
+_SYNONYMS: Final = ("reference/glossary", "Synonyms")
+"""The page and heading of the table of synonyms."""
+_STOP_WORD: Final = re.compile(
+    "a|about|am|an|and|another|any|are|as|at|avoid|be|between|by|can|can t|could|did|do|does|doesn t|don t|enable|for|from|"
+    "get|handle|happens?|has|have|how|i|i m|if|in|into|is|isn t|it|its|make|me|my|need|of|on|or|our|possible|set up|should|so|"
+    "some|supports?|that|the|their|them|there|this|to|use|using|want|was|way|we|what|when|where|which|who|why|will|with|"
+    "without|won t|would|you|your"
+)
+"""Words that make a query a question, and say nothing about its subject. They are spelled as ``_words`` returns them."""
+_HEADING_WEIGHT: Final = 0.5
+"""How much more a word counts in a section's heading, and again in its page's title."""
+_PHRASE_WEIGHT: Final = 0.5
+"""The weight of finding words in a row, in addition to finding each of them."""
+_PAGE_WEIGHTS: Final = {
+    "getting-started/": 1.2,
+    "guides/": 1.2,
+    "operations/older-releases": 0.6,
+    "operations/": 1.1,
+    "reference/c-implementation": 0.6,
+    "index": 0.4,
+}
+"""Factors for the scores of pages, by the first matching prefix. They favour the pages that teach the current release."""
+_LISTED_LAST: Final = ("internals/", "changelog")
 _MARKUP: Final = re.compile(
     r"\]\([^)\s]*\)|\[(?=[^\][]*\]\()|</?a\b[^>]*>|<!--.*?-->|^```\w*|^[-|]+$|^\| | \|$|^\* |\*\*|`", re.MULTILINE
 )
@@ -34,9 +53,12 @@ _BREAK: Final = re.compile(r"\n(?=\n|\||\* |```)|(?<=[.:])\s+(?=[A-Z])")
 _MARK: Final = "\x01"
 _CONTEXT_CHARS: Final = 115
 
+_Term = list[str]
+"""A word or phrase of the query, followed by the other spellings that match it."""
+
 
 class Match(NamedTuple):
-    """A section that contains all the search terms."""
+    """A section that matches a query."""
 
     page: str
     heading: str
@@ -44,24 +66,74 @@ class Match(NamedTuple):
 
 
 def search(pages: Mapping[str, str], query: str) -> list[Match]:
-    """Return the sections of ``pages`` (Markdown by name) that contain every word of ``query``, best match first.
+    """Return the sections of ``pages`` (Markdown by name) that match ``query``, best match first.
 
     Case and English word endings are ignored. A word with punctuation, such as ``ttl_ms``, must match as a phrase.
     """
-    words = [" ".join(parts) for word in query.split() if (parts := re.findall(r"[^\W_]+", word))]
+    words = _words(query)
     if not words:
         raise UsageError("--search needs a word that contains a letter or digit")
-    terms = [f'"{word}"' for word in words]
-    all_words = " AND ".join(terms)
-    any_word = " OR ".join(terms)
-    phrase = " + ".join(terms)
-    parameters = {
-        # The phrase adds no matches. It ranks sections higher if they have the words in a row.
-        "expression": f"{all_words} OR {phrase}",
-        "all_in_headings": f"{{title heading}}: ({all_words}) AND heading: ({any_word})",
-        "any_in_title": f"title: ({any_word})",
-        "mark": _MARK,
-    }
+    keywords = [word for word in words if not _STOP_WORD.fullmatch(word)] or words
+    is_question = keywords != words
+
+    terms = _terms(keywords, _synonyms(pages))
+    phrases = [[" ".join(pair) for pair in product(first, second)] for first, second in pairwise(terms)]
+    if is_question:
+        phrases.append([" ".join(words)])  # it may be a name after all, such as "kv get"
+
+    with _index(pages) as index:
+        scores = _scores(index, terms, phrases)
+        expressions = [_any_of(term) for term in terms]
+        rows = [] if is_question else _matches(index, " AND ".join(expressions))
+        rows = rows or _matches(index, " OR ".join(expressions))
+        named = Counter[int]() if is_question else _named_sections(index, keywords)
+
+    def rank(row: tuple[int, Match]) -> tuple[bool, int, float]:
+        section, match = row
+        weight = next((weight for prefix, weight in _PAGE_WEIGHTS.items() if match.page.startswith(prefix)), 1)
+        return match.page.startswith(_LISTED_LAST), -named[section], -weight * scores[section]
+
+    return [match for _, match in sorted(rows, key=rank)]
+
+
+def _words(query: str) -> list[str]:
+    """Return the words of ``query`` in lower case, without possessives, and with spaces for the punctuation inside them."""
+    text = re.sub(r"(?<=\w)['\u2019]s\b", "", query.lower())
+    text = re.sub(r"\bset up\b", "set-up", text)  # apart, both words have other meanings
+    return [" ".join(parts) for word in text.split() if (parts := re.findall(r"[^\W_]+", word))]
+
+
+def _synonyms(pages: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the manual's terms for each of the other words in the glossary's table, and for their inflections."""
+    page, heading = _SYNONYMS
+    table = next((body for _, name, body in _sections(pages.get(page, "")) if name == heading), "")
+    rows = [line.split(" | ") for line in table.splitlines() if " | " in line]
+    synonyms = defaultdict(list)
+    for term, other_words in rows[1:]:
+        for word in _words(other_words):
+            stem = word.removesuffix("e")
+            for form in (word, f"{word}s", f"{stem}ed", f"{stem}ing"):
+                synonyms[form].append(term)
+    return synonyms
+
+
+def _terms(keywords: Sequence[str], synonyms: Mapping[str, list[str]]) -> list[_Term]:
+    terms = [[word, *synonyms.get(word, [])] for word in keywords]
+    for first, second in pairwise(terms):
+        if second[0] in ("back", "down", "out", "over", "up"):
+            compound = first[0] + second[0]  # such as "backup" or "failover"
+            first.append(compound)
+            second.append(compound)
+    return terms
+
+
+def _any_of(term: _Term) -> str:
+    alternatives = " OR ".join(f'"{spelling}"' for spelling in term)
+    return f"({alternatives})"
+
+
+@contextmanager
+def _index(pages: Mapping[str, str]) -> Iterator[Connection]:
     unavailable = CommandExit(
         REFUSED, "searching needs Python's sqlite3 module with FTS5; use grep in `ayder docs --directory` instead"
     )
@@ -74,9 +146,71 @@ def search(pages: Mapping[str, str], query: str) -> list[Match]:
             index.execute(_SCHEMA)
         except sqlite3.OperationalError:
             raise unavailable from None
-        rows = ((name, *section) for name, text in pages.items() for section in _sections(text))
-        index.executemany("INSERT INTO sections VALUES (?, ?, ?, ?)", rows)
-        return [Match(page, heading, _context(body)) for page, heading, body in index.execute(_QUERY, parameters)]
+        for page, text in pages.items():
+            for title, heading, body in _sections(text):
+                if (page, heading) != _SYNONYMS:
+                    index.execute("INSERT INTO sections VALUES (?, ?, ?, ?)", (page, title, heading, body))
+        yield index
+
+
+def _named_sections(index: Connection, keywords: list[str]) -> Counter[int]:
+    """Return points for the sections that the keywords name, which come first whatever their scores.
+
+    A section gets one if its heading has the words, or has some and the page's title has the others. It gets a second one if
+    the title has any of them.
+    """
+    all_words = " AND ".join(f'"{word}"' for word in keywords)
+    any_word = _any_of(keywords)
+    named = _bm25(index, f"{{title heading}}: ({all_words}) AND heading: {any_word}")
+    in_title = _bm25(index, f"title: {any_word}")
+    return Counter({section: 2 if section in in_title else 1 for section in named})
+
+
+def _scores(index: Connection, terms: Sequence[_Term], phrases: Sequence[_Term]) -> dict[int, float]:
+    """Return each section's score by row id: the sum for its terms and phrases, scaled by the share of the terms that it has."""
+    totals: defaultdict[int, float] = defaultdict(float)
+    terms_found: Counter[int] = Counter()
+    for term in terms:
+        for section, score in _term_scores(index, term).items():
+            totals[section] += score
+            terms_found[section] += 1
+    for phrase in phrases:
+        for section, score in _term_scores(index, phrase).items():
+            totals[section] += _PHRASE_WEIGHT * score
+    return {section: total * terms_found[section] / len(terms) for section, total in totals.items()}
+
+
+def _term_scores(index: Connection, term: _Term) -> dict[int, float]:
+    """Return the score of each section that has ``term``, by its best spelling there.
+
+    Rare terms count more. BM25 alone would make "message" important because the manual says "record", so its scores are
+    normalised, and the query's own word is weighted by the rarity of all spellings together.
+    """
+    (section_count,) = index.execute("SELECT count(*) FROM sections").fetchone()
+    scores: dict[int, float] = {}
+    for spelling in term:
+        found = _bm25(index, f'"{spelling}"')
+        if not found:
+            continue
+        frequency = len(_bm25(index, _any_of(term)) if spelling == term[0] else found)
+        scale = math.log(1 + section_count / frequency) / max(found.values())
+        in_title = _bm25(index, f'title: "{spelling}"')
+        in_heading = _bm25(index, f'heading: "{spelling}"')
+        for section, relevance in found.items():
+            headings = (section in in_title) + (section in in_heading)
+            score = relevance * scale * (1 + _HEADING_WEIGHT * headings)
+            scores[section] = max(score, scores.get(section, 0))
+    return scores
+
+
+def _bm25(index: Connection, expression: str) -> dict[int, float]:
+    # SQLite negates the score. The arguments weight the columns.
+    return dict(index.execute("SELECT rowid, -bm25(sections, 0, 4, 8, 1) FROM sections(?)", [expression]))
+
+
+def _matches(index: Connection, expression: str) -> list[tuple[int, Match]]:
+    rows = index.execute("SELECT rowid, page, heading, highlight(sections, 3, ?, '') FROM sections(?)", [_MARK, expression])
+    return [(section, Match(page, heading, _context(body))) for section, page, heading, body in rows]
 
 
 def _sections(text: str) -> Iterator[tuple[str, str, str]]:
