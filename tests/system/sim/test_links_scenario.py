@@ -23,6 +23,12 @@ def test_the_guarantees_hold(seeds):
     assert sum(run(seed).appends for seed in range(seeds)) > 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [913003, 920036])
+def test_a_trim_may_wait_behind_commands_that_are_not_yet_in_the_log(seed):
+    assert run(seed).trimmed_by_size > 0
+
+
 def test_a_founder_is_not_lost_before_the_first_election():
     world = LinkedWorld(0, Knobs(nodes=3), LinkedNode)
     founders = list(world.nodes.values())
