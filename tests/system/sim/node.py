@@ -86,6 +86,9 @@ class SimDriver:
 
     request_maintenance = advance = poke
 
+    def report_disk(self) -> None:
+        """Do nothing. In the scenario with such reports, ``LinkedNode`` sends them after each write."""
+
     def connect(self, network: Any, **_keywords: Any) -> None:
         self.network = network
 
