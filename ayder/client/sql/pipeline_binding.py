@@ -11,6 +11,7 @@ Only the fields that the statement reads (``Statement.needed``) get a type. Each
 
 Once the statement is bound, a struct can gain fields, but no known type is replaced. For example, after the sample
 ``{"a": 1, "b": null}``, the record ``{"b": "x"}`` makes ``b`` a string, but ``{"a": "x"}`` fails with a ``Misfit``.
+The exception is in ``declared_paths.py``.
 
 A *metadata column*, such as ``_key``, describes the record itself. A field with the same name would hide it.
 
@@ -118,14 +119,28 @@ class Binding:
         self.statement.always_binary = self._blob_columns
         self.statement.source_has_schema = self._source.has_schema
         self.statement.output_time_fields = self.output_time_fields
-        self.types = ColumnTypes(with_declared(self.types.fields, self._declared), self.statement.needed)
+        fields = self.types.fields
+        self.types = ColumnTypes(with_declared(fields, self._declared), self.statement.needed)
         try:
             yield from self.statement.bind(self.types)
         except Invalid as error:
             if error.__cause__ is None:  # not an error of DuckDB's
                 raise
-            raise self._with_known_fields(error) from None
+            if not (yield from self._bind_with_other_shape(fields)):
+                raise self._with_known_fields(error) from None
         self.is_bound = True
+
+    def _bind_with_other_shape(self, fields: Fields) -> Plan[bool]:
+        """Return whether the statement compiles if the guesses between objects and arrays on declared paths are reversed."""
+        other = ColumnTypes(with_declared(fields, self._declared, other_shape=True), self.statement.needed)
+        if other.fields == self.types.fields:
+            return False
+        try:
+            yield from self.statement.bind(other)
+        except Invalid:
+            return False
+        self.types = other
+        return True
 
     def _with_known_fields(self, error: Invalid) -> Invalid:
         """Return a compilation error that lists the known fields and their types."""
@@ -146,9 +161,10 @@ class Binding:
         """
         values = [value or b"{}" for value in batch.values]  # a record without a value fits any types
         misfits: dict[int, Misfit] = {}
+        declared = with_declared({}, self._declared)
         for index in self.types.suspects(values):  # a fast check, which skips the records that certainly fit
             try:
-                refined = self.types.refined(values[index])
+                refined = self.types.refined(values[index], declared)
                 if hiding := self._hiding_metadata(refined.fields):
                     raise Misfit(f"its field {hiding[0]!r} would hide the metadata column that the statement uses")
                 if refined is self.types:  # the record fits after all

@@ -26,6 +26,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from ayder.client.sql.declared_paths import in_lists, list_depth, reshaped
 from ayder.client.sql.topic_rows import any_matches
 from ayder.client.sql.value_types import (
     LOWER_CASE_TIME,
@@ -97,10 +98,11 @@ class ColumnTypes:
             except REJECTED:
                 yield index
 
-    def refined(self, value: bytes) -> ColumnTypes:
+    def refined(self, value: bytes, declared: Mapping[str, ValueType] = {}) -> ColumnTypes:
         """Return these types plus those of any fields that first have a value in the JSON object ``value``.
 
-        Return ``self`` if nothing changes. Raises ``Misfit`` if a field's existing type would have to change.
+        Return ``self`` if nothing changes. Raises ``Misfit`` if a field's existing type would have to change, other than
+        between an object and an array on the way to a ``declared`` field.
         """
         fields = dict(self.fields)
         try:
@@ -110,7 +112,8 @@ class ColumnTypes:
         for name, item in document.items():
             # A statement that names its fields has been compiled by now, so it has all its columns.
             if self._needed is None or name in fields:
-                fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=False)
+                known = reshaped(fields.get(name, "null"), [item], declared.get(name))
+                fields[name] = _fitted(name, known, item, may_widen=False)
         if fields == self.fields:
             return self
         _check_limits(fields)
@@ -276,8 +279,12 @@ def split_path(path: str, fields: Fields) -> list[str]:
     return path.split(".")
 
 
-def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
-    """Return the fields with the types that the user gave, by name or dotted path. Raises ``ValueError`` for an unknown type."""
+def with_declared(fields: Fields, declared: Mapping[str, str], *, other_shape: bool = False) -> Fields:
+    """Return the fields with the types that the user gave, by name or dotted path. Raises ``ValueError`` for an unknown type.
+
+    A field on such a path that has had no object yet becomes an array if it has been ``[]``, and otherwise an object.
+    ``other_shape`` reverses that guess for the first such field of each path.
+    """
     fields = copy.deepcopy(fields)
     for path, name in declared.items():
         spelling = name.replace(" ", "").lower()
@@ -285,12 +292,17 @@ def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
             raise ValueError(f"the type of {path!r} must be one of {', '.join(_DECLARABLE)} or DECIMAL(p,s), not {name!r}")
         *parents, last = split_path(path, fields)
         parent = fields
+        reverses_guess = other_shape
         for part in parents:
-            kind = without_lists(parent.get(part))
+            kind = without_lists(parent.get(part, "null"))
             is_struct = isinstance(kind, dict) and "struct" in kind
-            if not is_struct:  # declaring ``user.age`` also declares that ``user`` is an object
+            if not is_struct:  # declaring ``user.age`` also declares that ``user`` holds objects
+                depth = list_depth(parent.get(part))
+                if reverses_guess and kind == "null":
+                    depth = 0 if depth else 1
+                reverses_guess = False
                 kind = {"struct": {}}
-                parent[part] = kind
+                parent[part] = in_lists(kind, depth)
             parent = kind["struct"]
         parent[last] = _DECLARABLE.get(spelling.upper(), spelling)
     return fields
