@@ -1,9 +1,11 @@
-"""Purges and seeks whose retries spare what was written after their first attempt.
+"""Purges, seeks and discards whose retries spare what was written after their first attempt.
 
 These endpoints take no idempotency key. So the client first reads the topic's current end, and sends that with every attempt.
 If it cannot, it sends the request once, and a lost response raises ``OutcomeUnknown``.
 
 A leader before 0.11.0 would ignore the end of a purge. The client therefore checks with the leader before a retry.
+
+A discard takes no such end, so it is retried only while its queue has no new dead letter.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from ayder.client.errors import Forbidden, Invalid, NotFound
+from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound
 from ayder.client.records import as_bytes
 from ayder.client.requests.plans import Plan, Reply
 from ayder.client.requests.retry_policy import Call, RetryPolicy
@@ -32,6 +34,24 @@ def post_with_end_cursor(policy: RetryPolicy, topic: str, group: str, path: str,
             if not _is_from_older_node(error):
                 raise
     request = Call("POST", path, Reply.json, body=as_bytes(fields), repeatable=False, timeout=deadline - policy.now())
+    return (yield from policy.execute(request))
+
+
+def post_discard(policy: RetryPolicy, queue_path: str, fields: Mapping[str, object]) -> Plan[Any]:
+    """Send a discard without a limit, and return the response's fields. Their count leaves out that of a lost response."""
+
+    def count_dead(timeout: float | None) -> Plan[int]:
+        read = Call("GET", queue_path, lambda reply: int(reply.json()["dead"]), {"limit": 1}, changes=False, timeout=timeout)
+        return policy.execute(read)
+
+    def require_no_new_dead_letter(timeout: float) -> Plan[None]:
+        if (yield from count_dead(timeout)) != dead_before:
+            raise Conflict("its result was lost, and a retry would also discard newer dead letters")
+
+    deadline = policy.now() + policy.timeout
+    dead_before = yield from count_dead(None)
+    request = Call("POST", f"{queue_path}/discard", Reply.json, body=as_bytes(fields), timeout=deadline - policy.now())
+    request.before_repeating = require_no_new_dead_letter
     return (yield from policy.execute(request))
 
 

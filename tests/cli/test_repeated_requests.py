@@ -136,6 +136,7 @@ NOT_SENT_TWICE = {
     "result_acks._send": "tasks have their rows in tests/system/lost_responses",
     "sending.produce": "a transaction with an idempotency key",
     "deployment._delete_schedule": "a deployment wants the schedule gone, whenever it was created",
+    "destructive.post_discard": "only the CLI uses it, and test_commands covers that",
     "erasures.erase_request": "a retry starts a second erasure of the same keys, as API-1 says",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
     "pipeline_output._describe_or_create": "the same request as Topic.create",
@@ -193,6 +194,8 @@ COMMANDS = """
     queue resume NAME NAME
     work NAME NAME --drain -- false
     queue redrive NAME NAME
+    work NAME NAME --drain -- false
+    queue discard NAME NAME --all
     queue purge NAME NAME
     topic trim NAME --before latest
     kv put NAME/k a

@@ -126,6 +126,21 @@ def test_a_deletion_spares_a_successor_and_reports_an_unknown_outcome(cell, acti
     assert [cell.direct.schedule(cell.name).delete(), cell.queue.delete()] == [True, True], "deleted again"
 
 
+@pytest.mark.parametrize("has_later_failure", [False, True])
+@row(only="/discard")
+def test_a_discard_is_repeated_unless_another_job_has_died(cell, has_later_failure):
+    def fail(value):
+        cell.fill("none", [value], dead_letter=cell.name + ".dead")
+        cell.queue.run(lambda job: job.dead_letter(), follow=False)
+
+    fail("old")
+    later = ["later"] if has_later_failure and cell.fault in RESPONSE_FAULTS else []
+    if later:
+        write_when_lost(cell, lambda: fail("later"))
+    assert call(cell, "cli", None, "queue discard NAME NAME --all") == (not later)
+    assert [job.preview for job in cell.queue.list_jobs("dead")] == later
+
+
 @pytest.mark.parametrize("caller", ["blocking", "async", "cli"])
 @row(in_ci=LOSSES)
 def test_an_erasure_is_repeated(cell, caller):
