@@ -18,7 +18,8 @@ found = Analysis(
         *copy_metadata("ayder"),
     ],
     hiddenimports=[module for package in IMPORTED_BY_NAME for module in collect_submodules(package)],
-    excludes=["ayder.storage.testing", "setuptools", "tkinter"],
+    # ayder does not use readline, whose library is under the GPL.
+    excludes=["ayder.storage.testing", "readline", "setuptools", "tkinter"],
 )
 
 # Only the analysis knows which of the system's libraries are bundled.
