@@ -221,9 +221,9 @@ async def test_a_group_that_is_used_during_a_sweep_is_kept(clocks, monkeypatch):
         broker.proposer.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "commits", 1),)))
         propose = broker.proposer.propose
 
-        def read_and_propose(command):
+        def read_and_propose(command, **options):
             broker.group_activity.read("reads")
-            return propose(command)
+            return propose(command, **options)
 
         monkeypatch.setattr(broker.proposer, "propose", read_and_propose)
         assert await swept(client) == ["commits", "reads"]
@@ -239,9 +239,9 @@ async def test_a_commit_during_a_sweep_is_not_undone_by_its_next_entry(clocks, m
         clocks.pass_ms(IDLE_MS + 1)
         topic, propose = broker.topic("t"), broker.proposer.propose
 
-        def propose_and_commit(command):
+        def propose_and_commit(command, **options):
             monkeypatch.setattr(broker.proposer, "propose", propose)
-            waiter = propose(command)
+            waiter = propose(command, **options)
             propose(CommitOffsets((CommitOffset(topic.topic_id, 2, "c", 1),)))
             return waiter
 

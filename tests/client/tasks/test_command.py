@@ -16,7 +16,7 @@ from tests.support.waiting import HANG_S, wait_for
 from tests.system.docs.pages import text_of
 
 SCOPES = {
-    "deploy": ["admin", "produce:shop.*", "consume:shop.*"],
+    "deploy": ["admin:shop.*", "produce:shop.*", "consume:shop.*"],
     "worker": ["consume:shop.*", "kv:shop.*"],
     "workflows": ["produce:shop.*", "consume:shop.*", "kv:shop.*"],
     "sender": ["produce:shop.*"],
