@@ -139,8 +139,8 @@ NOT_SENT_TWICE = {
     "destructive.post_discard": "only the CLI uses it, and test_commands covers that",
     "erasures.erase_request": "a retry starts a second erasure of the same keys, as API-1 says",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
-    "pipeline_output._describe_or_create": "the same request as Topic.create",
-    "pipeline._send": "a transaction whose condition fails the second time",
+    "output._describe_or_create": "the same request as Topic.create",
+    "runner._send": "a transaction whose condition fails the second time",
 }
 """The functions whose writes this file leaves out, with the reasons."""
 

@@ -2,7 +2,7 @@
 
 A ``DOUBLE`` rounds long numbers, and a timestamp has no nanoseconds. Parsing every record in Python would be too slow, so a
 regular expression first selects those that may have such a value. A caller without timestamp fields can skip even that, if
-``may_have_long_numbers`` is false for a whole page of records. A pipeline has stricter rules (``pipeline_values.py``).
+``may_have_long_numbers`` is false for a whole page of records. A pipeline has stricter rules (``inexact_values.py``).
 
 Variables named ``kind`` hold a type: a name such as ``"double"``, or ``{"struct": {field: type}}``, ``{"list": type}`` or
 ``{"map": type}``. The type ``"mixed"`` holds different scalars as text, and ``"json"`` holds anything (``value_types.py``).

@@ -28,8 +28,8 @@ import duckdb
 import pyarrow as pa
 
 from ayder.client.errors import Invalid
-from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, mixed_as_string, split_path, with_declared
-from ayder.client.sql.pipeline_values import Inspection, to_inspect
+from ayder.client.sql.column_types import ColumnTypes, Fields, Misfit, mixed_as_string, split_path, with_declared
+from ayder.client.sql.inexact_values import Inspection, to_inspect
 from ayder.client.sql.table_fields import FieldRule, with_current_fields
 from ayder.client.sql.table_keys import DeclaredKey
 from ayder.client.sql.topic_rows import any_matches, is_text
@@ -90,7 +90,7 @@ class TableRows:
         self.has_binary_keys = declared.get("_key", "").upper() == "BLOB"
         self._declared_sql_types = {path: kind for path, kind in declared.items() if path != "_key"}
         self.declared_fields = with_declared({}, self._declared_sql_types)
-        """The declared fields alone, which ``pipeline_tables.py`` compares with the rows."""
+        """The declared fields alone, which ``pipeline/tables.py`` compares with the rows."""
 
         # The schema of the topic that the table is made from.
         self.schema_type: ValueType | None = None

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.json import encode
 
-from ayder.client.sql import pipeline_types
-from ayder.client.sql.pipeline_types import ColumnTypes
+from ayder.client.sql import column_types
+from ayder.client.sql.column_types import ColumnTypes
 
 UNUSED_NAMES = {
     "none": [],
@@ -17,9 +17,9 @@ UNUSED_NAMES = {
 
 @pytest.mark.parametrize("case", UNUSED_NAMES)
 def test_only_needed_fields_count_towards_the_limits(monkeypatch, case):
-    monkeypatch.setattr(pipeline_types, "MAX_COLUMNS", 3)
-    monkeypatch.setattr(pipeline_types, "_MAX_UNUSED_FIELDS", 3)
-    monkeypatch.setattr(pipeline_types, "_MAX_TYPES_BYTES", 200)
+    monkeypatch.setattr(column_types, "MAX_COLUMNS", 3)
+    monkeypatch.setattr(column_types, "_MAX_UNUSED_FIELDS", 3)
+    monkeypatch.setattr(column_types, "_MAX_TYPES_BYTES", 200)
     sample = [dict.fromkeys(UNUSED_NAMES[case], 1), {"a": 1}, {"b": 1, "c": 1, "d": 1}, {"a": 0.5}]
 
     types = ColumnTypes({}, needed={"a", "b", "c", "d"}).learned(list(map(encode, sample)), fixed=())

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from ayder.client import Invalid, Message
-from ayder.client.sql.pipeline_lineage import Lineage
-from ayder.client.sql.pipeline_values import Inspection, Loss
+from ayder.client.sql.inexact_values import Inspection, Loss
+from ayder.client.sql.pipeline.lineage import Lineage
 from ayder.client.sql.syntax import Parser, query_of
 from tests.client.pipes import Pipe
 

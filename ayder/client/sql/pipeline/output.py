@@ -20,13 +20,13 @@ from ayder.client.records import Record, as_bytes
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.requests.session import path_segment
-from ayder.client.sql.pipeline_leader import LeaderFeatures
-from ayder.client.sql.pipeline_options import PipelineOptions
-from ayder.client.sql.pipeline_source import Source, is_tombstone
-from ayder.client.sql.pipeline_statement import Statement
-from ayder.client.sql.pipeline_times import time_paths
-from ayder.client.sql.pipeline_types import Misfit
-from ayder.client.sql.pipeline_values import Row
+from ayder.client.sql.column_types import Misfit
+from ayder.client.sql.inexact_values import Row
+from ayder.client.sql.pipeline.leader import LeaderFeatures
+from ayder.client.sql.pipeline.options import PipelineOptions
+from ayder.client.sql.pipeline.source import Source, is_tombstone
+from ayder.client.sql.pipeline.statement import Statement
+from ayder.client.sql.pipeline.times import time_paths
 
 _MAX_REASON_CHARACTERS: Final = 500
 _CONFLUENT_MAGIC_BYTE: Final = b"\0"

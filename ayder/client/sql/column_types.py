@@ -9,7 +9,7 @@ A type, called ``kind`` in variables, is a name such as ``"int64"``, or ``{"stru
 ``{"map": type}`` (see ``value_types.py``).
 
 Text fields are the exception to the rule on misfits, because DuckDB can read any number or boolean as text. The field's type
-tells ``pipeline_values.py`` whether that is wanted:
+tells ``inexact_values.py`` whether that is wanted:
 
 * ``"mixed"``: it is, because the user has declared the field as ``VARCHAR``.
 * ``"string"``: it is not. The field keeps this type even after it has had a number (``mixed_as_string``).
@@ -223,7 +223,7 @@ def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> V
 def _without_special_text(kind: ValueType, value: object, may_widen: bool) -> object:
     """Return ``value`` with placeholders for the strings that fit their SQL types, but that ``widened`` would take for text.
 
-    * A number in quotes, in a ``DECIMAL`` field, becomes 0. Its digits are checked later (``pipeline_values.py``).
+    * A number in quotes, in a ``DECIMAL`` field, becomes 0. Its digits are checked later (``inexact_values.py``).
     * 24:00:00, in a field that must stay a ``TIME``, becomes 00:00:00.
     """
     if kind == "time" and not may_widen and isinstance(value, str) and _END_OF_DAY.fullmatch(value):

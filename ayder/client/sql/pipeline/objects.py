@@ -4,7 +4,7 @@ A nested object becomes a struct with the fields of *all* records. If one record
 ``{"mail": null}``, SQL writes the first as ``{"name": "Ann", "mail": null}``, which in a merge patch means "delete ``mail``".
 
 To tell an added null from one that the producer wrote, each object in an output row is compared with its *original* in the source
-record. How the original is found depends on the column (see ``pipeline_lineage.py``):
+record. How the original is found depends on the column (see ``lineage.py``):
 
 * A *copied* column, as in ``select user``, is a field of the record, so the original is at the same place in that field.
 * An object that is *passed on* in another way, as in ``select unnest(users)``, has an unknown origin. Its possible originals are
@@ -28,8 +28,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ayder.client.sql.pipeline_lineage import Lineage
-from ayder.client.sql.pipeline_types import Fields
+from ayder.client.sql.column_types import Fields
+from ayder.client.sql.pipeline.lineage import Lineage
 from ayder.client.sql.syntax import Node, arguments_of, nodes, text_of_constant
 from ayder.client.sql.value_types import REJECTED, ValueType
 

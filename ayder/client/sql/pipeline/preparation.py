@@ -3,7 +3,7 @@
 Take ``from orders join rates using (currency) join kv.users using (user)``:
 
 * ``orders`` is the *source*, the topic that the pipeline follows. The statement must treat each of its records on its own
-  (``pipeline_rules.py``).
+  (``rules.py``).
 * ``rates`` is a *reference*, as is any other topic, file or local table. It is copied to a temporary table now, so that every
   batch sees the same rows, and does not parse them again.
 * ``kv.users`` is a KV table. It is only registered here. The pipeline fills it, and keeps it up to date.
@@ -23,8 +23,8 @@ from typing import Final
 from ayder.client.errors import Invalid
 from ayder.client.requests.plans import Plan
 from ayder.client.sql.database import Database
-from ayder.client.sql.pipeline_rules import Rules, all_tables_of, name_of, tables_of
-from ayder.client.sql.pipeline_statement import Statement
+from ayder.client.sql.pipeline.rules import Rules, all_tables_of, name_of, tables_of
+from ayder.client.sql.pipeline.statement import Statement
 from ayder.client.sql.query_names import label_of
 from ayder.client.sql.syntax import Node, is_kv_table, query_of
 from ayder.client.sql.value_types import quoted

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 import duckdb
 
 from ayder.client.errors import Invalid
-from ayder.client.sql.pipeline_repairs import Reference
-from ayder.client.sql.pipeline_types import Fields
+from ayder.client.sql.column_types import Fields
+from ayder.client.sql.pipeline.repairs import Reference
 from ayder.client.sql.table_rows import TableRows
 from ayder.client.sql.value_types import ValueType, needed_only, sql_type, struct_fields
 

@@ -56,14 +56,14 @@ from ayder.client.errors import Conflict, Invalid, OutcomeUnknown, Refused, Unav
 from ayder.client.records import Record
 from ayder.client.requests.plans import Pause, Plan, Reply
 from ayder.client.requests.retry_policy import RETRY_INTERVAL_S, Call, RetryPolicy
-from ayder.client.sql.pipeline_binding import Binding, CheckedRecords
-from ayder.client.sql.pipeline_leader import LeaderFeatures, field_unknown_to_leader
-from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
-from ayder.client.sql.pipeline_output import Output, Produce, stopped_at
-from ayder.client.sql.pipeline_repairs import Warnings
-from ayder.client.sql.pipeline_source import Batch, RecordsDeleted, SchemaChanged, Source, is_empty_tombstone
-from ayder.client.sql.pipeline_statement import Statement
-from ayder.client.sql.pipeline_types import Misfit
+from ayder.client.sql.column_types import Misfit
+from ayder.client.sql.pipeline.binding import Binding, CheckedRecords
+from ayder.client.sql.pipeline.leader import LeaderFeatures, field_unknown_to_leader
+from ayder.client.sql.pipeline.options import PipelineOptions, PipelineTotals
+from ayder.client.sql.pipeline.output import Output, Produce, stopped_at
+from ayder.client.sql.pipeline.repairs import Warnings
+from ayder.client.sql.pipeline.source import Batch, RecordsDeleted, SchemaChanged, Source, is_empty_tombstone
+from ayder.client.sql.pipeline.statement import Statement
 from ayder.client.sql.table_writers import TableOutdated, tables_by_topic
 from ayder.client.sql.value_types import quoted
 

@@ -30,7 +30,7 @@ from ayder.client.records import Record
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.requests.session import path_segment
-from ayder.client.sql.pipeline_types import Fields, mixed_as_string
+from ayder.client.sql.column_types import Fields, mixed_as_string
 from ayder.client.sql.topic_rows import decode_export
 from ayder.client.sql.value_types import REJECTED, struct_fields
 

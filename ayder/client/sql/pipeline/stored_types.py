@@ -13,7 +13,7 @@ from typing import Any, Final
 from ayder.client.kv_entries import get_call
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import RetryPolicy
-from ayder.client.sql.pipeline_types import Fields
+from ayder.client.sql.column_types import Fields
 
 NAMESPACE: Final = "ayder.sql"
 

@@ -5,7 +5,7 @@ the field reaches the output. Take ``select a, coalesce(b, 0) as x, c + 1 as y f
 
 * ``a`` is *copied*: the outermost ``SELECT`` takes it straight from the source. The pipeline restores its original value.
 * ``b`` is *passed on*: it may reach the output in another way, such as through a subquery, ``unnest`` or ``coalesce``. Its place
-  in the output is unknown, so a changed value causes a warning or fails its record (``pipeline_values.py``).
+  in the output is unknown, so a changed value causes a warning or fails its record (``inexact_values.py``).
 * ``c`` is only compared, cast or computed with, so the user does not expect its exact value.
 
 Names are compared in lower case and without their scopes, so too many fields may count as passed on. A *reference* is a topic or

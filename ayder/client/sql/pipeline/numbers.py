@@ -29,7 +29,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ayder.client.sql.pipeline_values import Loss, Row, loss_of_number
+from ayder.client.sql.inexact_values import Loss, Row, loss_of_number
 from ayder.client.sql.value_types import REJECTED
 
 MAX_EXACT_INTEGER: Final = 1 << 53

@@ -11,10 +11,10 @@ and inherits that record's key and time. For the source ``orders``, the generate
 
 A statement goes through three stages:
 
-1. ``prepare`` (``pipeline_preparation.py``) checks it, and copies its *references*: the other topics and files that it reads.
+1. ``prepare`` (``preparation.py``) checks it, and copies its *references*: the other topics and files that it reads.
    Only a KV table, ``kv.NAME``, is kept up to date afterwards.
 2. ``bind`` compiles it for the source's column types. That is repeated whenever the types change.
-3. ``apply`` runs it on a batch, and then repairs the values that SQL has changed (``pipeline_repairs.py``). A ``Misfit`` is the
+3. ``apply`` runs it on a batch, and then repairs the values that SQL has changed (``repairs.py``). A ``Misfit`` is the
    reason why a record fails.
 
 In addition to its fields, a record has *metadata columns*, such as ``_key`` and ``_value``. These two are text, but ``BLOB`` in a
@@ -47,16 +47,16 @@ import pyarrow.compute as pc
 from ayder.client.errors import Invalid
 from ayder.client.records import Record
 from ayder.client.requests.plans import Plan
+from ayder.client.sql.column_types import ColumnTypes, Misfit
 from ayder.client.sql.conversions import FOR_JSON, converted, struct_of
 from ayder.client.sql.database import Database
-from ayder.client.sql.pipeline_lineage import Lineage, assigned_names
-from ayder.client.sql.pipeline_numbers import QuotedNumbers
-from ayder.client.sql.pipeline_objects import AddedNulls
-from ayder.client.sql.pipeline_repairs import Reference, Repairs, Warnings, by_record
-from ayder.client.sql.pipeline_rules import Rules
-from ayder.client.sql.pipeline_tables import TableCheck
-from ayder.client.sql.pipeline_types import ColumnTypes, Misfit
-from ayder.client.sql.pipeline_values import Inspection, Row, to_inspect
+from ayder.client.sql.inexact_values import Inspection, Row, to_inspect
+from ayder.client.sql.pipeline.lineage import Lineage, assigned_names
+from ayder.client.sql.pipeline.numbers import QuotedNumbers
+from ayder.client.sql.pipeline.objects import AddedNulls
+from ayder.client.sql.pipeline.repairs import Reference, Repairs, Warnings, by_record
+from ayder.client.sql.pipeline.rules import Rules
+from ayder.client.sql.pipeline.tables import TableCheck
 from ayder.client.sql.query_names import field_names, metadata_names
 from ayder.client.sql.syntax import Node, has_star, query_of, words
 from ayder.client.sql.table_rows import too_large
@@ -310,7 +310,7 @@ class Statement:
     def _restore_from_value(self, rows: list[Row], records: Sequence[Record], values: list[bytes], readable: list[bytes]) -> None:
         """Restore the digits of long numbers that the statement has extracted from ``_value``, which JSON functions round.
 
-        Records with such numbers are run again with the numbers in quotes, and the rows are compared (``pipeline_numbers.py``).
+        Records with such numbers are run again with the numbers in quotes, and the rows are compared (``numbers.py``).
         """
         first_run = by_record(rows)
         quoted_values = {}

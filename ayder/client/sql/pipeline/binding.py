@@ -29,11 +29,11 @@ from typing import Final, NamedTuple
 from ayder.client.errors import Forbidden, Invalid
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import RetryPolicy
-from ayder.client.sql.pipeline_source import Batch, Source
-from ayder.client.sql.pipeline_statement import MAY_BE_BINARY, Statement
-from ayder.client.sql.pipeline_tables import kept_text_warnings, type_change_warnings
-from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, is_storable, with_declared
-from ayder.client.sql.stored_types import NAMESPACE, StoredTypes
+from ayder.client.sql.column_types import ColumnTypes, Fields, Misfit, is_storable, with_declared
+from ayder.client.sql.pipeline.source import Batch, Source
+from ayder.client.sql.pipeline.statement import MAY_BE_BINARY, Statement
+from ayder.client.sql.pipeline.stored_types import NAMESPACE, StoredTypes
+from ayder.client.sql.pipeline.tables import kept_text_warnings, type_change_warnings
 from ayder.client.sql.value_types import sql_type
 
 _TOO_MANY_COLUMNS: Final = "%s has too many different fields to store their types, so a restart may change them"

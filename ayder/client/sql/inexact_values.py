@@ -2,7 +2,7 @@
 
 Such a value is *inexact*: a number with more digits than a ``DOUBLE`` has (DuckDB also reads the fractions in ``JSON`` as
 doubles), a NaN, a time with nanoseconds, or a number or boolean in a text field. If an output column simply copies the field,
-the pipeline restores the value (``pipeline_repairs.py``). Otherwise, the value's ``Loss`` decides what happens.
+the pipeline restores the value (``pipeline/repairs.py``). Otherwise, the value's ``Loss`` decides what happens.
 
 ``to_inspect`` quickly selects the records that may have such a value, and an ``Inspection`` then examines each of them.
 Variables named ``kind`` hold a type, such as ``"double"`` or ``{"list": "string"}`` (``value_types.py``).
@@ -23,7 +23,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ayder.client.sql.pipeline_types import DECIMAL_TEXT, TIMES, ColumnTypes, Fields, Misfit
+from ayder.client.sql.column_types import DECIMAL_TEXT, TIMES, ColumnTypes, Fields, Misfit
 from ayder.client.sql.value_types import (
     REJECTED,
     ValueType,

@@ -1,7 +1,7 @@
 """Undoes the changes that SQL makes to values on their way through a pipeline, or reports them.
 
 A pipeline runs an SQL statement on each batch of records from a topic, its *source*. A value is *inexact* if its column's type
-cannot hold it, such as a time ``at`` with nanoseconds. What happens then depends on the statement (``pipeline_lineage.py``):
+cannot hold it, such as a time ``at`` with nanoseconds. What happens then depends on the statement (``lineage.py``):
 
 * ``select at from events`` *copies* the field: an output column is exactly that field. Its nanoseconds are put back.
 * ``select coalesce(at, sent) from events`` only *passes it on*: it may reach the output, but not as a copy. Its nanoseconds are
@@ -10,11 +10,11 @@ cannot hold it, such as a time ``at`` with nanoseconds. What happens then depend
 =================================================  =======================  ===========================================
 Change                                             Found by                 Outcome
 =================================================  =======================  ===========================================
-a column's type cannot hold a value                ``pipeline_values.py``   restored, a warning, or the record fails
-a JSON function rounds a number in ``_value``      ``pipeline_numbers.py``  restored, or a warning
-a long number shares a column with a ``DOUBLE``    ``pipeline_numbers.py``  a warning
-a nested object gains nulls                        ``pipeline_objects.py``  restored, or a warning
-a time is written in UTC, or in another notation   ``pipeline_times.py``    a warning
+a column's type cannot hold a value                ``inexact_values.py``   restored, a warning, or the record fails
+a JSON function rounds a number in ``_value``      ``numbers.py``  restored, or a warning
+a long number shares a column with a ``DOUBLE``    ``numbers.py``  a warning
+a nested object gains nulls                        ``objects.py``  restored, or a warning
+a time is written in UTC, or in another notation   ``times.py``    a warning
 =================================================  =======================  ===========================================
 
 ``Repairs`` handles the values of the source. Any other topic or KV table in the statement is a ``Reference``. Its values cannot
@@ -36,12 +36,12 @@ import duckdb
 import msgspec
 
 from ayder.client.errors import Invalid
-from ayder.client.sql.pipeline_lineage import Lineage
-from ayder.client.sql.pipeline_numbers import MAX_EXACT_INTEGER, QuotedNumbers, has_huge_double, rounded_to_double
-from ayder.client.sql.pipeline_objects import AddedNulls
-from ayder.client.sql.pipeline_times import Path, rewritten_times, time_paths, type_that_keeps_text
-from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, mixed_as_string
-from ayder.client.sql.pipeline_values import Inexact, Inspection, Loss, Row, encode_exactly, field_of, to_inspect
+from ayder.client.sql.column_types import ColumnTypes, Fields, Misfit, mixed_as_string
+from ayder.client.sql.inexact_values import Inexact, Inspection, Loss, Row, encode_exactly, field_of, to_inspect
+from ayder.client.sql.pipeline.lineage import Lineage
+from ayder.client.sql.pipeline.numbers import MAX_EXACT_INTEGER, QuotedNumbers, has_huge_double, rounded_to_double
+from ayder.client.sql.pipeline.objects import AddedNulls
+from ayder.client.sql.pipeline.times import Path, rewritten_times, time_paths, type_that_keeps_text
 from ayder.client.sql.topic_copy import TopicCopy
 from ayder.client.sql.value_types import quoted
 
