@@ -66,16 +66,16 @@ def insert(connection, topic, numbers):
     connection.cursor().executemany("INSERT INTO outbox (topic, key, value) VALUES (%s, %s, %s)", rows)
 
 
-def wait_until(database, condition):
+def wait_for_sql(database, condition):
     wait_for(lambda: database.execute(f"SELECT {condition}").fetchone()[0], lambda: condition)
 
 
 def wait_until_paused_at(database, number):
-    wait_until(database, f"EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = {number} AND NOT granted)")
+    wait_for_sql(database, f"EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = {number} AND NOT granted)")
 
 
 def wait_until_empty(database):
-    wait_until(database, "NOT EXISTS (SELECT FROM outbox)")
+    wait_for_sql(database, "NOT EXISTS (SELECT FROM outbox)")
 
 
 def published(topic, **options):
