@@ -10,11 +10,11 @@ cannot hold it, such as a time ``at`` with nanoseconds. What happens then depend
 =================================================  =======================  ===========================================
 Change                                             Found by                 Outcome
 =================================================  =======================  ===========================================
-a column's type cannot hold a value                ``inexact_values.py``   restored, a warning, or the record fails
-a JSON function rounds a number in ``_value``      ``numbers.py``  restored, or a warning
-a long number shares a column with a ``DOUBLE``    ``numbers.py``  a warning
-a nested object gains nulls                        ``objects.py``  restored, or a warning
-a time is written in UTC, or in another notation   ``times.py``    a warning
+a column's type cannot hold a value                ``inexact_values.py``    restored, a warning, or the record fails
+a JSON function rounds a number in ``_value``      ``numbers.py``           restored, or a warning
+a long number shares a column with a ``DOUBLE``    ``numbers.py``           a warning
+a nested object gains nulls                        ``objects.py``           restored, or a warning
+a time is written in UTC, or in another notation   ``times.py``             a warning
 =================================================  =======================  ===========================================
 
 ``Repairs`` handles the values of the source. Any other topic or KV table in the statement is a ``Reference``. Its values cannot
