@@ -32,7 +32,8 @@ def pages_of(entry: object) -> Iterator[str]:
 
 def test_the_sidebar_has_the_five_parts_and_every_page_once() -> None:
     entries = sidebar.from_index(ROOT)
-    assert [title for entry in entries[2:] for title in entry] == ["Learn", "Operate", "Reference", "Older releases", "Internals"]
+    parts = [title for entry in entries[2:] for title in entry]
+    assert parts == ["Manual", "Runbooks", "Reference", "Specifications", "Internals"]
     manual = [str(path.relative_to(ROOT)) for path in DOCS.rglob("*.md")]
     others = [
         "README.md",
