@@ -100,5 +100,5 @@ class ExpiryLoop:
             return
         until_expiry_ms = next_ms - log_time_ms
         max_lag_ms = min(max(until_expiry_ms // _TICKS_UNTIL_EXPIRY, _TICK_MS), _MAX_TICK_MS)
-        if now_ms - log_time_ms >= max_lag_ms:
+        if now_ms - log_time_ms >= max_lag_ms and not self._log.driver.refuse_until_ns:  # a full disk would reject it
             self._log.submit(KV_CLOCK_TICK, b"", None)

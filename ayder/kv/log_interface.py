@@ -38,6 +38,10 @@ class _Driver(Protocol):
     def ready(self) -> bool:
         """Whether this node is the leader and has applied all previously committed entries."""
 
+    @property
+    def refuse_until_ns(self) -> int:
+        """The time until which the log rejects new data because the disk is full, or 0."""
+
 
 class Log(Protocol):
     """A replicated log that accepts commands, together with the state that results from applying them."""

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from ayder.broker.writing.disk_admission import DiskAdmission
 from ayder.client import Client, Forbidden, NotFound, Unavailable
 from ayder.client.tasks import Tasks, current_job
 from ayder.client.testing import running_node
@@ -118,6 +119,17 @@ def test_only_a_lack_of_space_drops_a_result(tasks, note, requests, caplog, code
     drain(tasks)
     assert result.state() == state
     assert ("without its result" in caplog.text) == (state == "finished")
+
+
+@pytest.mark.slow
+def test_a_result_waits_for_space_on_a_full_disk(tasks, note, requests, calls, monkeypatch):
+    monkeypatch.setattr("ayder.client.tasks.reporting.SPACE_RETRY_S", 0.01)
+    result = note.enqueue(1)
+    full = DiskAdmission(0).error(is_own_disk_full=True)
+    requests.fail(b"/transaction", Unavailable(full.message, code=full.code.wire), times=3)
+    drain(tasks)
+    assert result.state() == "succeeded"
+    assert calls == [1]
 
 
 def test_on_a_full_store_only_the_jobs_that_have_their_names_run(tasks, note, requests, calls, caplog):
