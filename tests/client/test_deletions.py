@@ -177,6 +177,12 @@ def test_the_reads_count_towards_the_timeout_and_repeat_continues():
     assert raised.value.repeat()["deleted"]
 
 
+def test_an_erasure_waits_no_longer_than_an_explicit_timeout():
+    cluster = FakeCluster(a=[answer(200, {"id": 7})])
+    cluster.run(cluster.policy().execute(erase_call("k", "t", {}, 2)))
+    assert cluster.asked[0].silence_s == 2
+
+
 def test_an_erasure_leaves_a_silent_node_in_time_and_needs_an_id():
     cluster = FakeCluster(a=[LOST, answer(200, {"ok": True}), answer(200, {"id": 7})])
     with pytest.raises(OutcomeUnknown) as raised:
