@@ -87,7 +87,8 @@ function resultParts({ application }, result) {
     const other = jobLink(parseJobId(application, result.by)) ?? "a later job";
     return h("p", {}, "This job did not run, because ", other, " has the same name.");
   }
-  return [result.reason && h("pre.value", { tabindex: 0 }, result.reason), "value" in result && valueView(JSON.stringify(result.value))];
+  const reason = result.reason && h("pre.value", { tabindex: 0 }, result.reason);
+  return [reason, "value" in result && valueView(JSON.stringify(result.value))];
 }
 
 /** Return a workflow's `head`, the places of its current `round` and a page of its `ended` steps, or null if it has no head. */

@@ -99,7 +99,10 @@ def test_writes_resume_after_the_runbook(tmp_path, seed, disk_mib, full_s):
             terms_before = len(cluster.leaders_by_term())
 
             with application.running():
-                wait_for(lambda: application.was_rejected, "the disks never filled")
+                while not application.was_rejected:
+                    sent = len(orders)
+                    assert sent * 10_000 < disk_mib << 20, "the disks never filled"
+                    wait_for(lambda sent=sent: application.was_rejected or len(orders) > sent, "the producers have stopped")
                 time.sleep(full_s)
                 jobs_before = len(application.finished_jobs)
                 wait_for(lambda: len(application.finished_jobs) > jobs_before + 2, "the workers have stopped")

@@ -248,8 +248,8 @@ class _Client:
                 target = f"/broker/topics/{action.topic}/produce-ndjson"
                 outcome = await self._produce(action, target, body + b'\n{"value":"x","json":1}', TYPED)
             case 2:
-                action = Produce("bulk", (Sent(fingerprint(value)), Sent(fingerprint(b"over the limit"))))
-                outcome = await self._produce(action, "/broker/topics/bulk/produce-ndjson", value + b"\nover the limit" * 10_000)
+                action = Produce("bulk", (Sent(fingerprint(value)), Sent(fingerprint(b"x"))))
+                outcome = await self._produce(action, "/broker/topics/bulk/produce-ndjson", value + b"\nx" * 100_000)
             case _:
                 await self._reuse_key(value)
                 return

@@ -29,6 +29,8 @@ ADDED = {
     "/admin/checkup": "resources tokens state_hashes",
 }
 """The same for fields that the newest release does not have."""
+ADDED_WORDS = [" or lines"]
+"""Parts of messages that the newest release does not have."""
 NEW_REQUESTS = []
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
 
@@ -40,7 +42,10 @@ def comparable(exchange):
         body = _replaced(body, f',"{name}":', lambda _value: "")
     for name in _fields_for(exchange, VARYING):
         body = _replaced(body, f'"{name}":', lambda value, name=name: f'"{name}":{type(value).__name__}')
-    return f"{exchange.request}\n{exchange.status} {exchange.headers}\n{body}"
+    text = f"{exchange.request}\n{exchange.status} {exchange.headers}\n{body}"
+    for words in ADDED_WORDS:
+        text = text.replace(words, "")
+    return text
 
 
 def _replaced(body, prefix, replacement):

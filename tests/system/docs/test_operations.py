@@ -97,7 +97,8 @@ def full(machines: Machines) -> None:
             break
     rejected = machines.run("head -c 100000 /dev/zero | ayder produce logs --timeout 1s")
     assert rejected.returncode == 4, "the disk has room for everything"
-    assert f"```text\n{rejected.stderr}```" in text_of("operations/full-disk.md")
+    shown = re.sub(r"[0-9.]+ MB", "… MB", rejected.stderr.strip())
+    assert shown in text_of("operations/full-disk.md").replace("\n", " ")
 
 
 def behind_nginx(machines: Machines) -> None:

@@ -385,9 +385,9 @@ class WaitingClients(Row):
         self._is_leaking = True
 
     def write(self, client, number):
-        api(client, "GET", f"{self.POLL}1")
+        api(client, "GET", f"{self.POLL}50")
         client.topic("polls").send(str(number))
-        if self._is_leaking:
+        if self._is_leaking and len(self._leaked) < 20:  # a short poll that expires before it can wait passes at the limit too
             cluster = self.site.cluster
             # Members may exceed the limit on connections, so these must not come from their address.
             address = ("127.0.0.1", cluster.client_ports[cluster.wait_leader()])

@@ -142,7 +142,8 @@ def expected_metrics(cluster):
         "http_frontend_relayed_produces_total": between(0, PRODUCES + 3), "http_coalesced_produces_total": between(0, PRODUCES),
         "commit_latency_seconds_count": PRODUCES, "sealed_durable_latency_seconds_count": PRODUCES,
 
-        "topics": 8, "partitions": 8, "known_groups": 7, "consumer_groups": 6,
+        "topics": 8, "partitions": 8, "known_groups": 7, "consumer_groups": 6, "groups_evicted_total": 0,
+        "limit_use_ratio": between(0.01, 3), "produce_rejections_total": 1,
         "topic_records_in_total": sum(records_in(cluster).values()), "topic_bytes_in_total": between(payload, 4 * payload),
         "topic_records_out_total": sum(RECORDS_OUT.values()),
         "topic_bytes_out_total": SOME,
