@@ -36,9 +36,9 @@ class History:
         self.selections = 0
         add, lease_next, lease, acquire = OpBatcher.add, OpBatcher.lease_next, QueueTable._lease, Dispatcher.acquire
 
-        def add_ops(batcher, ops, waiter):
+        def add_ops(batcher, ops, *arguments):
             self.grant_times_ms += [1000 * trio.current_time()] * sum(op.count for op in ops if op.kind == QueueOpKind.LEASE)
-            return add(batcher, ops, waiter)
+            return add(batcher, ops, *arguments)
 
         def add_one(*arguments):
             self.grant_times_ms.append(1000 * trio.current_time())
