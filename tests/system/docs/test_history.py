@@ -27,9 +27,10 @@ _BENCHMARK_SETUP = re.compile(r"<!-- measured: setup -->.*?<!-- end -->", re.DOT
 
 
 def pages_about_today() -> list[Path]:
-    """Return the README, and every page that the index does not list under "Older releases" or after it."""
-    _, later_parts = text_of("README.md").split("\n## Older releases\n")
-    exempt = {(DOCS / target).resolve() for target in re.findall(r"\]\(([^)#]+)", later_parts)}
+    """Return the README, and every page except the internals and those that the index lists under "Older releases"."""
+    _, later_parts = text_of("README.md").split("\n### Older releases\n")
+    older_releases, _, _ = later_parts.partition("\n#")
+    exempt = {(DOCS / target).resolve() for target in re.findall(r"\]\(([^)#]+)", older_releases)}
     pages = [ROOT / "README.md", ROOT / "deploy/README.md", *ROOT.glob("examples/**/*.md"), *DOCS.rglob("*.md")]
     exempt |= {DOCS / "README.md", *DOCS.glob("internals/**/*.md")}
     return sorted(page for page in pages if page.resolve() not in exempt)
