@@ -1,4 +1,4 @@
-"""The manual describes today's product. Only its part "Older releases", and the internals, speak of other releases."""
+"""The manual describes today's product. Only "Older releases", the upgrade page and the internals speak of other releases."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def pages_about_today() -> list[Path]:
     older_releases, _, _ = later_parts.partition("\n#")
     exempt = {(DOCS / target).resolve() for target in re.findall(r"\]\(([^)#]+)", older_releases)}
     pages = [ROOT / "README.md", ROOT / "deploy/README.md", *ROOT.glob("examples/**/*.md"), *DOCS.rglob("*.md")]
-    exempt |= {DOCS / "README.md", *DOCS.glob("internals/**/*.md")}
+    exempt |= {DOCS / "README.md", DOCS / "operations/upgrade.md", *DOCS.glob("internals/**/*.md")}
     return sorted(page for page in pages if page.resolve() not in exempt)
 
 
