@@ -22,6 +22,7 @@ from tests.support.ports import free_ports
 from tests.support.server import Server, by_serve
 from tests.support.sqs import signed_headers
 from tests.support.waiting import HANG_S, wait_for
+from tests.system.cluster.local import LONG_ELECTION_TIMEOUT_MS
 
 pytestmark = pytest.mark.slow
 
@@ -73,6 +74,7 @@ class Cluster:
         ]
         launch = attrs.evolve(by_serve, command=lambda *given: [*by_serve.command(*given), "--config", str(self._settings_file)])
         settings = {"cluster__nodes": json.dumps(members), "cluster__forward": "true", "logging__level": "info"}
+        settings["raft__election_timeout_ms"] = LONG_ELECTION_TIMEOUT_MS  # the SQS requests are not retried after an election
         self.nodes = [
             stack.enter_context(Server(directory / name, launch, raft__node_id=name, http__port=port, **settings))
             for name, port in zip("abc", self.ports, strict=True)
