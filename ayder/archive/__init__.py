@@ -5,6 +5,9 @@ periodic snapshots whose files are stored in pieces (``layout.py``). On the lead
 snapshots, erasures, pruning and checks for lost objects. For a restore, ``restore_point.py`` chooses the history and the
 snapshot, and ``reader.py`` downloads them. Read ``writer.py`` first.
 
+``checker.py`` looks for lost objects, and a new snapshot repairs the archive if it finds any. The restore itself is in
+``node/offline/point_in_time.py``. ADR 0036 gives the reasons for the design.
+
 An *archive head* says up to which entry and time a history is complete. Erasing data from a log object replaces it with a new
 *revision*.
 

@@ -4,6 +4,9 @@
 writes its batches through ``BatchWriter``, sends its messages over the network in ``peers/``, and applies committed entries. Read
 ``consensus.py`` first.
 
+If a follower lacks entries that the leader has removed, ``snapshot_sender.py`` offers it a snapshot, and its
+``snapshot_receiver.py`` downloads that. Meanwhile ``broker/cleaning/catching_up.py`` keeps the log that the follower needs next.
+
 Beyond standard Raft, a node may lose data that it had synced. It is then *damaged*, and does not vote until it is repaired
 (``repair.py``). Each such loss increases its *incarnation* number.
 

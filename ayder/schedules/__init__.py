@@ -2,4 +2,6 @@
 
 ``timing`` and ``schedule`` hold the rules, ``store`` keeps schedules in the KV store, ``scheduler`` fires them on the leader, and
 ``registry`` changes them for requests. Read ``scheduler.py`` first.
+
+To fire a schedule, the leader appends its records and stores its progress in one transaction.
 """

@@ -6,6 +6,19 @@ partitions (``SharedPartition``, or ``ExclusivePartition`` when the queue is ord
 ``OpBatcher`` combines the leases, acknowledgements and nacks of many workers into one log command. Other modules prefetch
 records, move them to and from dead-letter topics, and report statistics.
 
+A receive request takes these steps:
+
+1. The dispatcher asks ``throttle.py`` how many records the queue's limits and its hold allow.
+2. ``selector.py`` chooses the next partition, by rotation (``rotation.py``) or by priority. ``searches.py`` lets new records and
+   redeliveries take turns.
+3. ``picker.py`` finds the records in that partition, and applies the filter. A request that finds no record waits in
+   ``waiting_workers.py``.
+4. The dispatcher proposes the lease, and the response is sent once it has been applied. Only the leader remembers which worker
+   holds it (``recent_workers.py``).
+
+``last_attempts.py`` dead-letters a record whose last attempt has failed. ``memory_guard.py`` keeps the waiting records of all
+queues within the leader's memory.
+
 Terms used throughout the package:
 
 * A partition's *frontier* is the first offset that the queue has not read, and its *floor* is the first that is not finished.

@@ -6,4 +6,9 @@ of events. Each subscriber reads from a *feed*, which holds its position (``feed
 subscribers that have caught up. Subscribers with a filter share unencoded records (``scans.py``), and sleep until one matches
 (``filter_waiters.py``), as do long polls with a filter. ``limiter.py`` limits the number of streams, of their filters and of long
 polls. Read ``records.py`` first.
+
+A stream that sleeps is not woken to send a heartbeat: its connection does that (``feeds.py``).
+
+Streams, reads, queues and webhooks share the filters in ``model/matching.py``. The Python client repeats them in
+``client/filters.py``, for older nodes.
 """

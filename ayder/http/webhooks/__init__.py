@@ -2,4 +2,7 @@
 
 ``registry.py`` holds a node's hooks. The endpoints are in ``handlers/webhooks.py``, and reloading is in ``http/reload.py``. Read
 ``registry.py`` first.
+
+The leader runs a ``Delivery`` (``delivery.py``) for each outbound webhook. It is one queue worker, with several requests in
+progress.
 """

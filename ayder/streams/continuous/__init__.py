@@ -4,6 +4,14 @@
 ``grouping_query``, ``join`` or ``latest``. It then commits the output rows, the operator's changed state and the source offsets
 atomically, as one *step* (``steps``). Read ``runner.py`` first.
 
+The operator ``latest`` keeps each key's latest record. ``broker/cleaning/table_positions.py`` tells retention how far it has
+read.
+
+* ``watermark`` advances a query's watermark, also for idle partitions.
+* ``erasure_fence`` stops a query before it would write erased data, and ``memory_guard`` before it would exhaust the node's
+  memory.
+* ``missing_fields`` warns of the fields that later versions of a schema lack.
+
 In names and in the HTTP API, a continuous query is called a *stream*. Its *table* is the KV namespace to which it writes rows.
 
 Each query has a status, which is replicated (``broker/state/streams.py``) and changes only through the log:
