@@ -147,6 +147,7 @@ class GroupConsumer(Consumer):
 
 def connect_to_ayder(nodes: Nodes, commits: Commits, turn: Turn, stack: ExitStack) -> None:
     leader = nodes.nodes[nodes.leader()]
+    turn.leader_cpu_s = leader.cpu_s
     connect = partial(three_nodes.connect, stack, leader)
     topics = [f"t{number}" for number in range(produce.TOPICS)]
 

@@ -12,7 +12,7 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from statistics import quantiles
 from typing import NamedTuple
 
@@ -31,6 +31,8 @@ class Result(NamedTuple):
     p99_ms: float
     """The percentiles are those of the time to delivery."""
     generator_us: float
+    leader_us: float
+    """Both are CPU time for each record."""
 
 
 class Turn:
@@ -43,6 +45,8 @@ class Turn:
         self.handled = 0
         """The records that the consumers have finished with."""
         self.open_commits = 0
+        self.leader_cpu_s: Callable[[], float] = lambda: 0.0
+        """Set for a system in which one process leads all producers and consumers."""
         self._poller = poller
         self._connections: dict[int, Connection] = {}
         self._sent = 0
@@ -66,6 +70,7 @@ class Turn:
         first = self._sent
         start_s = self.elapsed_s()
         cpu_s = time.process_time()
+        leader_cpu_s = self.leader_cpu_s()
         while (now_s := self.elapsed_s()) < start_s + seconds:
             due_s = start_s + (self._sent - first) / rate if rate else now_s
             is_too_far_ahead = not rate and self.acknowledged - self.handled > MAX_LAG * len(self.consumers)
@@ -82,9 +87,10 @@ class Turn:
         count = self._sent - first
         records_per_s = count / (self.elapsed_s() - start_s)
         generator_us = 1e6 * (time.process_time() - cpu_s) / count
+        leader_us = 1e6 * (self.leader_cpu_s() - leader_cpu_s) / count
         self._finish()
         percentiles = quantiles(self._latencies_us[first:], n=100, method="inclusive")
-        return Result(records_per_s, percentiles[49] / 1000, percentiles[98] / 1000, generator_us)
+        return Result(records_per_s, percentiles[49] / 1000, percentiles[98] / 1000, generator_us, leader_us)
 
     def _finish(self) -> None:
         """Make the commits whose interval has not ended, and check that no record was delivered twice."""

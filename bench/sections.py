@@ -123,12 +123,12 @@ def consumers(scale: Scale) -> Section:
 
     ours = (three_nodes.AYDER, live_consumers.Commits.INTERVAL)
     rates = [
-        (*key, figure(rate), f"{rate / highest[ours][0]:.2f}", us(generator_us))
-        for key, (rate, _, _, generator_us) in highest.items()
+        (*key, figure(rate), f"{rate / highest[ours][0]:.2f}", us(leader_us) if leader_us else "", us(generator_us))
+        for key, (rate, _, _, generator_us, leader_us) in highest.items()
     ]
     deliveries = {key: at_fixed_rate(DELIVERY_RATE, *figures[:3]) for key, figures in paced.items()}
     tables = (
-        table(("System", "Commits", "Highest records/s", "÷ the first row", "Load generator's CPU"), rates),
+        table(("System", "Commits", "Highest records/s", "÷ the first row", "Leader's CPU", "Load generator's CPU"), rates),
         table(("System", "Commits", "Records/s", "Delivery: p50", "p99"), [(*key, *cells) for key, cells in deliveries.items()]),
     )
 
