@@ -2,6 +2,7 @@
 
 import pytest
 
+import ayder
 from tests.support import sampling
 from tests.support.releases import NEWEST
 
@@ -55,9 +56,29 @@ def test_ci_runs_a_third_of_the_slow_cases_but_at_least_one(mark, size, expected
     assert len(cases_in_ci([Case(number, mark) for number in range(size)] + long_cases)) == expected
 
 
-@pytest.mark.parametrize("marks", [["sampled"], ["slow", "smoke"]])
-def test_ci_runs_every_case_of_a_test_that_make_test_has(marks):
+@pytest.mark.parametrize("marks", [["sampled"], ["slow", "smoke"], ["slow", "all_cases"]])
+def test_ci_runs_every_case_of_a_fast_or_exempt_test(marks):
     assert len(cases_in_ci([Case(number, *marks) for number in range(50)])) == 50
+
+
+def test_the_seed_changes_only_the_slow_sample(monkeypatch):
+    def samples(seed):
+        monkeypatch.setenv("TEST_SAMPLE", seed)
+        fast = fast_cases([Case(number, "sampled") for number in range(50)])
+        slow = cases_in_ci([Case(number, "slow") for number in range(50)])
+        return fast, slow
+
+    fast, slow = samples("one")
+    assert samples("one") == (fast, slow)
+    other_fast, other_slow = samples("another")
+    assert other_fast == fast
+    assert other_slow != slow
+
+
+@pytest.mark.parametrize("variable", ["PATH", "GIT_DIR"], ids=["no git", "no repository"])
+def test_without_a_commit_the_seed_is_the_version(variable, tmp_path, monkeypatch):
+    monkeypatch.setenv(variable, str(tmp_path))
+    assert sampling.default_seed(tmp_path) == ayder.__version__
 
 
 def test_ci_prefers_the_newest_release():

@@ -9,6 +9,7 @@ import pytest
 from _pytest.mark.expression import Expression
 
 from tests.support.releases import ROOT
+from tests.system import soak
 from tests.system.soak_jobs import SEARCHES
 
 MARKS = ("slow", "chaos", "smoke", "soak", "extra", "hypothesis")
@@ -52,6 +53,11 @@ def test_no_test_is_in_both_tiers():
 
 def test_the_soak_runs_every_test_that_ci_leaves_out():
     assert in_no_tier(SEARCHES) == set()
+
+
+def test_all_jobs_of_the_soak_agree_on_which_cases_are_extra():
+    samples = {soak._environment(job, seed)["TEST_SAMPLE"] for seed, job in enumerate(SEARCHES)}
+    assert samples == {soak.SAMPLE}
 
 
 @pytest.mark.parametrize("name", ["the cases that CI leaves out", "the image, built and started"])

@@ -89,6 +89,7 @@ def assert_stops_in_time(server: Server) -> None:
     assert stopped_at - signalled_at < SHUTDOWN_S
 
 
+@pytest.mark.all_cases
 @LAUNCHES
 async def test_sigterm_under_load_is_a_clean_stop(launch: Launch, tmp_path: Path) -> None:
     """The server exits with status 0 in time, every response is correct, and no acknowledged write is lost."""

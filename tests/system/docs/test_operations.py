@@ -154,6 +154,8 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "troubleshooting": incidents.on_a_node_without_forwarding,
 }
 """The pages tested here, with their setup functions."""
+ALWAYS_IN_CI = ("backup", "restore")
+CASES = [pytest.param(page, marks=pytest.mark.all_cases) if page in ALWAYS_IN_CI else page for page in PLACES]
 
 
 def nginx_has_reloaded(machines: Machines) -> None:
@@ -211,7 +213,7 @@ def follow_page(machines: Machines, page: str) -> None:
     machines.check_mount_points()
 
 
-@pytest.mark.parametrize("page", PLACES)
+@pytest.mark.parametrize("page", CASES)
 def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     disk = request.getfixturevalue("small_disk") if page == "full-disk" else None
     with Machines(tmp_path / "here") as machines:
