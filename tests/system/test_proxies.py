@@ -16,6 +16,7 @@ import h2.events
 import pytest
 
 from ayder.config.loading import token_hash
+from ayder.config.settings import HttpConfig
 from tests.support.event_streams import read_events
 from tests.support.nginx import NAME, TOKEN, make_certificate, running_nginx
 from tests.support.nginx import adapted as nginx_config
@@ -34,6 +35,17 @@ LONG_POLL_MS = 3_000_000
 """Starting 10,000 polls can take longer than the default limit of a minute, and the first ones must still be waiting then."""
 PROXY_TIMEOUT = (" 90s", " 1h")
 """The replacement that keeps a proxy's timeout above ``LONG_POLL_MS``."""
+
+
+@pytest.mark.all_cases
+@pytest.mark.parametrize(
+    ("name", "directive"),
+    [("nginx.conf", "proxy_read_timeout"), ("haproxy.cfg", "timeout client"), ("haproxy.cfg", "timeout server")],
+)
+def test_the_shipped_timeout_outlasts_a_long_poll(name, directive):
+    """The other tests replace it with ``PROXY_TIMEOUT``."""
+    (seconds,) = re.findall(rf"{directive} (\d+)s", (DEPLOY / name).read_text())
+    assert int(seconds) * 1000 > HttpConfig().max_long_poll_ms
 
 
 def nginx(folder, node_port, port):

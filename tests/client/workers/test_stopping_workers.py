@@ -17,6 +17,8 @@ from ayder.client import AsyncClient, Client
 from ayder.client.transport import async_transport, blocking_transport
 from ayder.client.transport.connections import Connection
 from ayder.client.workers.stop_signals import stop_signals
+from tests.client.job_queues import queue_of, remaining
+from tests.support.waiting import wait_for
 
 VALUES = ["a", "b", "c"]
 
@@ -131,6 +133,24 @@ def test_no_job_loses_an_attempt(ayder, ayder_node, monkeypatch, order, backend,
         if len(ran) == len(VALUES):
             assert point >= 6
             return
+
+
+@pytest.mark.slow
+@pytest.mark.real_limits
+async def test_a_cancelled_worker_releases_its_jobs_within_the_real_limits(ayder, ayder_node):
+    queue = queue_of(ayder, VALUES)
+
+    async def handle(_job):
+        scope.cancel()
+        await anyio.sleep_forever()
+
+    async with AsyncClient(ayder_node.url) as client:
+        with anyio.CancelScope() as scope:
+            await client.queue(queue.topic, "g").run(handle, batch=2)
+
+    # A node that stalls may apply the release after the worker has stopped. An expired lease would use the job's only attempt.
+    wait_for(lambda: queue.info()["in_flight"] == 0, "the jobs are still leased")
+    assert remaining(queue) == "abc"
 
 
 @pytest.mark.slow
