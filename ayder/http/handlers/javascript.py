@@ -10,7 +10,7 @@ from ayder.http.handlers.static_files import ANY_ORIGIN, StaticFile
 from ayder.http.messages import HandlerResult, Request
 from ayder.http.router import Route
 
-_DIRECTORY: Final = Path(__file__).parents[1]
+_DIRECTORY: Final = Path(__file__).parents[1] / "javascript"
 _SUBSCRIBE: Final = StaticFile.read(_DIRECTORY / "subscribe.js", (ANY_ORIGIN,))
 _CLIENT: Final = StaticFile.read(_DIRECTORY / "ayder.js", (ANY_ORIGIN,))
 

@@ -47,5 +47,5 @@ def test_the_types_fit_the_code_and_need_no_other_package(tmp_path):
     shutil.copy(HERE / "usage.ts", tmp_path)
     run("node", *tsc, "--strict", "--typeRoots", "none", "usage.ts", cwd=tmp_path)
 
-    source = shutil.copytree(tmp_path / "node_modules" / "ayder" / "ayder" / "http", tmp_path / "source")
+    source = shutil.copytree(tmp_path / "node_modules" / "ayder" / "ayder" / "http" / "javascript", tmp_path / "source")
     run("node", *tsc, "--checkJs", "--skipLibCheck", "--lib", "esnext", source / "ayder.js", cwd=tmp_path)

@@ -9,7 +9,7 @@ import attrs
 
 import ayder.http
 
-MODULE = Path(ayder.http.__file__).with_name("subscribe.js")
+MODULE = Path(ayder.http.__file__).parent / "javascript" / "subscribe.js"
 
 
 @attrs.frozen
