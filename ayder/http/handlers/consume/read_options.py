@@ -1,18 +1,53 @@
-"""The options of a read of records, which ``partition.read_options`` parses."""
+"""Parses the query parameters that the reads of a partition, a topic and several topics share."""
 
 from __future__ import annotations
 
 import msgspec
 
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.context import wants_local
+from ayder.http.handlers.consume.filters import FILTER_PARAMETERS, filter_parameters
+from ayder.http.handlers.consume.tail import LAST_EVENT_ID
+from ayder.http.parsing.parameter_types import Integer, Limit, Text
+from ayder.http.parsing.params import Query, invalid
+from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, START_EVENT, TOPIC_ID
 from ayder.model.matching import Matcher
+
+DEFAULT_LIMIT = 100
+MAX_LIMIT = 10_000
+DEFAULT_PAGE_BYTES = 1 << 20
+MAX_PAGE_BYTES = 16 << 20
+_CACHE_ENTRIES = 1024
+
+OFFSET = Integer("offset", "First offset to read; -1 means the log start", least=-1)
+_FROM = Text("from", "Start position in each partition: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")
+_LIMIT = Limit("Maximum number of records", most=MAX_LIMIT)
+_MAX_BYTES = Integer(
+    "max_bytes", "Maximum total size of the records; the first record may exceed it", least=1, most=MAX_PAGE_BYTES
+)
+_WAIT_MS = Integer("wait_ms", "Maximum time to wait for the first record")
+READ_PARAMETERS = (
+    _FROM,
+    _LIMIT,
+    _MAX_BYTES,
+    _WAIT_MS,
+    ENCODING,
+    CONSISTENCY,
+    EPOCH,
+    TOPIC_ID,
+    *FILTER_PARAMETERS,
+    START_EVENT,
+    LAST_EVENT_ID,
+)
+"""The parameters that partition reads and topic reads share."""
 
 
 class ReadOptions(msgspec.Struct, frozen=True):
     """The query parameters shared by partition reads and topic reads."""
 
     offset: int | None
-    start: str
-    """The ``from`` parameter."""
+    from_position: str
+    """The ``from`` parameter, which ``start_offsets.py`` turns into an offset."""
     limit: int
     max_bytes: int
     wait_ms: int
@@ -24,6 +59,38 @@ class ReadOptions(msgspec.Struct, frozen=True):
     """The filter, if the request has one."""
     start_event: bool = False
     has_offset: bool = False
-    """Whether the request has an ``offset`` parameter. If that is -1, ``offset`` is ``None`` and ``start`` is ``earliest``."""
+    """Whether the request has an ``offset`` parameter. If that is -1, the read is the same as with ``from=earliest``."""
     is_admitted: bool = False
     """Whether this long poll has already waited while parked, so that the limit of long polls must not reject it."""
+
+
+_cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
+"""Parsed options, by raw query string."""
+
+
+def read_options(raw: bytes) -> ReadOptions:
+    """Parse the read options from a query string. Raise ``AyderError`` (invalid_request) if one is invalid."""
+    options = _cached_options.get(raw)
+    if options is not None:
+        return options
+    query = Query(raw)
+    offset = OFFSET.read(query)
+    options = ReadOptions(
+        offset=None if offset == -1 else offset,
+        from_position="earliest" if offset == -1 else _FROM.read(query),
+        limit=_LIMIT.read(query, DEFAULT_LIMIT),
+        max_bytes=_MAX_BYTES.read(query, DEFAULT_PAGE_BYTES),
+        wait_ms=_WAIT_MS.read(query, 0),
+        b64=query.wants_base64(),
+        local=wants_local(query),
+        epoch=EPOCH.read(query),
+        topic_id=TOPIC_ID.read(query),
+        matcher=filter_parameters(raw) or None,
+        start_event=START_EVENT.read(query),
+        has_offset=offset is not None,
+    )
+    if offset is not None and _FROM.read(query):
+        raise invalid("from", "cannot be combined with offset")
+    if options.matcher is None:  # the cache must not hold a record key, which may later have to be erased from the node
+        _cached_options.add(raw, options)
+    return options
