@@ -35,7 +35,7 @@ class Backlog(Protocol):
 
 
 class CachedRun(msgspec.Struct, eq=False, gc=False):
-    """A batch of one partition's records, encoded in ``payload[start : start + length]``, and its offsets.
+    """A run of one partition's records, encoded in ``payload[start : start + length]``, and its offsets.
 
     This is a ``Struct`` because those are cheap to create. The garbage collector does not track it, because visiting a full
     cache would pause the node, so it must not be part of a reference cycle.
@@ -133,7 +133,7 @@ class CachedRun(msgspec.Struct, eq=False, gc=False):
 
 
 class Encodings(dict[tuple[str, int], bytes]):
-    """Encoded response fragments for one batch of records, keyed by (response format, index of the fragment's first record)."""
+    """Encoded response fragments for one run, keyed by (response format, index of the fragment's first record)."""
 
     __slots__ = ("size_bytes", "was_reused")
 
