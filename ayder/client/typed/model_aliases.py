@@ -4,7 +4,8 @@ A field has an *output name*, under which it is stored, and one or more *input n
 With ``user_id: int = Field(serialization_alias="userId")``, the model writes ``{"userId": 1}`` but reads only ``{"user_id": 1}``.
 
 The names come from the model's core schema, a tree of dicts in which pydantic has already resolved alias generators, type
-arguments and forward references. The JSON is walked together with that tree.
+arguments and forward references. The JSON is walked together with that tree. A value of a union is renamed for the member
+with the fewest *mismatches*, which are keys and values that the member would not have written.
 """
 
 from __future__ import annotations
@@ -43,10 +44,21 @@ class _Field(NamedTuple):
         return self.is_excluded or [self.output_name] in self.input_paths
 
 
-class _Renamed(NamedTuple):
-    value: Any
-    mismatches: int
-    """The number of keys and values that the schema would not have written. It decides between the members of a union."""
+class _Move(NamedTuple):
+    """Where a field's value is in a stored object, and where pydantic must find it. The two may be the same."""
+
+    source: str
+    target: list[Any]
+    schema: Schema
+
+
+class _ObjectPlan(NamedTuple):
+    """How a model reads a stored object."""
+
+    moves: list[_Move]
+    dropped_keys: list[str]
+    mismatched_keys: set[str]
+    """The keys that only the object has, or that only the model writes."""
 
 
 def with_input_names(text: bytes, model: Any) -> bytes | None:
@@ -58,7 +70,7 @@ def with_input_names(text: bytes, model: Any) -> bytes | None:
         parsed = json.loads(text, parse_float=msgspec.Raw, parse_constant=msgspec.Raw)
     except ValueError:
         return None  # pydantic will report it
-    renamed = _Renamer().rename(parsed, model.__pydantic_core_schema__, {}).value
+    renamed = _Renamer().rename(parsed, model.__pydantic_core_schema__, {})
     return None if renamed == parsed else msgspec.json.encode(renamed)
 
 
@@ -91,35 +103,62 @@ class _Renamer:
 
     def __init__(self) -> None:
         self._definitions: dict[str, Schema] = {}
-        self._results: dict[tuple[int, int], _Renamed] = {}
+        self._mismatches: dict[tuple[int, int], int] = {}
         """By the identities of value and schema. Without it, a recursive union would take exponential time."""
 
-    def rename(self, value: Any, schema: Schema, config: Schema) -> _Renamed:
-        key = (id(value), id(schema))
-        if key not in self._results:
-            self._results[key] = self._rename(value, schema, schema.get("config", config))
-        return self._results[key]
+    def rename(self, value: Any, schema: Schema, config: Schema) -> Any:
+        if not isinstance(value, dict | list) or _has_other_type(value, schema):
+            return value
+        config = schema.get("config", config)
+        if schema["type"] in _WITH_FIELDS:
+            return self._rename_fields(value, schema, config)
+        if (items := _items_with_schemas(value, schema)) is not None:
+            renamed = [self.rename(item, item_schema, config) for item, item_schema in items]
+            return renamed if isinstance(value, list) else dict(zip(value, renamed, strict=True))
 
-    def _rename(self, value: Any, schema: Schema, config: Schema) -> _Renamed:
+        alternatives = self._alternatives(schema)
+        if not alternatives:
+            return value
+        if len(alternatives) == 1:
+            return self.rename(value, alternatives[0], config)
+        best = min(alternatives, key=lambda member: self._count_mismatches(value, member, config))
+        return self.rename(value, best, config)
+
+    def _rename_fields(self, stored: Any, schema: Schema, config: Schema) -> Any:
+        plan = _plan_object(stored, schema, config)
+        renamed = dict(stored)
+        for key in plan.dropped_keys:
+            renamed.pop(key, None)
+        for move in plan.moves:
+            item = self.rename(stored[move.source], move.schema, config)
+            renamed = _with_item(renamed, move.target, item)
+        return renamed
+
+    def _count_mismatches(self, value: Any, schema: Schema, config: Schema) -> int:
+        """Count the keys and values, at any depth, that the schema would not have written."""
+        key = (id(value), id(schema))
+        if key not in self._mismatches:
+            self._mismatches[key] = self._count_uncached(value, schema, schema.get("config", config))
+        return self._mismatches[key]
+
+    def _count_uncached(self, value: Any, schema: Schema, config: Schema) -> int:
         kind = schema["type"]
-        if kind in _JSON_TYPES and type(value) is not _JSON_TYPES[kind]:
-            return _Renamed(value, mismatches=1)
+        if _has_other_type(value, schema):
+            return 1
+        if kind == "nullable" and value is None:
+            return 0
         if kind == "literal":
             expected = [getattr(item, "value", item) for item in schema["expected"]]  # an enum is stored as its value
-            return _Renamed(value, mismatches=value not in expected)
+            return 0 if value in expected else 1
         if kind in _WITH_FIELDS:
-            return self._rename_fields(value, schema, config)
-        if isinstance(value, dict) and "values_schema" in schema:
-            items, mismatches = self._rename_items(list(value.values()), [schema["values_schema"]], config)
-            return _Renamed(dict(zip(value, items, strict=True)), mismatches)
-        if isinstance(value, list) and (item_schemas := _item_schemas(schema)):
-            return self._rename_items(value, item_schemas, config)
-
-        is_allowed_null = kind == "nullable" and value is None
-        alternatives = [] if is_allowed_null else self._alternatives(schema)
-        results = [self.rename(value, alternative, config) for alternative in alternatives]
-        unchanged = _Renamed(value, mismatches=isinstance(value, dict | list))
-        return min(results, key=lambda result: result.mismatches, default=unchanged)
+            plan = _plan_object(value, schema, config)
+            in_fields = [self._count_mismatches(value[move.source], move.schema, config) for move in plan.moves]
+            return len(plan.mismatched_keys) + sum(in_fields)
+        if (items := _items_with_schemas(value, schema)) is not None:
+            return sum(self._count_mismatches(item, item_schema, config) for item, item_schema in items)
+        if alternatives := self._alternatives(schema):
+            return min(self._count_mismatches(value, alternative, config) for alternative in alternatives)
+        return 1 if isinstance(value, dict | list) else 0  # a schema that describes the contents fits better
 
     def _alternatives(self, schema: Schema) -> list[Schema]:
         """Return the members of a union, or the one schema that this one wraps or refers to."""
@@ -136,40 +175,41 @@ class _Renamer:
                 return [schema["steps"][0]]
         return [schema[key] for key in _WRAPPED if key in schema]
 
-    def _rename_items(self, items: list[Any], schemas: list[Schema], config: Schema) -> _Renamed:
-        """Rename each item with the schema at its position. The last schema repeats."""
-        last = len(schemas) - 1
-        results = [self.rename(item, schemas[min(position, last)], config) for position, item in enumerate(items)]
-        return _Renamed([result.value for result in results], sum(result.mismatches for result in results))
 
-    def _rename_fields(self, stored: dict[str, Any], schema: Schema, config: Schema) -> _Renamed:
-        fields = list(_fields_of(schema, config))
-        input_names = {path[0] for field in fields for path in field.input_paths}
-        output_names = {field.output_name for field in fields if not field.is_excluded}
-        output_names.update(field.get("alias") or field["property_name"] for field in schema.get("computed_fields", ()))
-        mismatches = len(stored.keys() ^ output_names)
-        moved = [field for field in fields if _must_move(field, stored, input_names, is_own_output=not mismatches)]
+def _has_other_type(value: Any, schema: Schema) -> bool:
+    expected = _JSON_TYPES.get(schema["type"])
+    return expected is not None and type(value) is not expected
 
-        # An output name stays where it does no harm, because a validator may look for it.
-        renamed = dict(stored)
-        ignores_extras = config.get("extra_fields_behavior", "ignore") == "ignore"
-        for field in moved:
+
+def _plan_object(stored: dict[str, Any], schema: Schema, config: Schema) -> _ObjectPlan:
+    fields = list(_fields_of(schema, config))
+    input_names = {path[0] for field in fields for path in field.input_paths}
+    output_names = {field.output_name for field in fields if not field.is_excluded}
+    output_names.update(field.get("alias") or field["property_name"] for field in schema.get("computed_fields", ()))
+    mismatched_keys = stored.keys() ^ output_names
+    ignores_extras = config.get("extra_fields_behavior", "ignore") == "ignore"
+
+    moves = []
+    dropped_keys = []
+    for field in fields:
+        if _must_move(field, stored, input_names, is_own_output=not mismatched_keys):
+            moves.append(_Move(field.output_name, field.input_paths[0], field.schema))
+            # An output name stays where it does no harm, because a validator may look for it.
             if field.output_name in input_names or not ignores_extras:
-                renamed.pop(field.output_name, None)
+                dropped_keys.append(field.output_name)
+        elif present := _present_inputs(field, stored):
+            moves.append(_Move(present[0], [present[0]], field.schema))
+    return _ObjectPlan(moves, dropped_keys, mismatched_keys)
 
-        for field in fields:
-            if field in moved:
-                source = field.output_name
-                target = field.input_paths[0]
-            elif present := _present_inputs(field, stored):
-                source = present[0]
-                target = [source]
-            else:
-                continue
-            item = self.rename(stored[source], field.schema, config)
-            mismatches += item.mismatches
-            renamed = _with_item(renamed, target, item.value)
-        return _Renamed(renamed, mismatches)
+
+def _items_with_schemas(value: Any, schema: Schema) -> list[tuple[Any, Schema]] | None:
+    """Pair the items of an array, or the values of a mapping, with their schemas. Return ``None`` for anything else."""
+    if isinstance(value, dict) and "values_schema" in schema:
+        return [(item, schema["values_schema"]) for item in value.values()]
+    if isinstance(value, list) and (schemas := _item_schemas(schema)):
+        last = len(schemas) - 1  # the last schema repeats
+        return [(item, schemas[min(position, last)]) for position, item in enumerate(value)]
+    return None
 
 
 def _item_schemas(schema: Schema) -> list[Schema]:
