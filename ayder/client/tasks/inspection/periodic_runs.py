@@ -15,11 +15,17 @@ from ayder.client.tasks.deployment import PERIODIC_NAME
 from ayder.client.tasks.inspection.jobs import Document
 from ayder.client.tasks.store import Store
 
-_MARK = f'"unique":"{PERIODIC_NAME}"'
+_PERIODIC_FIELD = f'"unique":"{PERIODIC_NAME}"'
+"""The field that marks the message of a schedule, exactly as ``deployment.py`` writes it.
+
+That message has no arguments, and the task's name is part of the schedule's, which has at most 128 characters. So the field is
+within a job's preview of 256 bytes, and the record need not be read.
+"""
 
 
 def is_periodic_run(job: Document) -> bool:
-    return job["state"] in ("leased", "retrying", "delayed") and _MARK in job["preview"]
+    is_unfinished = job["state"] in ("leased", "retrying", "delayed")
+    return is_unfinished and _PERIODIC_FIELD in job["preview"]
 
 
 def current_run(store: Store, schedule: Mapping[str, Any], runs: Iterable[Document]) -> Document | None:
@@ -32,11 +38,15 @@ def current_run(store: Store, schedule: Mapping[str, Any], runs: Iterable[Docume
 
 
 def _started_ms(job: Document, last_occurrence_ms: int) -> int:
-    """Return when a job was sent, unless it is known to have waited. The latest occurrence approximates the node's clock."""
-    started_ms: int = job["timestamp_ms"]
-    if job["attempt"] == 1 and "running_ms" in job:
-        started_ms = max(started_ms, last_occurrence_ms - job["running_ms"])
-    return started_ms
+    """Estimate when a run began: when a worker received it if that is known, and otherwise when it was sent."""
+    sent_ms: int = job["timestamp_ms"]
+    is_in_first_attempt = job["attempt"] == 1 and "running_ms" in job
+    if not is_in_first_attempt:
+        return sent_ms  # the node does not report when an earlier attempt began
+
+    # The job may have waited for a worker. The latest occurrence approximates the node's clock, but can be well behind it.
+    received_ms: int = last_occurrence_ms - job["running_ms"]
+    return max(sent_ms, received_ms)
 
 
 def _occurrences_since(store: Store, schedule: Mapping[str, Any], since_ms: int) -> int | None:
