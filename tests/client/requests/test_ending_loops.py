@@ -32,13 +32,21 @@ def test_close_ends_a_busy_loop_after_the_current_item(ayder, ayder_node, loop):
     name = f"busy-{loop}"
     fill(ayder, name)
     client = Client(ayder_node.url, token=ayder_node.token)
-    assert len([client.close() for _ in LOOPS[loop](client, name)]) == 1
+    items = []
+    for item in LOOPS[loop](client, name):
+        items.append(item)
+        client.close()
+    assert len(items) == 1
 
-    async def count():
+    async def read_and_close():
         client = AsyncClient(ayder_node.url, token=ayder_node.token)
-        return len([await client.close() async for _ in LOOPS[loop](client, name)])
+        items = []
+        async for item in LOOPS[loop](client, name):
+            items.append(item)
+            await client.close()
+        return items
 
-    assert anyio.run(count) == 1
+    assert len(anyio.run(read_and_close)) == 1
 
 
 def test_close_ends_a_busy_worker_and_returns_its_other_jobs(ayder, ayder_node):
