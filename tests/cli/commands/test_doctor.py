@@ -44,6 +44,11 @@ def test_a_healthy_node_needs_no_fixes() -> None:
     assert {(one.state, one.mend) for one in findings(WELL)} == {("ok", "")}
 
 
+def test_a_mostly_empty_disk_is_fine_even_if_it_is_smaller_than_a_segment() -> None:
+    (finding,) = findings({"disk": {**DISK, "free_bytes": 36 << 20, "total_bytes": 48 << 20}})
+    assert finding.state == "ok"
+
+
 def test_the_p99_of_a_new_node_is_not_taken_for_its_median_sync_time() -> None:
     (finding,) = findings({"sync_s": [0.004, 0.02]})
     assert (finding.state, finding.text) == ("ok", "a disk sync takes 4.0 ms (median), at worst 20.0 ms")
@@ -74,6 +79,8 @@ def test_the_time_until_the_feature_level_rises_is_rounded_down(seconds: int, te
         ({"disk": {**DISK, "free_bytes": 60 << 20}}, "problem space "),
         ({"disk": {**DISK, "free_bytes": GIB}}, "warning space "),
         ({"disk": {**DISK, "free_inodes": 0}}, "problem space "),
+        ({"disk": {**DISK, "free_bytes": 5 << 20, "total_bytes": 48 << 20}}, "warning space "),
+        ({"disk": {**DISK, "free_bytes": 1 << 20, "total_bytes": 48 << 20}}, "problem space "),
         (
             {"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 0, "reason": "it stores nothing"}]},
             "warning copies b is behind: it stores nothing",

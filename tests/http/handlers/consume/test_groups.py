@@ -96,6 +96,21 @@ async def test_the_number_of_groups_is_limited_and_clearing_one_frees_capacity()
         await client.post("/broker/commit", commit(group="c", offset=0))
 
 
+async def test_the_error_says_how_many_groups_must_go_if_queues_have_exceeded_the_limit() -> None:
+    async with running(topics__max_groups=2) as client:
+        await client.produce("t", b"0")
+        await client.post("/broker/commit", [commit(group="a", offset=0), commit(group="b", offset=0)])
+        for queue in ("/broker/queue/t/x", "/broker/queue/t/y"):
+            (job,) = (await client.post(f"{queue}/receive"))["messages"]
+            await client.post(f"{queue}/ack", {"receipts": [job["receipt"]]})
+
+        refused = await client.post("/broker/commit", commit(group="c", offset=0), ok=400)
+        assert "at least 3 must be deleted" in refused["message"]
+        for group in "abx":
+            await client.call("DELETE", f"/broker/groups/{group}", ok=200)
+        await client.post("/broker/commit", commit(group="c", offset=0))
+
+
 async def test_a_commit_beyond_the_end_is_rejected_and_changes_nothing() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
