@@ -63,7 +63,7 @@ def record_with_a_long_head(api, line, head, headers):
 
 @case(BATCH, body_limit=PRODUCE_BODY, records=Range(RECORDS), size=Range(PRODUCE_BODY, 64 * KIB), key=IDEMPOTENCY_KEY)
 def lines_in_a_new_topic(api, records, size, key):
-    lines = b"v\n" * (records - 1)
+    lines = b"v\n" * (records - 1) + b"v"
     target = f"/broker/topics/{api.name()}/produce-ndjson"
     return Request(target, lines.ljust(size, b"v"), idempotency(api, key), verify=stores(records))
 
