@@ -4,7 +4,7 @@ The receipts are in the body, so the request of a rate-limited token to a route 
 head arrives. It is marked with ``is_count_postponed``, and ``RateLimiter.count_postponed`` is called once the receipts have been
 looked up. Only the leader does that, because a follower may not know of a new lease yet.
 
-A receipt is valid until its job ends, is given back or is delivered again, even if the lease's time is up.
+A receipt is valid until its job ends, is released or is delivered again, even if the lease's time is up.
 """
 
 from __future__ import annotations

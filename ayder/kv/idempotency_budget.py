@@ -127,7 +127,7 @@ class IdempotencyBudget:
         now_ms = self._clock_ms()  # read once, or the keys that age meanwhile could keep this loop going
         while namespaces := [namespace for namespace in namespaces if can_forget(self._store, namespace, window, now_ms)]:
             for batch in in_batches(namespaces, surplus, KEYS_AT_ONCE):
-                # Removals wait in memory for a flush too, and must leave room for clients' writes.
+                # Removals wait in memory for a flush too, and must leave space for clients' writes.
                 is_flush_behind = self._store.overlay_bytes > self._log.config.kv.max_overlay_bytes // 2
                 if is_flush_behind or not self._must_shrink_to(_TARGET_RATIO):
                     return

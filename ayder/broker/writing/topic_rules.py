@@ -1,4 +1,4 @@
-"""What a topic demands of the values that are written to it. Every writer asks here, just before it submits them.
+"""A topic's rules for the values that are written to it. Every writer asks here, just before it submits them.
 
 A new rule goes in ``TopicRules._check``, and makes ``admits_at_once`` return false. Its error has the value's index as
 ``record``, by which writers tell a rejected value from a temporary failure.
