@@ -11,6 +11,7 @@ import attrs
 
 from ayder.model.entries import NodeId
 from ayder.raft.consensus import Consensus, Ready
+from ayder.raft.disk_space import FullDisks
 from ayder.raft.messages import InstallSnapshot, Message, PeerReport, TimeoutNow
 from tests.system.sim.knobs import Knobs
 from tests.system.sim.links_scenario import LinkedNode, LinkedWorld
@@ -35,6 +36,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
         **_MEMBERS, **_WIPES, "crash_every_ms": 250.0, "full_every_ms": 500.0, "transfer_every_ms": 100.0,
         "snapshot_every": 5, "keep_behind": 20,
     },
+    "leaders whose disks fill": {"full_every_ms": 300.0},
     "stalled disks": {"stall": 0.005, "ghosts": 0.05, "transfer_every_ms": 300.0},
     "large entries on slow links": {
         "value_bytes": 35_000, "election_ms": 300, "link_ms": 10.0, "link_bytes_per_ms": 400, "link_buffer_bytes": 100_000,
@@ -50,6 +52,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
 class RareNode(LinkedNode):
     """A node on which faults strike at the worst moments.
 
+    Like the driver, it transfers leadership when its disk is full.
+
     In every third run, the second node is of an early release that neither sends nor understands reports.
     """
 
@@ -58,7 +62,18 @@ class RareNode(LinkedNode):
         return self.name == "n2" and self.world.seed % 3 == 1
 
     def make_core(self, **arguments: Any) -> Consensus:
-        return Consensus(**arguments) if self._is_old else super().make_core(**arguments)
+        core = Consensus(**arguments) if self._is_old else super().make_core(**arguments)
+        self._full_disks = FullDisks(core)
+        return core
+
+    def on_tick(self, core: Consensus) -> None:
+        super().on_tick(core)
+        self._full_disks.update(self.world.now / 1000)
+        if not core.has_full_disk or core.transfer_to is not None:
+            return
+        successor = self._full_disks.successor()
+        if successor is not None:
+            core.transfer_leadership(successor)
 
     def step(self, message: Message) -> None:
         is_unknown = isinstance(message, PeerReport) and (self._is_old or not message.run_id)
@@ -99,6 +114,8 @@ class RareNode(LinkedNode):
 
     def no_room(self, core: Consensus) -> None:
         """Sometimes request a membership change as soon as the disk is full."""
+        self._full_disks.failed_index = core.last_index
+        self._full_disks.is_stuck = core.has_full_disk  # it is not the first failure
         super().no_room(core)
         if self.world.knobs.spares and self._strikes():
             self.world.schedule(1.0, self.world.nemesis._change_membership)
