@@ -1,7 +1,7 @@
 """A pytest plug-in that divides the cases of parametrized tests among the tiers.
 
 * Of a test marked ``sampled``, ``make test`` runs a tenth of the cases. The others get the mark ``slow``.
-* Of a test marked ``slow`` or ``chaos``, ``make test-slow`` runs a third. The others get the mark ``extra``, and ``make soak``
+* Of a test marked ``slow`` or ``chaos``, ``make test-slow`` runs a fifth. The others get the mark ``extra``, and ``make soak``
   runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file. The mark ``all_cases`` exempts
   a test, or one of its cases, from this.
 
@@ -49,7 +49,7 @@ def pytest_collection_modifyitems(items):
     in_ci = [item for item in items if not _has_any(item, "soak", "extra")]
     slow = [item for item in in_ci if _has_any(item, "slow", "chaos") and not _has_any(item, "smoke", "all_cases")]
     sampled = [item for item in in_ci if _has_any(item, "sampled") and not _has_any(item, "slow")]
-    for case in _outside_the_sample(slow, one_in=3, seed=os.environ["TEST_SAMPLE"]):
+    for case in _outside_the_sample(slow, one_in=5, seed=os.environ["TEST_SAMPLE"]):
         case.add_marker(pytest.mark.extra)
     for case in _outside_the_sample(sampled, one_in=10):
         case.add_marker(pytest.mark.slow)

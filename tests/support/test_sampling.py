@@ -50,8 +50,8 @@ def cases_in_ci(cases):
 
 
 @pytest.mark.parametrize("mark", ["slow", "chaos"])
-@pytest.mark.parametrize(("size", "expected"), [(1, 1), (3, 1), (4, 2), (30, 10)])
-def test_ci_runs_a_third_of_the_slow_cases_but_at_least_one(mark, size, expected):
+@pytest.mark.parametrize(("size", "expected"), [(1, 1), (5, 1), (6, 2), (50, 10)])
+def test_ci_runs_a_fifth_of_the_slow_cases_but_at_least_one(mark, size, expected):
     long_cases = [Case(f"long {number}", mark, "soak") for number in range(20)]
     assert len(cases_in_ci([Case(number, mark) for number in range(size)] + long_cases)) == expected
 
@@ -83,5 +83,5 @@ def test_without_a_commit_the_seed_is_the_version(variable, tmp_path, monkeypatc
 
 def test_ci_prefers_the_newest_release():
     newest = [Case(f"{NEWEST}-{number}", "slow") for number in range(5)]
-    older = [Case(f"0.4.0-{number}", "slow") for number in range(10)]
+    older = [Case(f"0.4.0-{number}", "slow") for number in range(20)]
     assert cases_in_ci(older + newest) == {case.name for case in newest}
