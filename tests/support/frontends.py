@@ -8,6 +8,7 @@ import contextlib
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import attrs
 import trio
@@ -93,6 +94,11 @@ def give_every_server_frontends(monkeypatch, count, applications=HttpApplication
             await _serve_alone(server, task_status=task_status)
 
     monkeypatch.setattr(HttpServer, "serve", serve_with_frontends)
+
+
+def frontends_bypassed():
+    """Return a context manager in which nodes keep their new connections, even with ``TEST_FRONTENDS``."""
+    return mock.patch.object(FrontendPool, "serve", mock.AsyncMock(return_value=False))
 
 
 def children_of(pid):

@@ -1,9 +1,9 @@
 import importlib
-from unittest import mock
 
 import pytest
 
 from ayder.http.coalescing import coalescer
+from tests.support.frontends import frontends_bypassed
 
 
 @pytest.fixture
@@ -27,6 +27,6 @@ def no_midnight(monkeypatch):
 
 
 @pytest.fixture
-def without_frontends(monkeypatch):
-    """Keep the connections of a cluster's nodes in the nodes themselves, even with ``TEST_FRONTENDS``."""
-    monkeypatch.setattr("ayder.http.frontends.pool.FrontendPool.serve", mock.AsyncMock(return_value=False))
+def without_frontends():
+    with frontends_bypassed():
+        yield

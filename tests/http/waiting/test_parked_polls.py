@@ -18,6 +18,7 @@ from tests.http.access.route_requests import grant
 from tests.http.frontends.nodes import request
 from tests.http.waiting.clients import CROWDS, over_both_protocols
 from tests.http.waiting.subscribers import send
+from tests.support.frontends import frontends_bypassed
 from tests.support.three_nodes import eligible, hand_over, three_nodes
 from tests.support.waiting import until
 from tests.system.sim.parked_reads_scenario import confirm_by_any_commit
@@ -68,8 +69,10 @@ class Pollers:
 
 @contextlib.asynccontextmanager
 async def polled_cluster(protocol, path=PATHS["topic"], wait_ms=20_000, **settings):
+    # Frontends speak only HTTP/1.1.
+    routing = frontends_bypassed() if protocol == "http2" else contextlib.nullcontext()
     async with three_nodes(**settings) as cluster:
-        with contextlib.closing(CROWDS[protocol](cluster.http_port(cluster.leader_name))) as crowd:
+        with routing, contextlib.closing(CROWDS[protocol](cluster.http_port(cluster.leader_name))) as crowd:
             yield cluster, Pollers(cluster, crowd, await poll_at_end(cluster, path, wait_ms))
 
 
