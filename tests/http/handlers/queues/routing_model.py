@@ -132,6 +132,7 @@ class Model:
         reached = self.reached_limit()
         page = await self.client.post(f"{QUEUE}/receive?{query}")
         await self.read_dead_letters()
+        self.end_turns_without_new_jobs()
         if not page["messages"]:
             self.seen.add(page.get("limited"))
             assert page.get("limited") == reached
@@ -160,6 +161,12 @@ class Model:
         job.receipt = message["receipt"]
         job.until = self.now + LEASE_MS
         assert message["attempt"] == job.attempts
+
+    def end_turns_without_new_jobs(self):
+        """A receive that finds no new job starts the turns again, even if it delivers nothing. A trim can remove such jobs."""
+        with_new_jobs = {self.priority(one) for one in self.due() if not one.was_delivered}
+        for priority in self.overtaking.keys() - with_new_jobs:
+            del self.overtaking[priority]
 
     def check_fairness(self, job):
         overtaking = self.overtaking[self.priority(job)]
