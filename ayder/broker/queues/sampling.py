@@ -108,11 +108,15 @@ class QueueSampler:
 def _estimate_lease_starts(queue: Queue, last: _Measured | None, now_ms: int) -> dict[int, int]:
     """Estimate when the lease of each partition's first leased record began, which is not stored. Return the times by lease.
 
-    A lease that is new since the ``last`` measurement is assumed to have begun at that measurement. If there is none, it is taken
-    to be 1 ms old, because an age of 0 means that no record is leased.
+    A lease that is new since the ``last`` measurement is assumed to have begun at that measurement. Every lease is taken to be at
+    least 1 ms old, because an age of 0 means that no record is leased. That also applies after a follower has set its log time
+    back to the leader's.
     """
-    begun_ms, known = (now_ms - 1, {}) if last is None else (last.at_ms, last.leases)
-    return {lease: known.get(lease, begun_ms) for lease in _first_leases(queue.in_flight.values(), now_ms)}
+    latest_start_ms = now_ms - 1
+    leases = _first_leases(queue.in_flight.values(), now_ms)
+    if last is None:
+        return dict.fromkeys(leases, latest_start_ms)
+    return {lease: min(last.leases.get(lease, last.at_ms), latest_start_ms) for lease in leases}
 
 
 def _first_leases(partitions: Iterable[InFlightRecords], now_ms: int) -> list[int]:
