@@ -156,7 +156,9 @@ class OrderWorld(WorkflowWorld):
         if not begun:
             return
         change = self.random.choice(SAFE_CHANGES if self.is_safe else SAFE_CHANGES + UNSAFE_CHANGES)
-        changes = self.newest.changes | {self.random.choice(begun): change}
+        number = self.random.choice(begun)
+        # The latest change comes last, because the order of the versioned steps gives them their versions.
+        changes = {other: earlier for other, earlier in self.newest.changes.items() if other != number} | {number: change}
         self.newest = Release(self, changes)
         self.running_releases = [self.running_releases[-1], self.newest]
 
