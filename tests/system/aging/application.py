@@ -149,9 +149,8 @@ class Application:
     async def pass_time(self, hours=None):
         hours = hours or self.random.choice([1, 1, 9, self.random.randint(24, MAX_JUMP_HOURS), MAX_JUMP_HOURS])
         self.note("  hours:", hours)
-        await wait_until_idle(self.links)  # a clock report in transit would be days old on arrival, and look like a wrong clock
         with self.nodes.warnings.during("pass_time"):  # other steps call this too
-            self.clocks.pass_ms(hours * HOUR_MS)
+            await self._advance_clocks(hours * HOUR_MS)
         await self.client.kv("app").put("now", self.clocks.wall_ms)  # the replicated state learns the time from an entry
         for feature in self.features:
             await feature.time_passed()
@@ -170,9 +169,13 @@ class Application:
         for feature in self.features:
             feature.leader_changed()
 
-    def erasure_began(self):
+    async def erasure_began(self):
         """Give later writes a later time. The archive applies an erasure to another history up to the erasure's time."""
-        self.clocks.pass_ms(1000)
+        await self._advance_clocks(1000)
+
+    async def _advance_clocks(self, elapsed_ms):
+        await wait_until_idle(self.links)  # a clock report in transit would be old on arrival, and look like a wrong clock
+        self.clocks.pass_ms(elapsed_ms)
 
     async def wait_until_erased(self, erasure_id, values=()):
         """Wait for an erasure to finish, and assert that no file has its values from then on."""

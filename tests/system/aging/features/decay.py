@@ -104,7 +104,7 @@ class Decay(Feature):
     async def erase(self):
         user = self.random.choice(USERS)
         erasure = await self.api("POST", "/broker/erase", {"keys": [user], "topics": [TOPIC]})
-        self.app.erasure_began()
+        await self.app.erasure_began()
         self.records = [(key, b"" if key == user else value) for key, value in self.records]
         self.erasures.append((erasure["id"], [self.secrets[user].encode()]))
         self.secrets[user] = f"decayed-{next(self.app.numbers)}-"

@@ -50,7 +50,7 @@ class Filters(Feature):
     async def erase(self):
         key = self.random.choice(["ann", "anna"])
         erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": [TOPIC]})
-        self.app.erasure_began()
+        await self.app.erasure_began()
         for record in self.records:
             if record["key"] == key:
                 record.update(_ERASED)

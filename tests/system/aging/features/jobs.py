@@ -142,7 +142,7 @@ class Jobs(Feature):
         await self.collect_dead_letters()
         self.erasure = await self.client.erase(key, topics=TOPIC)
         self.erasures += 1
-        self.app.erasure_began()
+        await self.app.erasure_began()
         for entry in self.topic.entries:
             entry.is_erased |= entry.key == key
         for letters in self.dead_letters.values():

@@ -91,7 +91,7 @@ class Keys(Feature):
         name = self.random.choice(NAMES)
         retry = await self.put_one(name)
         erasure = await self.api("POST", "/broker/erase", {"stored": [{"namespace": NAMESPACE, "key": name}]})
-        self.app.erasure_began()
+        await self.app.erasure_began()
         del self.items[name]
         secret, self.secrets[name] = self.secrets[name], self.new_secret()
         await self.app.wait_until_erased(erasure["id"], [secret.encode()])

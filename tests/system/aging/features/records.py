@@ -155,7 +155,7 @@ class Records(Feature):
     async def begin_erasure(self, user):
         self.note("  erasing", user)
         erasure = await self.api("POST", "/broker/erase", {"keys": [user], "topics": self.random.choice([[TOPIC], "*"])})
-        self.app.erasure_began()
+        await self.app.erasure_began()
         for record in self.log.records:
             record.is_erased |= record.key == user
         secret, self.secrets[user] = self.secrets[user], self.new_secret()

@@ -82,7 +82,7 @@ class Routing(Feature):
         key = self.random.choice(KEYS)
         await self.acknowledge(CAPPED, [job for job in self.leased() if job.key == key])
         erasure = await self.client.erase(key, topics=TOPIC)
-        self.app.erasure_began()
+        await self.app.erasure_began()
         for jobs in self.jobs.values():
             jobs[:] = [job for job in jobs if job.key != key]
         await self.app.wait_until_erased(erasure.id)

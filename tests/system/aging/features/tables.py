@@ -74,7 +74,7 @@ class Tables(Feature):
     async def erase(self):
         key = self.random.choice(KEYS)
         erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": [NAME]})
-        self.app.erasure_began()
+        await self.app.erasure_began()
         self.rows.pop(key, None)
         secret, self.secrets[key] = self.secrets[key], self.new_secret()
         await self.app.wait_until_erased(erasure["id"], [secret.encode()])
