@@ -20,16 +20,15 @@ VARYING = {
     "/tickets": "url ticket",
     "/ha/membership$": "state_hash",
     "/metrics/history": "append_p50_ms append_p99_ms bytes_out log_bytes",
-    "/admin/checkup": "release free_bytes free_inodes busiest_share current newest wanted used_bytes restart_bytes other",
+    "/admin/checkup": "release free_bytes free_inodes busiest_share current newest wanted used_bytes restart_bytes other"
+    " state_hashes resources",
     "/admin/feature-level": "feature_level previous_level",
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {
-    "/admin/checkup": "resources tokens state_hashes",
-}
+ADDED = {}
 """The same for fields that the newest release does not have."""
-ADDED_WORDS = [" or lines"]
+ADDED_WORDS = []
 """Parts of messages that the newest release does not have."""
 NEW_REQUESTS = []
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
