@@ -9,7 +9,6 @@ repeated with the same idempotency key before any other is made, so it counts on
 
 from __future__ import annotations
 
-import os
 import random
 import time
 from collections.abc import Callable, Mapping
@@ -131,9 +130,17 @@ class Writer:
         """Return the figures and versions of some keys of an hour. One listing is faster than a request for each."""
         totals: dict[str, dict[str, Figures]] = {key: {} for key in keys}
         versions = {}
-        for entry in self._keys.items(os.path.commonprefix(list(keys))):  # noqa: RUF071 - they are not paths
+        for entry in self._keys.items(_common_prefix(keys)):
             if entry.key in keys:
                 versions[entry.key] = entry.cas
                 with suppress(*stored.MALFORMED):
                     totals[entry.key] = stored.decode_hour(entry.value)
         return totals, versions
+
+
+def _common_prefix(keys: set[str]) -> str:
+    prefix = min(keys)
+    last = max(keys)  # whatever the first and the last key share, those between them share too
+    while not last.startswith(prefix):
+        prefix = prefix[:-1]
+    return prefix
