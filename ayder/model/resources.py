@@ -38,7 +38,10 @@ REMEDIES: Final = {
     Resource.WAITING_CLIENTS: "see whose they are with `ayder top --tokens`, and stop those clients or remove their token",
     Resource.TOPICS: "find unused topics with `ayder topic ls` and run `ayder topic rm TOPIC`",
     Resource.PARTITIONS: "for more partitions, add a second topic with `ayder topic new TOPIC`",
-    Resource.GROUPS: "find unused groups with `ayder group ls` and run `ayder group rm GROUP`",
+    Resource.GROUPS: (
+        "find unused groups with `ayder group ls`; run `ayder queue rm TOPIC GROUP` for a work queue, because applications can "
+        "share its group, and otherwise `ayder group rm GROUP`"
+    ),
     Resource.QUEUES: "find unused queues with `ayder queue ls` and run `ayder queue rm TOPIC GROUP`",
     Resource.SCHEDULES: "find unused schedules with `ayder schedule ls` and run `ayder schedule rm NAME`",
     Resource.QUERIES: "find unused queries with `ayder stream ls` and run `ayder stream rm STREAM`",

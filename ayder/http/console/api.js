@@ -6,6 +6,7 @@
 import { parse, parseExact } from "./values.js";
 
 const ROOT = new URL("../", location.href);
+const MAX_PAGE = 1000;
 const STORAGE_KEY = "ayder.token";
 let isLeader = true;
 
@@ -81,6 +82,17 @@ export async function call(method, path, options = {}) {
 }
 
 export const get = (path, options) => call("GET", path, options);
+
+/** Return the items of every page of a list endpoint, whose last path segment names their field. */
+export async function listAll(path, signal) {
+  const items = [];
+  let page = {};
+  do {
+    page = await get(path, { query: { limit: MAX_PAGE, after: page.next_after }, signal });
+    items.push(...page[path.at(-1)]);
+  } while (page.next_after);
+  return items;
+}
 
 /** Pass this to `catch` to turn a 404 into null. */
 export const nullIfMissing = (error) => (error.status === 404 ? null : Promise.reject(error));

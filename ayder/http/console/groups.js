@@ -1,6 +1,6 @@
 // Consumer group views: committed offsets, lag, offset reset and deletion.
 
-import { call, get, poll } from "./api.js";
+import { call, get, listAll, poll } from "./api.js";
 import { followerNote } from "./cluster.js";
 import { ago, count, dateTime, h, lagText, plural, show, sum, TIME_LABEL } from "./dom.js";
 import { recordUrl, topicLink } from "./location.js";
@@ -228,6 +228,30 @@ async function moveTo(group, topic, partition, offset) {
   await call("POST", ["broker", "commit"], { body });
 }
 
+/** Return elements that list the group's queues if it has several, because they may belong to different applications. */
+async function sharedQueues(group) {
+  const queues = (await listAll(["broker", "queues"])).filter((queue) => queue.group === group);
+  if (queues.length < 2) return [];
+  return [
+    h("p", {}, `It has queues in ${plural(queues.length, "topic")}, whose workers will run the finished jobs again:`),
+    h("ul", {}, ...queues.map(({ topic }) => h("li", {}, topic))),
+    h("p", {}, "To delete a single queue, run ", h("code", {}, `ayder queue rm TOPIC ${group}`), "."),
+  ];
+}
+
+/** Listing all queues can take a while, so the dialog opens first. Whoever confirms before the list appears is asked again. */
+async function confirmDeletion(group, consequence) {
+  const details = h("div");
+  const ask = () => askToConfirm(`Delete ${group}?`, consequence, "Delete group", { name: group, details });
+  const listed = sharedQueues(group).then((elements) => details.append(...elements));
+  listed.catch((error) => details.append(h("p", {}, `Its queues cannot be listed: ${error.message}`)));
+
+  if (!(await ask())) return false;
+  const wasShown = details.hasChildNodes();
+  await listed;
+  return wasShown || !details.hasChildNodes() || ask();
+}
+
 function deleteSection(group, latestInfo) {
   const outcome = h("div.outcome");
   const remove = action(
@@ -238,7 +262,7 @@ function deleteSection(group, latestInfo) {
         `The group's queues and its offsets in ${plural(partitions.length, "partition")} will be deleted. It has ` +
         `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;
       const sqs = group === "sqs" ? "Every SQS queue belongs to this group and will be deleted. " : "";
-      if (!(await askToConfirm(`Delete ${group}?`, sqs + lost, "Delete group", { name: group }))) return;
+      if (!(await confirmDeletion(group, sqs + lost))) return;
       await call("DELETE", ["broker", "groups", group]);
       notify(`${group} was deleted.`);
       location.hash = "#/groups";

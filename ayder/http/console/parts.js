@@ -196,8 +196,11 @@ export function notify(text, kind = "done") {
   setTimeout(() => message.remove(), kind === "failed" ? 20_000 : 8000);
 }
 
-/** Ask the user to confirm a destructive action, and resolve to whether they did. If `name` is given, they must type it first. */
-export function askToConfirm(question, consequence, verb, { name = null, decline = "Cancel" } = {}) {
+/**
+ * Ask the user to confirm a destructive action, and resolve to whether they did. If `name` is given, they must type it first.
+ * `details` is an element to show below the consequence.
+ */
+export function askToConfirm(question, consequence, verb, { name = null, details = null, decline = "Cancel" } = {}) {
   return new Promise((resolve) => {
     const typed =
       name === null ? null : h("input", { autocomplete: "off", spellcheck: "false", "aria-label": `Type ${name} to confirm` });
@@ -213,6 +216,7 @@ export function askToConfirm(question, consequence, verb, { name = null, decline
         { method: "dialog" },
         h("h2", {}, question),
         h("p", {}, consequence),
+        details,
         typed && h("label.field", {}, h("span", {}, "Type ", h("code", {}, name), " to confirm"), typed),
         h("div.buttons", {}, yes, h("button", { value: "no", formnovalidate: true, autofocus: name === null }, decline)),
       ),

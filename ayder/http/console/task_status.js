@@ -1,6 +1,6 @@
 // Combines an application's queues, jobs, schedules and statistics, by the same rules as `ayder tasks status`.
 
-import { get, nullIfMissing } from "./api.js";
+import { get, listAll, nullIfMissing } from "./api.js";
 import { findProblems, hasNoWorker, workersHaveStopped } from "./task_problems.js";
 import { currentRuns, PAGE, queuePath, readSample, readUnfinishedSamples } from "./task_samples.js";
 import { isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
@@ -22,16 +22,6 @@ export async function listApplications(signal) {
     queues: candidates.filter((queue) => taskQueue(queue)?.application === name),
     schedules: schedules.filter((schedule) => periodicTask(schedule)?.application === name),
   }));
-}
-
-async function listAll(path, signal) {
-  const items = [];
-  let page = {};
-  do {
-    page = await get(path, { query: { limit: PAGE, after: page.next_after }, signal });
-    items.push(...page[path.at(-1)]);
-  } while (page.next_after);
-  return items;
 }
 
 /** Return `statistics`, `queues`, `tasks`, `problems`, `backlog` and `deadGroups`. `previous` is the last result, or null. */

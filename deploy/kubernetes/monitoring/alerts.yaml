@@ -127,7 +127,10 @@ spec:
             max by (cluster, namespace, job, group, topic) (ayder_queue_lag_seconds > 900 unless ayder_queue_paused == 1
             unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
           for: 5m
-          annotations: {summary: "due records of {{ $labels.topic }} have waited over 15 minutes for a worker of {{ $labels.group }}"}
+          annotations:
+            summary: >-
+              due records of {{ $labels.topic }} have waited over 15 minutes for a worker of {{ $labels.group }};
+              if the queue is unused, run ayder queue rm {{ $labels.topic }} {{ $labels.group }}
         - alert: AyderWorkerStuck # raise the threshold for jobs that take longer
           expr: >-
             max by (cluster, namespace, job, group, topic) (ayder_queue_lease_seconds > 3600 unless ayder_queue_paused == 1

@@ -294,6 +294,42 @@ def test_deleting_the_sqs_group_warns_about_its_queues(browser: Browser, node: N
     browser.see("Every SQS queue belongs to this group")
 
 
+HOLD_QUEUE_LIST = """(() => {
+  const held = new Promise((resolve) => { window.releaseQueueList = resolve; });
+  const send = fetch;
+  window.fetch = async (url, options) => {
+    if (String(url).includes("/broker/queues")) await held;
+    return send(url, options);
+  };
+})()"""
+
+
+def test_deleting_a_shared_group_lists_its_queues(browser: Browser, node: Node) -> None:
+    for topic, group in (("billing-jobs", "shared"), ("sales-jobs", "shared"), ("other-jobs", "apart")):
+        node.produce(topic, {"value": "x", "partition": 0})
+        node.call("PUT", f"/broker/queue/{topic}/{group}", {})
+    node.call("POST", "/broker/commit", {"topic": "sales-jobs", "group": "shared", "partition": 0, "offset": 0})
+    sign_in(browser, node)
+    go(browser, "#/groups/shared")
+    browser.click("button", "Delete group")
+    browser.see("ayder queue rm TOPIC shared")
+    listed = browser.evaluate("[...document.querySelectorAll('dialog li')].map((item) => item.innerText)")
+    assert listed == ["billing-jobs", "sales-jobs"]
+
+    browser.click("dialog button", "Cancel")
+    browser.until("!document.querySelector('dialog')")
+    browser.evaluate(HOLD_QUEUE_LIST)
+    browser.click("button", "Delete group")
+    browser.type("shared")
+    browser.press("Enter")
+    browser.until("!document.querySelector('dialog')")
+    browser.evaluate("releaseQueueList()")
+    browser.see("ayder queue rm TOPIC shared")  # the first confirmation came before the list
+    browser.type("shared")
+    browser.press("Enter")
+    browser.see("shared was deleted.")
+
+
 def test_event_source_learns_where_to_resume_before_the_first_record(browser: Browser, node: Node) -> None:
     node.produce("quiet", *[{"value": "old", "partition": 0}] * 3)
     url = node.call("POST", "/tickets", {"url": "/broker/topics/quiet/0/records?from=latest"})["url"]

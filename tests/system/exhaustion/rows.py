@@ -117,6 +117,13 @@ class Groups(Counted):
     def write(self, client, number):
         api(client, "POST", "/broker/commit", {"topic": "witness", "group": f"item-{number}", "partition": 0, "offset": 0})
 
+    def prepare(self, client):
+        """The remedy has one command for a queue and one for a group, so each unused group has a queue and another topic."""
+        client.topic("other").send("1", partition=0)
+        for group in ("item-old", "item-older"):
+            api(client, "PUT", f"/broker/queue/witness/{group}", {})
+            api(client, "POST", "/broker/commit", {"topic": "other", "group": group, "partition": 0, "offset": 0})
+
 
 class Queues(Counted):
     resource = Resource.QUEUES

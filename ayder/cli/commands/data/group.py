@@ -5,8 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from ayder.cli.commands.data.shared_groups import ONE_QUEUE_ADVICE, confirm_deletion
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
-from ayder.cli.output.progress import amount, counted, records_text
+from ayder.cli.output.progress import amount, counted, records_text, warn
+from ayder.cli.output.questions import can_ask
 from ayder.cli.parsing.values import lag_text
 from ayder.cli.remote.deletions import delete_each
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
@@ -78,6 +80,8 @@ def _seek(options: Options) -> None:
 
 def _remove(options: Options) -> int:
     node = Node(options)
+    if can_ask() and not options.yes and not options.curl:
+        confirm_deletion(node, options.groups)
     return delete_each(options, node, options.groups, partial(node.delete, "broker", "groups"), partial(_report_removal, options))
 
 
@@ -88,6 +92,8 @@ def _report_removal(options: Options, group: str, response: Any) -> int:
         if group == "sqs":
             sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"
     report_result(options, response, sentence)
+    if queues and queues > 1:
+        warn(f"{group} had queues in {queues:,} topics, and their workers will run the finished jobs again; {ONE_QUEUE_ADVICE}")
     return DONE if response["deleted"] else REFUSED
 
 
@@ -103,10 +109,12 @@ _POSITION = argument(
     "@2026-12-01T08:00Z",
 )
 _PARTITION = argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
+_GROUPS_TO_DELETE = argument("groups", metavar="GROUP", nargs="+")
+_YES = argument("-y", "--yes", action="store_true", help="do not ask before deleting a group with queues in several topics")
 
 ACTIONS = {
     "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
     "show": Action("show a group's offsets and lag", _show, [_GROUP]),
     "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
-    "rm": Action("delete groups, with their offsets and queues", _remove, [argument("groups", metavar="GROUP", nargs="+")]),
+    "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _YES]),
 }

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from ayder.cli.exit_codes import REFUSED, CommandExit
 from ayder.cli.output.progress import counted, say, warn
+from ayder.cli.output.questions import agrees, can_ask
 from ayder.cli.runner import Options
 from ayder.client.tasks.inspection.expired_runs import find_expired
 from ayder.client.tasks.inspection.jobs import Document, list_jobs
@@ -56,11 +56,5 @@ def warn_and_confirm(expired: Sequence[Document], options: Options) -> None:
         return
 
     say("--skip-expired leaves such workflows dead")
-    can_ask = sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
-    if can_ask and not options.yes and not _agrees("Redrive them anyway?"):
+    if can_ask() and not options.yes and not agrees("Redrive them anyway?"):
         raise CommandExit(REFUSED, "nothing was redriven")
-
-
-def _agrees(question: str) -> bool:
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
