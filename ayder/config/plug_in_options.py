@@ -43,6 +43,8 @@ def plug_in_options(options_class: type[Any] | None, section_name: str, section:
                 values[name] = _converted(given[name], get_type_hints(options_class).get(name, Any))
             except InvalidValue as invalid:
                 problems[name] = invalid.problem
+            except NameError as error:  # such as a class that is imported only for type checkers
+                problems[name] = f"cannot be read, because an annotation of the plug-in's options cannot be resolved: {error}"
         elif field.default is attrs.NOTHING:
             problems[name] = "is missing"
     if problems:

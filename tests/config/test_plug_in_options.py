@@ -84,3 +84,10 @@ def test_built_in_backends_ignore_outdated_entry_points(monkeypatch):
 
     monkeypatch.setattr("ayder.storage.backends.entry_points", entry_points)
     assert check_config("") == 0
+
+
+def test_an_annotation_that_cannot_be_resolved_is_a_configuration_error():
+    options = attrs.make_class("Options", {"path": attrs.field(default=None)})
+    options.__annotations__ = {"path": "ImportedForTypeCheckers"}
+    with pytest.raises(ConfigError, match="ImportedForTypeCheckers"):
+        plug_in_options(options, "storage", load_config({"storage.options.path": "x"}, {}, "").storage)
