@@ -16,6 +16,7 @@ import base64
 import datetime
 import http.client
 import json
+import ssl
 import time
 import urllib.parse
 import uuid
@@ -128,8 +129,14 @@ class _Client:
         if self._open is not None and self._open[0] == address:
             return self._open[1]
         self.close()
-        kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
-        connection = kind(url.hostname or "", url.port, timeout=_TIMEOUT_S)
+        connection: http.client.HTTPConnection
+        if url.scheme == "https":
+            context = ssl._create_default_https_context()  # noqa: SLF001 - as in http.client; a program may replace it (PEP 476)
+            if ssl._create_default_https_context is ssl.create_default_context:  # noqa: SLF001
+                context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on; many private CAs fail it
+            connection = http.client.HTTPSConnection(url.hostname or "", url.port, timeout=_TIMEOUT_S, context=context)
+        else:
+            connection = http.client.HTTPConnection(url.hostname or "", url.port, timeout=_TIMEOUT_S)
         self._open = (address, connection)
         return connection
 

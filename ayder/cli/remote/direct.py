@@ -41,16 +41,24 @@ def iter_chunks(url: str, target: str, token: str, *, timeout_s: float) -> Itera
 
 @contextmanager
 def _request(url: str, target: str, token: str, timeout_s: float) -> Iterator[http.client.HTTPResponse]:
-    parts = urlsplit(url)
-    kind = http.client.HTTPConnection if parts.scheme == "http" else http.client.HTTPSConnection
     authorization = {"Authorization": f"Bearer {token}"} if token else {}
     try:
-        with closing(kind(parts.hostname or "", parts.port, timeout=timeout_s)) as connection:
+        with closing(_connection(url, timeout_s)) as connection:
             connection.request("GET", target, headers={**authorization, "Connection": "close"})
             with connection.getresponse() as response:
                 yield response
     except (OSError, http.client.HTTPException) as error:
         raise NoResponse(f"{url}: {getattr(error, 'strerror', None) or str(error) or type(error).__name__}") from None
+
+
+def _connection(url: str, timeout_s: float) -> http.client.HTTPConnection:
+    parts = urlsplit(url)
+    if parts.scheme == "http":
+        return http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
+
+    from ayder.client.transport.connections import default_context  # noqa: PLC0415 - shell completion must start quickly
+
+    return http.client.HTTPSConnection(parts.hostname or "", parts.port, timeout=timeout_s, context=default_context())
 
 
 def _message(body: bytes) -> str:

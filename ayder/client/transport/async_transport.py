@@ -27,6 +27,7 @@ from ayder.client.transport.connections import (
     Steps,
     broken,
     connect_steps,
+    default_context,
     describe,
     split_origin,
     tls_context,
@@ -157,14 +158,14 @@ class AsyncTransport:
 def _system_context() -> ssl.SSLContext:
     """Return a context that trusts the certificates named in the environment, or else those of the operating system."""
     if file := os.environ.get("SSL_CERT_FILE"):  # noqa: TID251 - OpenSSL's variable, not a setting of ayder
-        return ssl.create_default_context(cafile=file)
+        return default_context(cafile=file)
     if directory := os.environ.get("SSL_CERT_DIR"):  # noqa: TID251
-        return ssl.create_default_context(capath=directory)
+        return default_context(capath=directory)
     if sys.platform == "darwin" or sys.platform == "win32":
         import truststore  # noqa: PLC0415 - installed only on these systems, whose trust stores OpenSSL cannot read
 
         return truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    return ssl.create_default_context()
+    return default_context()
 
 
 async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: object, is_gone: _Check) -> T:

@@ -227,13 +227,20 @@ def split_origin(origin: str) -> tuple[str, int, bool]:
     return parts.hostname or "", parts.port or (443 if is_tls else 80), is_tls
 
 
+def default_context(*, cafile: str | None = None, capath: str | None = None) -> ssl.SSLContext:
+    """Return Python's default TLS context, without the strict checks of Python 3.13 and later, which many private CAs fail."""
+    context = ssl.create_default_context(cafile=cafile, capath=capath)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
 def tls_context(verify: ssl.SSLContext | bool | str) -> ssl.SSLContext:
     """Return the TLS context for the ``verify`` argument of a client."""
     if isinstance(verify, str):  # a path to CA certificates, still accepted because the async client of release 0.2.0 took one
-        return ssl.create_default_context(capath=verify) if os.path.isdir(verify) else ssl.create_default_context(cafile=verify)
+        return default_context(capath=verify) if os.path.isdir(verify) else default_context(cafile=verify)
     if not isinstance(verify, bool):
         return verify
-    context = ssl.create_default_context()
+    context = default_context()
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -23,6 +23,7 @@ def _load(versions: tuple[tuple[str, int, int, int], ...]) -> ssl.SSLContext:
     """Build the context for these (path, inode, size, mtime) tuples. Cached, because loading the system's CAs takes 40 ms."""
     context = ssl.create_default_context()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on; many private CAs fail it
     for file, *_ in versions:
         with suppress(OSError):
             context.load_verify_locations(file)
