@@ -21,6 +21,7 @@ transaction's KV changes).
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -30,6 +31,8 @@ from ayder.model.errors import AyderError, CorruptLog
 ANY_VERSION: Final = -1
 MAX_STORED_KEY_BYTES: Final = 511
 """The longest key that a backend must accept. It is LMDB's limit."""
+NAMESPACE_PREFIX: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
+"""Matches the namespace at the start of a stored key."""
 
 # The internal namespaces of continuous queries. Clients cannot use them: a client's namespace may not start with "_".
 FENCES: Final = "_fences"

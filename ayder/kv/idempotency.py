@@ -22,12 +22,11 @@ of identities, and requests without an idempotency key incur no cost. See guaran
 from __future__ import annotations
 
 import hashlib
-import re
 import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from ayder.kv.commands import KvDeleted, KvExpired, KvRepeated, KvResult, KvStored, namespace_prefix
+from ayder.kv.commands import NAMESPACE_PREFIX, KvDeleted, KvExpired, KvRepeated, KvResult, KvStored, namespace_prefix
 from ayder.model.commands import KV_ONCE
 from ayder.model.entries import LogEntry
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
@@ -56,8 +55,6 @@ KEY_ITEMS: Final = (_FIRST_USES, _ORDER)
 """The prefixes of the two items that each idempotency key has."""
 HEADS: Final = _RETRIES + b"w"
 """Key prefix of the windows' heads. Scanning it finds every namespace that has a window."""
-_NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
-"""Matches the namespace at the start of an identity."""
 
 # Result codes: stored, deleted, nothing to delete, and version mismatch.
 _STORED = 1
@@ -195,7 +192,7 @@ def encode_once(identity: bytes, window: tuple[int, int] | WindowLimits, tag: in
 
 def namespace_of_once(body: bytes | bytearray) -> bytes:
     """Return the namespace prefix of the idempotency key in a command body that ``encode_once`` returned."""
-    match = _NAMESPACE.match(body, _ONCE_HEADER.size)
+    match = NAMESPACE_PREFIX.match(body, _ONCE_HEADER.size)
     assert match is not None
     return match[0]
 
@@ -297,7 +294,7 @@ def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int
 
     ``encoded_result`` is a row of the table in ``Remembered``. ``details`` is stored as ``Remembered.identity``.
     """
-    match = _NAMESPACE.match(use.identity)
+    match = NAMESPACE_PREFIX.match(use.identity)
     if match is None:
         raise CorruptLog("the idempotency key of a KV command has no namespace")
     namespace = match[0]

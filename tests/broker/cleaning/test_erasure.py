@@ -64,6 +64,7 @@ async def test_an_erased_record_is_gone_at_once_and_then_from_every_file(tmp_pat
 @pytest.mark.slow
 async def test_an_erased_key_is_removed_from_the_kv_store_its_history_and_its_exports(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
+        await client.call("PUT", "/kv/flags/first", b"seen", ok=200)
         await client.call("PUT", "/kv/app/other", b"stays", ok=200)
         for value in (b"before", VALUE, VALUE + b"-2"):
             await client.call("PUT", f"/kv/app/{KEY.decode()}", value, ok=200)
@@ -75,6 +76,9 @@ async def test_an_erased_key_is_removed_from_the_kv_store_its_history_and_its_ex
         await client.call("PUT", "/kv/app/later", b"comes", ok=200)
         await erased(client, begun["id"])
         assert holding(tmp_path, KEY, VALUE) == []
+        await client.call("PUT", "/kv/flags/second", b"new", ok=200)
+        assert [one["key"] for one in (await client.get("/kv/flags?watch=1&since=1"))["changes"]] == ["second"]
+        assert (await client.call("GET", "/kv/flags?watch=1&since=0")).status == 410, "it has missed a hidden change"
         revision = (await client.get("/kv/app?values=1"))["revision"]
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         listing = await client.get("/kv/app?values=1")
