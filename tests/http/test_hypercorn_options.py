@@ -205,10 +205,10 @@ async def test_a_401_closes_its_connection_at_a_limit(monkeypatch):
     monkeypatch.setenv("TOY_MAX_CONNECTIONS_LOOPBACK", "1")
     async with running() as worker:
         assert (await worker.ask(request("/unauthorized"))).headers[b"connection"] == b"close"
-        await until(lambda: not worker.launch.server.admitted.total)
         async with connected(await worker.connect()) as client:
             assert (await client.call("GET", "/unauthorized")).status == 401
             await client.until(lambda: client.goaways)
+            assert (await worker.ask(request("/"))).status == 200, "a closing connection does not count"
 
 
 # --- inside other ASGI middleware, where hypercorn serves HTTP/2 itself

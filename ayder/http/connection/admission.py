@@ -14,6 +14,7 @@ not count towards the total either.
 At a limit, a new client replaces an idle connection (``eviction.py``) of its own address. If only the total is reached, it may
 instead replace one of an address that holds at least two more, so that no address can keep all connections to itself. A client
 that keeps retrying with a revoked token is never idle, so at a limit, a 401 response also closes its connection.
+Such a connection is *closing* from when its client is told so. It no longer counts, because the client may replace it at once.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Final
 
 import attrs
 
@@ -32,6 +34,8 @@ from ayder.runtime.process import files_for_clients, is_reserved
 
 UNIX_PEER = ""
 """The address of every client of a Unix socket. They are on this machine, so they have the limit of loopback clients."""
+MAX_CLOSING: Final = 1000
+"""Further closing connections count like any other, so that clients which never close their end cannot use up the files."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -49,6 +53,9 @@ class ClientCounter:
     _waiting_by_address: Counter[str] = attrs.field(factory=Counter)
     _waiting_requests: Counter[Hashable] = attrs.field(factory=Counter)
     """The number of long polls and streams on each connection of a plain ASGI server."""
+    _closing: dict[object, str] = attrs.field(factory=dict)
+    """The source address of each closing connection. They are included in ``total`` and ``by_address``."""
+    _closing_by_address: Counter[str] = attrs.field(factory=Counter)
 
     def admit(self, address: str) -> bool:
         """Count a new client and return ``True``, or return ``False`` without counting it if a limit has been reached."""
@@ -64,16 +71,19 @@ class ClientCounter:
 
     def _is_below_total_limit(self) -> bool:
         """Return whether clients other than members have fewer than ``max_connections`` that are not waiting."""
-        working = self.total - self._exempt(self.waiting)
+        working = self.total - len(self._closing) - self._exempt(self.waiting)
         if working < self.config.max_connections:  # usually so, which saves looking up the members
             return True
-        from_members = sum(self.by_address.get(member, 0) - self._waiting_by_address[member] for member in set(self._members()))
+        from_members = sum(self._open_at(member) - self._waiting_by_address[member] for member in set(self._members()))
         return working - from_members < self.config.max_connections
 
     def _is_member_below_its_limit(self, address: str) -> bool:
         members_at_address = self._members().count(source_of(address))
         for_long_polls = for_other_requests = self.config.max_connections * members_at_address
         return members_at_address > 0 and self._is_below_own_limit(address, extra=for_long_polls + for_other_requests)
+
+    def _open_at(self, source: str) -> int:
+        return self.by_address.get(source, 0) - self._closing_by_address[source]
 
     def _members(self) -> list[str]:
         return [source_of(member) for member in self.member_addresses()]
@@ -89,7 +99,7 @@ class ClientCounter:
 
     def _is_below_own_limit(self, address: str, extra: int = 0) -> bool:
         source = source_of(address)
-        count = self.by_address.get(source, 0)
+        count = self._open_at(source)
         if address == UNIX_PEER or is_loopback(address):
             return count - self._exempt(self._waiting_by_address[source]) < self.config.max_connections_loopback + extra
         return count < self.config.max_connections_per_address + extra
@@ -100,7 +110,7 @@ class ClientCounter:
             return True
         source = source_of(address)
         members = self._members()
-        own = self.by_address.get(source, 0)
+        own = self._open_at(source)
         may_replace_others = self._is_below_own_limit(address)
 
         def choose(with_idle: Collection[str]) -> str | None:
@@ -108,8 +118,8 @@ class ClientCounter:
                 return source
             if not may_replace_others:
                 return None
-            larger = [other for other in with_idle if self.by_address.get(other, 0) >= own + 2 and other not in members]
-            return max(larger, key=self.by_address.__getitem__, default=None)
+            larger = [other for other in with_idle if self._open_at(other) >= own + 2 and other not in members]
+            return max(larger, key=self._open_at, default=None)
 
         self._count(source)  # in advance, so that no other client takes the evicted connection's place
         has_place = False
@@ -132,6 +142,22 @@ class ClientCounter:
             self.by_address[address] = count
         else:
             del self.by_address[address]
+
+    # --- closing connections
+
+    def begin_closing(self, address: str, connection: object) -> None:
+        """Stop counting a connection towards the limits."""
+        if connection not in self._closing and len(self._closing) < MAX_CLOSING:
+            source = self._closing[connection] = source_of(address)
+            self._closing_by_address[source] += 1
+
+    def end_closing(self, connection: object) -> None:
+        """Forget a connection that has ended, if it was closing. No ``await`` may come between this and ``leave``."""
+        source = self._closing.pop(connection, None)
+        if source is not None:
+            self._closing_by_address[source] -= 1
+            if not self._closing_by_address[source]:
+                del self._closing_by_address[source]
 
     # --- waiting connections
 

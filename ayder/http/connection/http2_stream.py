@@ -63,7 +63,7 @@ class Owner(ManagedConnection, Protocol):
 
     def close_unless_shared(self) -> None: ...
 
-    def close_gracefully(self) -> None: ...
+    def close_after_401(self) -> None: ...
 
     def remove(self, stream: Stream) -> None: ...
 
@@ -267,7 +267,7 @@ class Stream(msgspec.Struct, eq=False):
         self._connection.frames.send_headers(self.id, response_fields(head), not has_body)
         server.resume_soon(self._connection)
         if response.status == 401 and server.admitted.is_at_limit(self._connection.peer):
-            self._connection.close_gracefully()
+            self._connection.close_after_401()
         elif response.close:
             self._connection.close_unless_shared()
         if not has_body:

@@ -57,6 +57,7 @@ class Relay:
         finally:
             del self.transports[number]
             self.server.evictor.remove(peer, transport)
+            self.server.admitted.end_closing(transport.connection)
             transport.connection.lost()
             sock.close()
 

@@ -195,3 +195,8 @@ async def test_a_401_closes_its_connection_at_a_limit(frontends):
         (response,) = await read_some(stream, 1)
         assert (response.status, response.headers.get(b"connection")) == (401, b"close")
         assert await read_all(stream) == b""
+        assert not node.server.clients.is_at_limit("127.0.0.1"), "the client has not closed its end yet"
+        await stream.aclose()
+        await until(lambda: not node.server.clients.total)
+        assert [node.server.clients.admit("127.0.0.1") for _ in range(2)] == [True, False]
+        node.server.clients.leave("127.0.0.1")
