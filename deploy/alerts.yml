@@ -73,9 +73,12 @@ groups:
         expr: max by (cluster, namespace, job, resource) (ayder_limit_use_ratio{resource!~"disk|kv_store"} >= 0.8)
         for: 1m
         annotations: {summary: "80% of the limit on {{ $labels.resource }} is used; ayder doctor gives the remedy"}
-      - alert: AyderProduceRejected # a log shipper drops a rejected batch, or repeats it forever
-        expr: sum by (cluster, namespace, job, status) (rate(ayder_produce_rejections_total{status=~"4.."}[5m])) > 0
-        for: 10m
+      # A log shipper drops a rejected batch, or repeats it forever. This fires if there are rejections now, and there were some
+      # 10 to 70 minutes ago, so a single short burst does not count. The subquery keeps it firing between rare rejections.
+      - alert: AyderProduceRejected
+        expr: >-
+          max_over_time((sum by (cluster, namespace, job, status) (increase(ayder_produce_rejections_total{status=~"4.."}[5m])) > 0
+          and sum by (cluster, namespace, job, status) (increase(ayder_produce_rejections_total[1h] offset 10m)) > 0)[10m:1m])
         annotations: {summary: "produce requests keep getting {{ $labels.status }}; ayder top --tokens shows whose they are"}
       - alert: AyderCertificateEnds
         expr: >-

@@ -21,6 +21,7 @@ OLDEST_ROWS = "SELECT position, event_id::text, topic, key, value::text FROM out
 
 def relay_batch(database: psycopg.Connection, ayder: Client) -> int:
     """Publish and delete the oldest committed rows, and return their number."""
+    failure = None
     with database.transaction():
         rows = database.execute(OLDEST_ROWS, [BATCH_ROWS]).fetchall()
         for position, event_id, topic, key, value in rows:
@@ -28,8 +29,11 @@ def relay_batch(database: psycopg.Connection, ayder: Client) -> int:
             try:
                 ayder.topic(topic).send(value, key=key, headers={"event-id": event_id}, idempotency_key=event_id)
             except (AyderError, ValueError) as error:
-                sys.exit(f"cannot publish the row at position {position}, which stays in the outbox: {error}")
+                failure = f"cannot publish the row at position {position}, which stays in the outbox: {error}"
+                break  # exiting here would roll back the deletion of the rows that were published
             database.execute("DELETE FROM outbox WHERE position = %s", [position])
+    if failure:
+        sys.exit(failure)
     return len(rows)
 
 

@@ -80,6 +80,16 @@ def test_only_produce_requests_that_keep_getting_4xx_raise_an_alert(tmp_path):
 
 
 @needs_promtool
+@pytest.mark.parametrize(("every_minutes", "firing_at"), [(1, range(12, 70)), (6, range(19, 70)), (45, [91])])
+def test_occasional_rejections_raise_the_alert_and_keep_it_firing(every_minutes, firing_at, tmp_path):
+    values = " ".join(str(1 + minute // every_minutes) for minute in range(100))  # a series begins with its first rejection
+    series = [{"series": 'ayder_produce_rejections_total{status="413"}', "values": values}]
+    firing = 'count(ALERTS{alertname="AyderProduceRejected",alertstate="firing"})'
+    checks = [{"expr": firing, "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": 1}]} for minute in firing_at]
+    check_rules(tmp_path, {"interval": "1m", "input_series": series, "promql_expr_test": checks})
+
+
+@needs_promtool
 def test_a_cluster_before_its_first_election_has_no_damaged_disk(tmp_path):
     series = [
         {"series": f'ayder_raft_{name}{{instance="{node}"}}', "values": f"{value}x5"}

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import subprocess
 import sys
 
@@ -134,7 +135,28 @@ def test_a_rejected_row_is_kept_until_it_is_corrected(database):
     failed = subprocess.run([*RELAY, "--once"], capture_output=True, text=True, timeout=HANG_S)
     assert failed.returncode == 1
     assert "position 2" in failed.stderr
+    assert database.execute("SELECT position FROM outbox ORDER BY position").fetchall() == [(2,), (3,)]
 
     database.execute("UPDATE outbox SET topic = 'refunds'")
     subprocess.run([*RELAY, "--once"], check=True, timeout=HANG_S)
     assert [record.json() for record in published("refunds")] == [0, 3, 6]
+
+
+@pytest.mark.extra
+def test_the_setting_in_the_guide_lets_a_successor_replace_a_frozen_relay(database):
+    setting = "idle_in_transaction_session_timeout"
+    assert setting in text_of("guides/postgresql-events.md")
+    database.execute(PAUSE_BEFORE_DELETE)
+    database.execute("SELECT pg_advisory_lock(1)")
+    insert(database, "returns", range(3))
+    database.execute(f"ALTER ROLE CURRENT_USER SET {setting} = '5s'")
+    with subprocess.Popen(RELAY) as frozen:
+        try:
+            wait_until_paused_at(database, 1)
+            frozen.send_signal(signal.SIGSTOP)
+            database.execute(f"ALTER ROLE CURRENT_USER RESET {setting}")
+            database.execute("SELECT pg_advisory_unlock(1)")
+            subprocess.run([*RELAY, "--once"], check=True, timeout=HANG_S)
+        finally:
+            frozen.kill()
+    assert sorted(record.json() for record in published("returns")) == [0, 1, 2]
