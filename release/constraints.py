@@ -21,6 +21,7 @@ DIRECTORY = ROOT / "constraints"
 PYPROJECT = (ROOT / "pyproject.toml").read_text()
 
 PYTHONS = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', PYPROJECT)
+PYTHONS_WITH_WHEELS = [python for python in PYTHONS if python != "3.15"]  # lmdb has no wheel for it
 PLATFORMS = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-darwin")
 PORTABLE_FILES = ("uv", "runtime", "dev", "archive", "speed")
 """The pins that ``make serve``, ``make test`` and the container image install."""
@@ -91,7 +92,7 @@ def problems(pins: str, platform: str, python: str) -> Iterator[str]:
 def check_all() -> bool:
     """Print the problems of every supported machine, and return whether there are none."""
     is_clean = True
-    for name, platform, python in itertools.product(PORTABLE_FILES, PLATFORMS, PYTHONS):
+    for name, platform, python in itertools.product(PORTABLE_FILES, PLATFORMS, PYTHONS_WITH_WHEELS):
         for problem in problems((DIRECTORY / f"{name}.txt").read_text(), platform, python):
             sys.stderr.write(f"constraints/{name}.txt on {platform} with Python {python}: {problem}\n")
             is_clean = False
@@ -110,7 +111,7 @@ def main() -> int:
 
     if not check_all():
         return 1
-    sys.stdout.write(f"the pins have wheels for Python {', '.join(PYTHONS)} on {', '.join(PLATFORMS)}\n")
+    sys.stdout.write(f"the pins have wheels for Python {', '.join(PYTHONS_WITH_WHEELS)} on {', '.join(PLATFORMS)}\n")
     return 0
 
 

@@ -2,7 +2,9 @@
 
 from typing import NamedTuple
 
-RESUMING_PROGRAMS = ("pytest", "tests.system.damage", "tests.system.newest_python", "tests.system.previous_release")
+from tests.system.other_python import supported_versions
+
+RESUMING_PROGRAMS = ("pytest", "tests.system.damage", "tests.system.other_python", "tests.system.previous_release")
 """The programs that use ``tests/support/resuming.py``."""
 
 
@@ -30,6 +32,7 @@ class Search(NamedTuple):
 
 
 PYTEST = "pytest -q --no-header -p no:cacheprovider"
+NEWER_PYTHONS = supported_versions()[1:]
 IMAGE = "tests/system/test_image.py"
 EXECUTABLE = "tests/system/test_executable.py"
 AGING = "tests/system/aging"
@@ -64,7 +67,7 @@ IN_ONE_THREAD = (
     Search("every cell of the damage table", "tests.system.damage", 0),
     Search("every cell of the value table", "tests.system.values", 0, covers=("schemas",)),
     Search("HTTP and aging tests with frontends", f"{PYTEST} {' '.join(HTTP_TESTS)}", 0, frontends=True),
-    Search("make test on the newest Python, shuffled", "tests.system.newest_python", 0),
+    *(Search(f"make test on Python {version}, shuffled", f"tests.system.other_python {version}", 0) for version in NEWER_PYTHONS),
     Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0, covers=("raft",)),
     Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0, covers=("raft",)),
     Search("disks after power cuts", "tests.storage --minutes {minutes}", 5, covers=LOG),

@@ -1,4 +1,4 @@
-"""Run ``make test`` in a fresh clone on the newest Python that ayder supports. ``make soak`` calls this.
+"""Run ``make test`` in a fresh clone on another Python: ``python -m tests.system.other_python 3.13``. ``make soak`` calls this.
 
 The interpreter comes from the path, or else from conda-forge through ``micromamba``. Only committed changes are tested.
 """
@@ -14,9 +14,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def newest_version():
-    minors = re.findall(r'"Programming Language :: Python :: 3\.(\d+)"', (ROOT / "pyproject.toml").read_text())
-    return f"3.{max(map(int, minors))}"
+def supported_versions():
+    return re.findall(r'"Programming Language :: Python :: (3\.\d+)"', (ROOT / "pyproject.toml").read_text())
 
 
 def interpreter(version, directory):
@@ -30,13 +29,13 @@ def interpreter(version, directory):
     return directory / "bin" / name
 
 
-def main():
+def main(version):
     environment = {name: value for name, value in os.environ.items() if name not in ("DRAWN_TIMES", "MAKEFLAGS", "VENV")}
     with tempfile.TemporaryDirectory(prefix="ayder-") as directory:
-        python, clone = interpreter(newest_version(), Path(directory, "python")), Path(directory, "clone")
+        python, clone = interpreter(version, Path(directory, "python")), Path(directory, "clone")
         subprocess.run(["git", "clone", "--quiet", ROOT, clone], check=True)
         return subprocess.run(["make", "test", f"PYTHON={python}"], cwd=clone, env=environment, check=False).returncode
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1]))
