@@ -1,4 +1,4 @@
-"""Counts each token's requests, rejections and waiting clients for ``/admin/checkup``.
+"""Counts each token's requests, rejections, waiting clients and queries for ``/admin/checkup``.
 
 ``/metrics`` is public, so it has none of these figures.
 
@@ -18,6 +18,7 @@ import attrs
 
 from ayder.http.api import admin as api
 from ayder.http.auth import UNRESTRICTED, Principal
+from ayder.streams.scheduler import QueryCounts
 
 
 @attrs.define(eq=False)
@@ -28,6 +29,7 @@ class TokenCounts:
     forwarded: int = 0
     rejections: int = 0
     waiting: int = 0
+    queries: QueryCounts = attrs.Factory(QueryCounts)
 
     def __enter__(self) -> None:
         self.waiting += 1
@@ -54,6 +56,8 @@ class TokenTraffic:
                 forwarded=counts.forwarded,
                 rejections=counts.rejections,
                 waiting=counts.waiting,
+                running_queries=counts.queries.running,
+                waiting_queries=counts.queries.waiting,
             )
             for name, counts in sorted(self.by_name.items())
         ]

@@ -2,8 +2,10 @@
 
 import pytest
 import trio
+import trio.testing
 
 from ayder.cli.commands.admin.token_rates import TokenSample, token_rates
+from ayder.streams import scheduler
 from tests.http.frontends.nodes import exchange, produce, request, running, tokens
 from tests.http.scrapes import only, scrape
 from tests.http.waiting.clients import KINDS, node_with_crowd
@@ -13,6 +15,7 @@ from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
 
 TEAM = 'scopes = ["produce:t"]'
+NO_QUERIES = {"running_queries": 0, "waiting_queries": 0}
 PATHS = {"handler": (0, False), "coalescer": (0, True), "frontend": (1, False)}
 
 
@@ -95,8 +98,39 @@ async def test_forwarded_requests_count_once_in_the_sum_of_the_members():
     counts = {report["node_id"]: {token["name"]: token for token in report["tokens"]} for report in reports}
     at_start = TokenSample(0, {name: {} for name in counts}, {})
     assert token_rates(at_start, TokenSample(1, counts, {})) == [
-        {"token": "dev", "requests": 3 + 5 + len(reports), "rejections": 1, "waiting": 1},
+        {"token": "dev", "requests": 3 + 5 + len(reports), "rejections": 1, "waiting": 1, **NO_QUERIES},
     ]
+
+
+QUERIES = {
+    "query": ("/broker/query", {"source": {"topic": "t"}}),
+    "one line": ("/broker/query", {"query": "t where a = b"}),
+    "join": ("/broker/join", {"left": {"topic": "t"}, "right": {"topic": "t"}, "on": {"left_key": "a", "right_key": "a"}}),
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("kind", QUERIES)
+async def test_running_and_waiting_queries_are_counted_until_they_end(kind):
+    async def counted():
+        (token,) = (await client.get("/admin/checkup"))["tokens"]
+        return token["running_queries"], token["waiting_queries"]
+
+    async with in_process.running() as client:
+        await client.produce("t", b'{"a": 1}')
+        async with trio.open_nursery() as nursery, scheduler.node_scheduler().time_slice():  # no query can compute meanwhile
+            for _ in range(scheduler.MAX_RUNNING + 1):
+                nursery.start_soon(client.post, *QUERIES[kind])
+            await trio.testing.wait_all_tasks_blocked()
+            assert await counted() == (scheduler.MAX_RUNNING, 1)
+        assert await counted() == (0, 0)
+
+
+def test_a_token_with_queries_is_shown_before_those_with_more_requests():
+    idle = {"requests": 0, "forwarded": 0, "rejections": 0, "waiting": 0}
+    now = {"node": {"busy": {**idle, "requests": 500}, "querying": {**idle, "running_queries": 2, "waiting_queries": 1}}}
+    first, _ = token_rates(TokenSample(0, {"node": {}}, {}), TokenSample(1, now, {}))
+    assert (first["token"], first["running_queries"], first["waiting_queries"]) == ("querying", 2, 1)
 
 
 def test_a_member_that_returns_or_restarts_adds_no_false_traffic():

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ayder.cli.output.progress import amount
 from ayder.cli.remote.listing import table
 from ayder.cli.remote.session import Node
+
+_GAUGES: Final = ("waiting", "running_queries", "waiting_queries")
 
 
 class TokenSample(NamedTuple):
@@ -34,7 +36,10 @@ def sample_tokens(node: Node) -> TokenSample:
 
 
 def token_rates(before: TokenSample, now: TokenSample) -> list[dict[str, Any]]:
-    """Return each token's requests and rejections per second, and its waiting clients. The busiest token is first."""
+    """Return each token's requests and rejections per second, its waiting clients, and its running and waiting queries.
+
+    Tokens with queries are first, because two requests can keep all others waiting. The rest are ordered by their traffic.
+    """
     totals: defaultdict[str | None, Counter[str]] = defaultdict(Counter)
     for member, tokens in now.counts.items():
         earlier_tokens = before.counts.get(member, tokens)  # a member that was missing has no rates yet
@@ -43,7 +48,8 @@ def token_rates(before: TokenSample, now: TokenSample) -> list[dict[str, Any]]:
             has_restarted = counts["requests"] < earlier.get("requests", 0)
             for counter in ("requests", "forwarded", "rejections"):
                 totals[name][counter] += counts[counter] - (0 if has_restarted else earlier.get(counter, 0))
-            totals[name]["waiting"] += counts["waiting"]
+            for gauge in _GAUGES:
+                totals[name][gauge] += counts.get(gauge, 0)  # release 0.12.0 does not count queries
 
     seconds = now.taken_at - before.taken_at
     rates: list[dict[str, Any]] = [
@@ -51,16 +57,18 @@ def token_rates(before: TokenSample, now: TokenSample) -> list[dict[str, Any]]:
             "token": name,
             "requests": max(0, total["requests"] - total["forwarded"]) / seconds,
             "rejections": max(0, total["rejections"]) / seconds,
-            "waiting": total["waiting"],
+            **{gauge: total[gauge] for gauge in _GAUGES},
         }
         for name, total in totals.items()
     ]
-    return sorted(rates, key=lambda rate: (-rate["requests"] - rate["waiting"], rate["token"] or ""))
+    return sorted(rates, key=_busiest_first)
+
+
+def _busiest_first(rate: dict[str, Any]) -> tuple[int, int, float, str]:
+    return -rate["running_queries"], -rate["waiting_queries"], -rate["requests"] - rate["waiting"], rate["token"] or ""
 
 
 def token_table(rates: list[dict[str, Any]]) -> list[str]:
-    rows = [
-        (rate["token"] or "(no valid token)", amount(rate["requests"]), amount(rate["rejections"]), amount(rate["waiting"]))
-        for rate in rates
-    ]
-    return table(("TOKEN", "REQUESTS/s", "REJECTED/s", "WAITING"), rows)
+    figures = ("requests", "rejections", *_GAUGES)
+    rows = [(rate["token"] or "(no valid token)", *(amount(rate[figure]) for figure in figures)) for rate in rates]
+    return table(("TOKEN", "REQUESTS/s", "REJECTED/s", "WAITING", "RUNNING QUERIES", "WAITING QUERIES"), rows)

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from ayder.cli.commands.admin.status import leader_url
 from ayder.cli.commands.admin.token_rates import TokenSample, sample_tokens, token_rates, token_table
+from ayder.cli.commands.admin.topic_rates import TopicSample, sample_topics, topic_rates
 from ayder.cli.environment import is_terminal
 from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
 from ayder.cli.output.progress import amount, bytes_text, say
@@ -26,7 +27,6 @@ from ayder.client import AyderError, Refused
 
 _CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
 _UNFINISHED: Final = ("ayder_queue_ready_records", "ayder_queue_in_flight_records", "ayder_queue_delayed_records")
-_RATES: Final = {"records_in": "in", "records_out": "out", "bytes_in": "bytes_in", "bytes_out": "bytes_out"}
 _TIMEOUT_S: Final = 5.0
 
 
@@ -35,6 +35,7 @@ class Sample(NamedTuple):
     taken_at: float
     values: dict[tuple[str, str], float]
     """The value of each metric, by name and labels."""
+    topics: TopicSample
     tokens: TokenSample | None = None
 
 
@@ -82,7 +83,7 @@ def _show_all(node: Node, options: Options) -> None:
         if now.url != before.url:  # the leader has changed, and the counters of two nodes are unrelated
             before = now
             continue
-        all_topics = _topics(before, now)
+        all_topics = topic_rates(before.topics, now.topics, now.taken_at - before.taken_at)
         all_groups = _groups(before, now)
         all_tokens = token_rates(before.tokens, now.tokens) if before.tokens and now.tokens else []
         topics = [topic | _size(node, topic["topic"]) for topic in all_topics[: options.topics]]
@@ -115,21 +116,12 @@ def _sample(node: Node, *, with_tokens: bool) -> Sample:
     if with_tokens:
         with suppress(Refused):  # the token lacks the admin scope
             tokens = sample_tokens(node)
+    taken_at = time.monotonic()
     try:
-        return Sample(url, time.monotonic(), samples(get(url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode()), tokens)
+        values = samples(get(url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
     except NoResponse as error:
         raise CommandExit(UNAVAILABLE, str(error)) from None
-
-
-def _topics(before: Sample, now: Sample) -> list[dict[str, Any]]:
-    rates: dict[str, dict[str, Any]] = {}
-    for (name, labels), value in now.values.items():
-        kind = name.removeprefix("ayder_topic_").removesuffix("_total")
-        if kind in _RATES and name.startswith("ayder_topic_"):
-            rate = max(0.0, value - before.values.get((name, labels), 0.0)) / (now.taken_at - before.taken_at)
-            rates.setdefault(labels_of(labels)["topic"], {})[_RATES[kind]] = rate
-    busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))
-    return [{"topic": topic, **rates[topic]} for topic in busiest]
+    return Sample(url, taken_at, values, sample_topics(node, values), tokens)
 
 
 def _size(node: Node, topic: str) -> dict[str, int]:
