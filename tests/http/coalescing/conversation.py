@@ -25,7 +25,14 @@ ODD_PARAMETERS = (
     "idempotency_key=%", "idempotency_key=" + "k" * 999, "ack=all", "ack=no", "ack=", "receipt=1", "receipt=0", "timing=1",
     "timeout_ms=9000", "timeout_ms=x", "epoch=1", "deliver_after_ms=5", "forward=yes", "durable=1", "format=csv", "priority=2",
 )  # fmt: skip
-ODD_HEADERS = (f"Origin: {ORIGIN}", "Ayder-Header-A: b", "X-Force-Overload: 1", "tracestate: a=b", "Ayder-Delay-Ms: 5")
+ODD_HEADERS = (
+    f"Origin: {ORIGIN}",
+    "Ayder-Header-A: b",
+    "X-Force-Overload: 1",
+    "tracestate: a=b",
+    "Ayder-Delay-Ms: 5",
+    'If-Match: "1"',
+)
 VARYING_HEADERS = (b"date", b"x-ratelimit-reset", b"retry-after", b"server-timing", b"content-length", b"x-ratelimit-remaining")
 VARYING_FIELDS = re.compile(
     r'"(\w+_us|\w+_ms|\w+_after|\w+_reset|\w*offset|batch_id|index)": \d+|"epoch": "\w+"|epoch, which is \w+'

@@ -18,6 +18,7 @@ import attrs
 from ayder.broker.broker import Broker
 from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
+from ayder.http.handlers.produce.options import CONDITION_HEADERS
 from ayder.http.handlers.produce.parameters import BATCH_KEY, DELAY_MS, DELIVERY_TIME, FORMAT, IDEMPOTENCY_KEY, KEY, PARTITION
 from ayder.http.handlers.produce.routes import produce, produce_ndjson
 from ayder.http.messages import Request
@@ -72,5 +73,5 @@ def has_plain_parameters(handler: Callable[..., Any], query: bytes) -> bool:
 
 
 def has_plain_headers(request: Request) -> bool:
-    """Return whether the response needs no CORS headers. ``AccessCache`` already leaves out all other unusual headers."""
-    return request.header(b"origin") is None
+    """Return whether the response needs no CORS headers or warning. ``AccessCache`` leaves out all other unusual headers."""
+    return all(request.header(name) is None for name in (b"origin", *CONDITION_HEADERS))

@@ -203,6 +203,15 @@ async def test_ignored_parameters_stay_accepted(endpoint: str) -> None:
     assert b"Optimistic append" in conditional.headers[b"ayder-warning"]
 
 
+@pytest.mark.parametrize("endpoint", ["produce", "produce-ndjson"])
+@pytest.mark.parametrize("header", [b"if-match", b"if-none-match"])
+async def test_a_condition_in_a_header_is_ignored_with_a_warning(endpoint: str, header: bytes) -> None:
+    async with running() as client:
+        conditional = await client.ask("POST", f"/broker/topics/t/{endpoint}", b"1", headers={header: b'"7"'})
+    assert conditional.status == 200
+    assert b"Optimistic append" in conditional.lines
+
+
 async def test_sqs_writes_at_priority_0() -> None:
     async with running() as client:
         await create(client, "priorities")
