@@ -84,15 +84,14 @@ class Matcher:
         return indexes
 
     def _with_key(self, run: Run, first: int, last: int) -> Sequence[int]:
-        wanted = self.key or self.key_prefix
-        if not wanted:
-            return range(first, last)
-        if not run.flags & KEYS or wanted not in bytes(run.blob_columns(KEYS, first, last)[1]):
-            return ()
-        keys = enumerate(run.keys(first, last), first)
         if self.key:
-            return [index for index, key in keys if key == wanted]
-        return [index for index, key in keys if key.startswith(wanted)]
+            return run.indexes_of_key(self.key, first, last)
+        prefix = self.key_prefix
+        if not prefix:
+            return range(first, last)
+        if not run.flags & KEYS or prefix not in bytes(run.blob_columns(KEYS, first, last)[1]):
+            return ()
+        return [index for index, key in enumerate(run.keys(first, last), first) if key.startswith(prefix)]
 
 
 NO_CONDITIONS: Final = Matcher()

@@ -22,6 +22,7 @@ from ayder.storage.interface import (
 )
 from ayder.storage.known_damage import KnownDamage
 from ayder.storage.reserve import Reserve
+from ayder.storage.segments.packed_keys import PackedKeys
 from ayder.storage.segments.record_copy import RecordCopy
 from ayder.storage.segments.sealed import SealedSegment
 
@@ -71,6 +72,23 @@ class RepairingLogStore(LogStore, Protocol):
 
 def repairs_segments(store: LogStore) -> TypeGuard[RepairingLogStore]:
     return not missing_names(store, RepairingLogStore)
+
+
+class PackedKeysLogStore(Protocol):
+    """A log store that can read the keys of packed records without their values."""
+
+    def read_packed_keys(self, uid: int, offset: int, gap: range) -> PackedKeys | int:
+        """See ``segments/packed_keys.py``."""
+
+    def packed_generations(self) -> Mapping[int, int]:
+        """Return the newest log time in each packed segment, by a number that changes when its file is rewritten.
+
+        This does not block, and returns the same object until the list of segments changes.
+        """
+
+
+def reads_packed_keys(store: object) -> TypeGuard[PackedKeysLogStore]:
+    return not missing_names(store, PackedKeysLogStore)
 
 
 class FileCheckingLogStore(Protocol):

@@ -31,6 +31,13 @@ def test_a_read_equals_the_model(either_node, topic):
     check_client(topic, FILTERS)
 
 
+@pytest.mark.slow
+def test_a_read_can_start_at_the_last_records_of_a_key(topic):
+    topic.send_batch([Message(number, "ann" if number < 5 else "bob") for number in range(9)])
+    assert [record.json() for record in topic.read("last:2", key="ann")] == [3, 4]
+    assert list(topic.read("last:2", key="eve")) == []
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("partition", [None, 1, [0, 1]])
 def test_following_finds_matches_after_many_other_records(either_node, topic, partition):

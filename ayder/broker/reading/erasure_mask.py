@@ -48,7 +48,10 @@ class ErasedRecords:
         self.holders: list[Callable[[Collection[int]], None]] = []
         """One callback for each cache that holds records. It evicts the records of the partitions whose ids it is given."""
         self.leftovers: list[Callable[[], bool]] = []
-        """Callbacks that free the memory of evicted records a little at a time, and return whether any is left to free."""
+        """Callbacks that free the memory of obsolete cache entries a little at a time, and return whether any is left to free.
+
+        The eraser calls them periodically, and before it reports an erasure as complete.
+        """
 
     @property
     def mask(self) -> Mask:

@@ -43,7 +43,7 @@ class Position(NamedTuple):
     """A position that applies to each partition of a topic, in the terms of the HTTP API."""
 
     kind: str
-    """One of ``offset``, ``earliest``, ``latest``, ``tail`` and ``time``."""
+    """One of ``offset``, ``earliest``, ``latest``, ``tail``, ``last`` and ``time``."""
     value: int | str = 0
     """The offset, the number of records, or the time as RFC 3339."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 
 from ayder.cli.exit_codes import REFUSED, CommandExit
@@ -14,6 +15,12 @@ Offsets = dict[int, int]
 """Maps each partition to an offset."""
 position_argument = value_of(lambda text: position(text, time.time()))
 """The argparse ``type`` of a position."""
+
+
+def start_argument(text: str) -> Position:
+    """The argparse ``type`` of the start of a read, which can also be ``last:N``."""
+    last = re.fullmatch(r"last:([0-9]+)", text)
+    return Position("last", int(last[1])) if last else position_argument(text)
 
 
 def offsets_at(node: Node, topic: str, partitions: list[int] | None, place: Position) -> Offsets:

@@ -26,6 +26,8 @@ export interface Client {
   publish(topic: string, value: unknown, options?: MessageFields & WriteOptions): Promise<Receipt>;
   /** Store records atomically. Returns one receipt for each partition, in order of first appearance. */
   publishBatch(topic: string, messages: readonly Message[], options?: WriteOptions): Promise<Receipt[]>;
+  /** Iterate over a topic's records without a group, until there are no more. Only each partition is in order. */
+  read(topic: string, options?: ReadOptions): AsyncIterable<StoredRecord>;
   /**
    * Call `handle` with each record of the topics, which can be patterns such as `orders.*`, and commit for the group.
    * Resolves once `signal` is aborted. If `handle` throws, the earlier records are committed and the promise is rejected.
@@ -99,6 +101,16 @@ export interface StoredRecord extends Content {
   key: string;
   keyBytes: Uint8Array;
   headers: Record<string, string>;
+}
+
+export interface ReadOptions extends CallOptions {
+  /** Where to start in each partition. `last:10` needs `key`, and means its last ten records. Default: `earliest`. */
+  start?: "earliest" | `last:${number}` | `tail:${number}` | `time:${string}`;
+  /** Only the records with this key. */
+  key?: string;
+  keyPrefix?: string;
+  /** Only the records with one of these header values, as in `type:order.*,refund.made`. */
+  header?: string;
 }
 
 export interface Job extends StoredRecord {

@@ -44,6 +44,7 @@ const MAX_URGENT_IN_FLIGHT = 16;
 const MAX_TIMER_MS = 2 ** 31 - 1;
 /** A page in NDJSON has its cursor and gaps in headers, which for many topics exceed the default of Node.js. */
 const MAX_HEAD_BYTES = 128 * 1024;
+const READ_PAGE_RECORDS = 2000;
 const MAX_RECEIPTS = 10_000;
 const MAX_REASON_LENGTH = 1000;
 const MAX_URL_KEY_LENGTH = 256;
@@ -152,6 +153,21 @@ class Client {
     const body = messages.map((message) => batchLine(message, this.#policy.warnOnce)).join("\n");
     const call = { query: { format: "records" }, body, idempotencyKey, signal, timeoutMs, result: receipts };
     return this.#policy.send("POST", `/broker/topics/${segment(topic)}/produce-ndjson`, call);
+  }
+
+  /** @type {api.Client["read"]} */
+  async *read(topic, { start = "earliest", key, keyPrefix, header, signal, timeoutMs, ...unknown } = {}) {
+    rejectUnknown(unknown);
+    const path = `/broker/topics/${segment(topic)}/records`;
+    const query = { from: start, key, key_prefix: keyPrefix, header, limit: READ_PAGE_RECORDS, encoding: "b64" };
+    for (let headers = {}; ; ) {
+      const call = { query, headers, signal, timeoutMs, isWrite: false, result: checkedPage };
+      const page = await this.#policy.send("GET", path, call);
+      if (page.skipped) this.#policy.warn(`while reading ${topic}: skipped ${stringify(page.skipped)}`);
+      for (const message of page.messages) yield new StoredRecord(topic, message);
+      if (!page.truncated) return;
+      headers = { "last-event-id": page.next_cursor }; // this overrides `from`
+    }
   }
 
   /** @type {api.Client["consume"]} */

@@ -15,10 +15,11 @@ from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.storage.aof.startup import damage
 from ayder.storage.filesystem.files import Files, FreshReads, Poison
 from ayder.storage.filesystem.hanging_reads import HangingFile
-from ayder.storage.interface import KeyCandidates, RunEntry, RunRead, Scrub, SegmentInfo
+from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo
 from ayder.storage.known_damage import DamageMarkers, KnownDamage
-from ayder.storage.segments import compaction, key_hashes, lookup
+from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.lookup import View, Views
+from ayder.storage.segments.packed_keys import PackedKeys, read_packed_keys
 from ayder.storage.segments.retained import Retained, RetainedCounts
 from ayder.storage.segments.sealed import MISSING, SealedSegment, SegmentReader
 from ayder.storage.segments.segment import segment_id_in, segment_name
@@ -60,11 +61,11 @@ class AofReads:
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
         return self._despite_damage(lambda view, on_damage: lookup.find_run(view, uid, offset, on_damage))
 
-    def next_candidates(self, uid: int, offset: int, key: bytes) -> KeyCandidates:
-        return self._with_view(lambda view: key_hashes.next_candidates(view, uid, offset, key))
+    def read_packed_keys(self, uid: int, offset: int, gap: range) -> PackedKeys | int:
+        return self._with_view(lambda view: read_packed_keys(view, uid, offset, gap))
 
-    def key_cache_bytes(self) -> int:
-        return key_hashes.cached_bytes(self._views.current)
+    def packed_generations(self) -> Mapping[int, int]:
+        return self._views.current.packed_generations
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
         return self._with_view(lambda view: lookup.find_time(view, uid, time_ms))

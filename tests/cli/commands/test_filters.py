@@ -16,6 +16,7 @@ def test_only_matching_records_are_printed(cli, node):
     assert cli("consume", "events", "--key-prefix", "eu.", "--header", "type:order.*").lines == ["order.made", "order.sent"]
     assert cli("consume", "events", "--header", "type:refund,order.sent", "-n", "1").lines == ["refund"]
     assert cli("consume", "events", "-p", "0", "--key", "eu.ann", "--to", "2").lines == ["order.made"]
+    assert cli("consume", "events", "--key", "eu.ann", "--from", "last:1").lines == ["refund"]
     assert cli("tail", "events", "-n", "2", "--key", "eu.ann", "--idle-timeout", "1ms").lines == ["refund"]
     assert "key=a%26b&header=type%3Aa" in cli("consume", "events", "--key", "a&b", "--header", "type:a", "--curl").out.decode()
 
@@ -25,6 +26,8 @@ def test_only_matching_records_are_printed(cli, node):
     [
         (["--key", "a", "-g", "billing"], "--group"),
         (["--key", "a", "--key-prefix", "a"], "not allowed with"),
+        (["--from", "last:1"], "needs --key"),
+        (["--key", "a", "--to", "last:1"], "not a position"),
         (["--key", ""], "must not be empty"),
         (["--header", "type=a"], "NAME:VALUE"),
         (["--header", "a:b", "--header", "c:d"], "repeated"),

@@ -101,7 +101,7 @@ async def test_a_small_read_passes_large_ones_and_cancelled_readers_free_their_m
 
 
 async def test_a_search_ends_its_page_early_only_while_others_hold_too_much(monkeypatch):
-    monkeypatch.setattr(record_filter, "_STEP_RECORDS", 1)
+    monkeypatch.setattr(record_filter, "STEP_RECORDS", 1)
     pages = []
 
     async def search():

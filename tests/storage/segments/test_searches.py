@@ -23,10 +23,8 @@ def test_a_read_by_key_does_not_skip_records_that_are_missing_between_two_chunks
     log.write(UIDS[0], [Record(b"x", KEY)] * 2)
     pack(log)
 
-    offsets = log.store.next_candidates(UIDS[0], 0, b"absent").offsets
-    if not offsets:  # the caller continues where the hashed records end
-        offsets = log.store.next_candidates(UIDS[0], offsets.start, b"absent").offsets
-    assert offsets[0] == 2
+    assert log.store.read_packed_keys(UIDS[0], 0, range(6)).end == 2
+    assert log.store.read_packed_keys(UIDS[0], 2, range(6)) == 3  # the caller must read that record, and reports it
 
 
 @pytest.mark.slow

@@ -753,3 +753,16 @@ export async function consumersAndWorkersOutlastTheTimeoutOfACall() {
   assert.deepEqual(seen, ["a", "a"]);
   assert.ok(wasWarned("no leader"));
 }
+
+export async function readsTheLastRecordsOfAKey() {
+  await client.publishBatch(topic, range(4200).map((value) => ({ value, key: value % 2 ? "ann" : "bob" })));
+  const read = async (options) => {
+    const values = [];
+    for await (const record of client.read(topic, options)) values.push(record.json());
+    return values;
+  };
+  assert.deepEqual(await read({ key: "bob", start: "last:2" }), [4196, 4198]);
+  assert.deepEqual(await read({ key: "ann", start: "last:2050" }), range(2050).map((number) => 101 + 2 * number));
+  assert.equal((await read()).length, 4200);
+  await assert.rejects(read({ start: "last:2" }), { code: "invalid_request" });
+}

@@ -135,10 +135,20 @@ class PackedRecords(Kind):
     exceptions: ClassVar = {"after_start": (), "erasure_elsewhere": ()}  # records are in no checkpoint
 
     async def fill(self):
+        await self.fill_unpacked()
+        await self.api.pack()
+
+    async def fill_unpacked(self):
         chance = random.Random(0)
         await self.api.create_topic("events", 8)
         await self.api.produce("events", self.count, lambda n: {"key": f"k{n // 10}", "value": chance.randbytes(50).hex()})
-        await self.api.pack()
+
+    async def use(self):
+        await self.read_history("key=k1")
+        assert await self.api.metric('ayder_memory_bytes{use="key_hashes"}') > self.count // 10
+
+    async def delete_all(self):
+        await self.api.delete("/broker/topics/events")
 
     async def check(self):
         topic = await self.api.get("/broker/topics/events")
@@ -159,9 +169,17 @@ class PackedRecords(Kind):
     async def read_first_key(self):
         await self.read_history("key=k1")
 
-    @grows_in("loop_lines", "thread_lines")  # it looks at a summary of each chunk
+    @fixed
     async def read_another_key(self):
         await self.read_history(f"key=k{self.count // 20}")
+
+    @fixed
+    async def export_a_key(self):
+        assert len((await self.api.send("GET", "/broker/topics/events/export?key=k2&raw=1", b"")).splitlines()) == 10
+
+    @fixed
+    async def read_last_records(self):
+        assert (await self.api.get("/broker/topics/events/records?key=k3&from=last:4"))["count"] == 4
 
     @linear
     async def erasure(self):
@@ -170,6 +188,16 @@ class PackedRecords(Kind):
     @linear
     async def retention(self):
         await self.expire("events")
+
+
+class RecentRecords(PackedRecords):
+    """The same records before they are packed, when the key index has an entry for each."""
+
+    in_ci, in_soak = 20_000, 1_000_000
+    exceptions: ClassVar = {"erasure_elsewhere": COUNTS}  # the topics share their segments
+
+    async def fill(self):
+        await self.fill_unpacked()
 
 
 class Topics(Kind):
@@ -672,7 +700,7 @@ class TableRows(Query):
 
 
 KINDS = (
-    *(PackedRecords, Topics, Groups, FullWindows, Erasures),
+    *(PackedRecords, RecentRecords, Topics, Groups, FullWindows, Erasures),
     *(LeasedJobs, DelayedJobs, WaitingWorkflows, DeadLetters),
     *(KvKeys, KvNamespaces, Schedules),
     *(QueryGroups, ListGroups, DistinctValues, JoinRecords, TableRows),

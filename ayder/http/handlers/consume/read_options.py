@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from ayder.broker.reading.record_filter import RecordFilter
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import wants_local
 from ayder.http.handlers.consume.filters import FILTER_PARAMETERS, filter_parameters
@@ -20,7 +21,10 @@ MAX_PAGE_BYTES = 16 << 20
 _CACHE_ENTRIES = 1024
 
 OFFSET = Integer("offset", "First offset to read; -1 means the log start", least=-1)
-_FROM = Text("from", "Start position in each partition: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")
+_FROM = Text(
+    "from",
+    "Start position in each partition: earliest, latest, tail:N, time:RFC3339 or, with key, last:N. Not with offset",
+)
 _LIMIT = Limit("Maximum number of records", most=MAX_LIMIT)
 _MAX_BYTES = Integer(
     "max_bytes", "Maximum total size of the records; the first record may exceed it", least=1, most=MAX_PAGE_BYTES
@@ -62,6 +66,10 @@ class ReadOptions(msgspec.Struct, frozen=True):
     """Whether the request has an ``offset`` parameter. If that is -1, the read is the same as with ``from=earliest``."""
     is_admitted: bool = False
     """Whether this long poll has already waited while parked, so that the limit of long polls must not reject it."""
+
+    @property
+    def records(self) -> RecordFilter | None:
+        return None if self.matcher is None else RecordFilter(self.matcher)
 
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)

@@ -1,6 +1,7 @@
 """Filtered reads of a topic with keys and headers, and a browser that resumes one user's stream with each new ticket."""
 
 import json
+from itertools import groupby
 from urllib.parse import urlencode
 
 from tests.support.event_streams import parse_events
@@ -29,7 +30,7 @@ class Filters(Feature):
     def steps(self):
         return {
             self.produce: 5, self.check: 3, self.resume: 1, self.subscribe: 0.5, self.erase: 0.7, self.trim: 1,
-            self.add_partition: 0.3, self.log_out: 1,
+            self.add_partition: 0.3, self.log_out: 1, self.check_last: 1,
         }  # fmt: skip
 
     async def cluster_replaced(self):
@@ -115,3 +116,12 @@ class Filters(Feature):
         assert places(export.lines()) == expected
         read = [record async for record in self.client.topic(TOPIC).read(**conditions)]
         assert sorted((record.partition, record.offset, record.text) for record in read) == expected
+
+    async def check_last(self):
+        count = self.random.choice([1, 3, 100])
+        partitions = [list(found) for _, found in groupby(self.expected(USER), key=lambda place: place[0])]
+        expected = [place for found in partitions for place in found[-count:]]
+        read = [record async for record in self.client.topic(TOPIC).read(f"last:{count}", **USER)]
+        assert sorted((record.partition, record.offset, record.text) for record in read) == expected
+        streamed, _ = await self.stream({**USER, "from": f"last:{count}"})
+        assert streamed == expected

@@ -1,0 +1,178 @@
+"""Finds the records that may have a key, and fills the key index (``key_index.py``) on the way.
+
+Each step starts at some offset, and does the first of these that applies:
+
+1. If the index covers the offset, it takes the next candidates from there.
+2. If the log store is a plug-in that can skip records without the key, it lets the store do so.
+3. If the record is packed, it indexes the keys of the next chunks, without reading their values.
+4. It fetches the next records, and indexes them unless the index is full.
+
+A rocket topic is never indexed, because its offsets restart in each epoch.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ayder.broker.reading.key_index import UNPACKED, Block, Candidates, Hashes
+from ayder.broker.reading.key_indexer import PackedBlock
+from ayder.broker.reading.record_reader import Fetcher, Page
+from ayder.broker.rocket.partitions import RocketPartition
+from ayder.broker.state.partition import Partition
+from ayder.model.matching import Matcher
+from ayder.model.runs import KEYS
+
+STEP_RECORDS: Final = 5000
+STEP_BYTES: Final = 1 << 20
+"""The most that a filtered read fetches and examines before other tasks may run."""
+_FEW_RECORDS: Final = 32
+"""No block is begun this close to a partition's end, because a long poll would leave a tiny one behind for each match."""
+_FIRST_LOOK_BACK: Final = 64
+
+
+class KeySearch:
+    """The search of one request for one key. Its methods raise like ``Fetcher.fetch``."""
+
+    def __init__(self, fetcher: Fetcher, key: bytes, step_bytes: int = STEP_BYTES) -> None:
+        self._fetcher = fetcher
+        self._indexer = fetcher.key_indexer
+        self._index = fetcher.key_indexer.index
+        self._key = key
+        self._step_bytes = step_bytes
+        self._wanted = Hashes.of([key])
+        self._look_back_records = _FIRST_LOOK_BACK
+        self.scanned_records = 0
+        self.scanned_bytes = 0
+        """How much was read in order to rule it out."""
+
+    async def fetch(self, partition: Partition, within: range, limit: int) -> Page:
+        """Like ``Fetcher.fetch`` for the offsets ``within``, but leave out batches that are known not to have the key.
+
+        The page is therefore not contiguous, and may be empty although it advances. It has up to about ``limit`` batches.
+        """
+        found = self._search(partition, within, limit) or await self._fill_gap(partition, within, limit)
+        if isinstance(found, Page):
+            return found
+        if found is not None:
+            page = await self._fetcher.fetch_ranges(partition, found.ranges, found.reached, self._step_bytes)
+            if within.start >= partition.log_start_offset:  # otherwise the page must show what retention has just removed
+                page.start_offset = within.start
+                return page
+        return await self._scan(partition, within)
+
+    async def next_candidates(self, partition: Partition, within: range, max_records: int) -> range:
+        """Return the first offsets ``within`` that may have the key. No more than about ``max_records`` are looked up.
+
+        At most one step is indexed. If that finds nothing, the result is an empty range at the offset that was reached.
+        """
+        while (known := self._search(partition, within, 1)) and not known.ranges:
+            within = range(known.reached, within.stop)
+        if not within:
+            return within
+
+        found = known or await self._fill_gap(partition, within, 1)
+        if isinstance(found, Page):
+            return self._first_match(found, within.start)
+        if found is None:
+            return within
+        if not found.ranges:
+            return range(found.reached, found.reached)
+        first = found.ranges[0]
+        if known is not None:
+            return self._index.extend(partition.uid, first, self._wanted, min(first.start + max_records, within.stop))
+        return first
+
+    def look_back(self, partition: Partition, stop: int, count: int) -> int:
+        """Return an offset before ``stop`` from which to search for about ``count`` matches. This reads no records."""
+        start = self._index.look_back(partition.uid, stop, self._wanted, count, STEP_RECORDS)
+        if start == stop:  # the distance grows, so that neither a recent match nor a distant one costs much more than it must
+            gap = self._index.gap_at(partition.uid, stop - 1, stop)
+            start = max(gap.start, stop - self._look_back_records)
+            self._look_back_records = min(4 * self._look_back_records, 4 * STEP_RECORDS)
+        return max(start, partition.log_start_offset)
+
+    def _search(self, partition: Partition, within: range, limit: int) -> Candidates | None:
+        """Return the next candidates, or ``None`` if the index cannot tell."""
+        if within.start < partition.log_start_offset:
+            return None
+        self._index.trim(partition.uid, partition.log_start_offset)
+        found = self._index.search(partition.uid, within, self._wanted, limit, STEP_RECORDS)
+        return found if found.reached > within.start else None
+
+    async def _fill_gap(self, partition: Partition, within: range, limit: int) -> Candidates | Page | None:
+        """Take a step where the index has a gap. Return ``None`` if nothing is cheaper than a plain scan."""
+        if isinstance(partition, RocketPartition) or within.start < partition.log_start_offset:
+            return None
+        uid = partition.uid
+        offset = within.start
+        gap = self._index.gap_at(uid, offset, partition.next_offset)
+        is_near_end = partition.next_offset - offset <= _FEW_RECORDS
+        count = min(gap.stop, within.stop) - offset
+        if is_near_end and (page := self._fetcher.from_memory(partition, offset, count, self._step_bytes)):
+            follows_block = 0 < gap.start == offset
+            return self._indexed(page) if follows_block and self._index.has_room(for_packed=False) else page
+
+        if (answer := await self._indexer.plug_in_candidates(uid, offset, self._key)) is not None:
+            self._fetcher.require_live(partition)
+            self.scanned_records += answer.scanned_records
+            self.scanned_bytes += answer.scanned_bytes
+            if answer.offsets.start > offset:
+                return Candidates([], min(answer.offsets.start, within.stop))
+            within = range(offset, min(answer.offsets.stop, within.stop))
+
+        async with self._indexer.lock(uid):
+            self._fetcher.require_live(partition)
+            found = self._search(partition, within, limit) or await self._index_from_disk(partition, within, limit)
+        if found is None and answer is not None:
+            return Candidates([within], within.stop)
+        return found
+
+    async def _index_from_disk(self, partition: Partition, within: range, limit: int) -> Candidates | Page | None:
+        """Index the next records of a gap, if there is room."""
+        uid = partition.uid
+        if within.start < partition.log_start_offset or not self._index.has_room(for_packed=True):
+            return None
+        gap = self._index.gap_at(uid, within.start, partition.next_offset)
+        packed = await self._indexer.read_packed(uid, within.start, gap)
+        self._fetcher.require_live(partition)
+        if isinstance(packed, PackedBlock):
+            self.scanned_records += packed.block.end - packed.block.start
+            self.scanned_bytes += packed.decoded_bytes
+            self._index.add(uid, packed.block)
+            return self._search(partition, within, limit)
+
+        if not self._index.has_room(for_packed=False):
+            return None
+        page = await self._scan(partition, range(within.start, min(within.stop, gap.stop, packed)))
+        return self._indexed(page)
+
+    async def _scan(self, partition: Partition, within: range) -> Page:
+        count = min(len(within), STEP_RECORDS)
+        return await self._fetcher.fetch(partition, within.start, count, self._step_bytes, read_ahead=False)
+
+    def _indexed(self, page: Page) -> Page:
+        """Add a page that has just been fetched to the index, and return it without the slices that lack the key."""
+        pieces = page.slices
+        if not pieces:
+            return page
+        counts = [piece.last - piece.first for piece in pieces]
+        keys = (piece.cached.run.keys(piece.first, piece.last) if piece.cached.run.flags & KEYS else () for piece in pieces)
+        (log_time_ms,) = pieces[0].cached.log_times_of(pieces[0].first, pieces[0].first + 1)
+        block = Block.of(page.start_offset, counts, keys, UNPACKED, log_time_ms)
+
+        page.slices = [pieces[batch] for batch in block.batches(self._wanted)]
+        self.scanned_records += sum(counts) - sum([piece.last - piece.first for piece in page.slices])
+        self.scanned_bytes += sum([piece.weight for piece in pieces]) - sum([piece.weight for piece in page.slices])
+        self._index.add(page.uid, block)
+        return page
+
+    def _first_match(self, page: Page, offset: int) -> range:
+        """Like ``next_candidates``, for a page that was fetched from ``offset``."""
+        if page.start_offset > offset:  # whoever reads from there reports what retention has removed
+            return range(offset, offset + 1)
+        matcher = Matcher(self._key)
+        for piece in page.slices:
+            if indexes := matcher.indexes(piece.cached.run, piece.first, piece.last):
+                base_offset = piece.cached.base_offset
+                return range(base_offset + indexes[0], base_offset + indexes[-1] + 1)
+        return range(page.next_offset, page.next_offset)
