@@ -89,8 +89,10 @@ class Keys(Feature):
 
     async def erase(self):
         name = self.random.choice(NAMES)
+        revision = (await self.api("GET", PATH, limit=1))["revision"]
         retry = await self.put_one(name)
         erasure = await self.api("POST", "/broker/erase", {"stored": [{"namespace": NAMESPACE, "key": name}]})
+        assert (await self.api("GET", "/kv/unchanged", watch=1, since=revision))["changes"] == [], "other watches continue"
         await self.app.erasure_began()
         del self.items[name]
         secret, self.secrets[name] = self.secrets[name], self.new_secret()
