@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.storage.aof.startup import damage
+from ayder.storage.capabilities import SkipsNoRecords
 from ayder.storage.filesystem.files import Files, FreshReads, Poison
 from ayder.storage.filesystem.hanging_reads import HangingFile
 from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo
@@ -28,7 +29,7 @@ from ayder.storage.segments.verification import scrub_segment
 _Result = TypeVar("_Result")
 
 
-class AofReads:
+class AofReads(SkipsNoRecords):
     """The base class of ``AofLogStore``. Worker threads may call its methods concurrently."""
 
     def __init__(self, reader: SegmentReader, files: Files, poison: Poison, view: View, *, is_member: bool) -> None:
