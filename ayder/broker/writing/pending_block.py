@@ -56,6 +56,7 @@ from ayder.model.commands import (
     RUN,
     BatchHead,
     Command,
+    CreateTopic,
     DeleteTopic,
     Guard,
     ResultWaiter,
@@ -162,6 +163,8 @@ class PendingBlock:
     """Approximate length of the encoded payload."""
     purpose: Purpose = Purpose.TRIM
     """The least purpose for which the block was admitted, which decides how much of the disk reserve it may use."""
+    created_topics: tuple[str, ...] = ()
+    """The names of the topics that the block creates, unless they exist."""
     deleted_topics: tuple[str, ...] = ()
     """The names of the topics that the block deletes."""
 
@@ -303,7 +306,9 @@ class PendingBlock:
     def add_command(self, command: Command, waiter: ResultWaiter) -> None:
         """Add a control command, such as the creation of a topic."""
         self._open_runs.clear()  # otherwise later records would join an earlier run, and overtake this command
-        if isinstance(command, DeleteTopic):
+        if isinstance(command, CreateTopic):
+            self.created_topics += (command.name,)
+        elif isinstance(command, DeleteTopic):
             self.deleted_topics += (command.name,)
         self._add_with_waiter(encode_command(command), waiter)
 
