@@ -5,6 +5,8 @@ head arrives. It is marked with ``is_count_postponed``, and ``RateLimiter.count_
 looked up. Only the leader does that, because a follower may not know of a new lease yet.
 
 A receipt is valid until its job ends, is released or is delivered again, even if the lease's time is up.
+
+The heartbeats of a group's member are exempt in the same way, while it owns a partition.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from ayder.broker.state.queues import Queue
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.action_bodies import MAX_INLINE_QUEUE_BYTES, decode_in_thread
+from ayder.http.handlers.consume import members
 from ayder.http.handlers.queues.routes import MAX_RECORDS
 from ayder.http.handlers.transaction_plan import TransactionBody
 from ayder.http.messages import HandlerResult, Request, Response, Work
@@ -36,6 +39,8 @@ def with_lease_exemption(route: Route) -> Route:
     """Wrap the handler of a route that settles leases, so that it counts postponed requests. Return any other route unchanged."""
     if not route.settles_leases:
         return route
+    if route.template == members.PATH:
+        return attrs.evolve(route, handler=partial(_handle_for_member, route))
     decode = msgspec.json.Decoder(route.request).decode
 
     def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -64,6 +69,12 @@ def with_lease_exemption(route: Route) -> Route:
         return await response_of(route.handler(context, request, parameters))
 
     return attrs.evolve(route, handler=handle)
+
+
+def _handle_for_member(route: Route, context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
+    if request.is_count_postponed and context.broker.driver.ready:  # on a follower, the handler only names the leader
+        context.rate_limiter.count_postponed(request, time.time(), [members.is_from_owner(context, request, parameters)])
+    return route.handler(context, request, parameters)
 
 
 def receipt_validity(queue: Queue, receipts: Sequence[str]) -> list[bool]:

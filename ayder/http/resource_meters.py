@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
+from ayder.broker.local_state.group_activity import now_ms
 from ayder.http.context import Context
 from ayder.http.handlers.streams import continuous
 from ayder.model.commands import BUDGET_MINIMUM_MS
@@ -65,6 +66,11 @@ def _groups(context: Context) -> Iterator[Use]:
     yield Use(count, context.config.topics.max_groups, "consumer groups (topics.max_groups)")
 
 
+def _members(context: Context) -> Iterator[Use]:
+    most = context.broker.group_activity.members.most_of_one_token(now_ms())
+    yield Use(most, context.config.topics.max_members_per_token, "group members of one token (topics.max_members_per_token)")
+
+
 def _queues(context: Context) -> Iterator[Use]:
     yield Use(len(context.broker.state.queues.by_id), context.config.topics.max_groups, "queues (topics.max_groups)")
 
@@ -91,6 +97,7 @@ _METERS: Final[dict[Resource, Callable[[Context], Iterator[Use]]]] = {
     Resource.TOPICS: _topics,
     Resource.PARTITIONS: _partitions,
     Resource.GROUPS: _groups,
+    Resource.GROUP_MEMBERS: _members,
     Resource.QUEUES: _queues,
     Resource.SCHEDULES: _schedules,
     Resource.QUERIES: _queries,

@@ -6,6 +6,7 @@ import io
 import os
 import select
 import sys
+from collections.abc import Sequence
 from typing import TextIO
 
 from ayder.formats.printable import printable
@@ -56,10 +57,10 @@ def write_row(*cells: str) -> None:
         write_bytes(line.encode(errors="surrogateescape"))
 
 
-def is_output_closed() -> bool:
+def is_output_closed(descriptors: Sequence[int] = (1, 2)) -> bool:
     """Return whether the standard output or error that child processes inherit is a pipe without a reader."""
     poller = select.poll()
-    for descriptor in (1, 2):
+    for descriptor in descriptors:
         poller.register(descriptor, select.POLLOUT)
     return any(events & (select.POLLERR | select.POLLHUP) and not os.isatty(descriptor) for descriptor, events in poller.poll(0))
 

@@ -137,6 +137,7 @@ TABLES = {
         setting("Topics", "topics.max_topics"),
         setting("Partitions of a topic", "topics.max_partitions"),
         setting("Consumer groups", "topics.max_groups"),
+        setting("Consumers that share partitions, for each token", "topics.max_members_per_token"),
         setting("Record key", "topics.max_key_bytes"),
         setting("Headers of a record", "topics.max_headers_per_record"),
         count("Records in a batch, unless `topics.max_batch_records` is set", DEFAULT_PRODUCE_RECORDS),

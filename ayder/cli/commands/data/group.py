@@ -7,7 +7,7 @@ from typing import Any
 
 from ayder.cli.commands.data.shared_groups import ONE_QUEUE_ADVICE, confirm_deletion
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
-from ayder.cli.output.progress import amount, counted, records_text, warn
+from ayder.cli.output.progress import amount, counted, records_text, say, warn
 from ayder.cli.output.questions import can_ask
 from ayder.cli.parsing.values import lag_text
 from ayder.cli.remote.deletions import delete_each
@@ -55,6 +55,13 @@ def _show(options: Options) -> None:
         for part in response["partitions"]
     ]
     print_table(("TOPIC", "PARTITION", "NEXT", "END", "LAG"), rows)
+    if members := response.get("members"):
+        print()
+        print_table(("MEMBER", "PARTITIONS"), [(member["member"], _partitions(member["partitions"])) for member in members])
+
+
+def _partitions(by_topic: dict[str, list[int]]) -> str:
+    return " ".join(f"{topic}/{','.join(map(str, numbers))}" for topic, numbers in by_topic.items()) or "none"
 
 
 def _next(committed: int | None) -> int | None:
@@ -76,6 +83,8 @@ def _seek(options: Options) -> None:
         response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
     places = ", ".join(f"{part['partition']}: {part['next_offset']}" for part in response["partitions"])
     report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
+    if "warning" in response:
+        say(f"warning: {response['warning']}")
 
 
 def _remove(options: Options) -> int:
@@ -114,7 +123,7 @@ _YES = argument("-y", "--yes", action="store_true", help="do not ask before dele
 
 ACTIONS = {
     "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
-    "show": Action("show a group's offsets and lag", _show, [_GROUP]),
+    "show": Action("show a group's offsets, lag and members", _show, [_GROUP]),
     "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
     "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _YES]),
 }

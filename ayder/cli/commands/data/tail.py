@@ -25,4 +25,5 @@ def run(options: Options) -> None:
     options.start = Position("tail", options.lines) if options.lines > 0 else Position("latest")
     options.end = options.count = options.group = options.default_from = None
     options.follow = True
+    options.share = False
     consume.run(options)

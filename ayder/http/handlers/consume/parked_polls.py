@@ -12,13 +12,14 @@ Invariant: from its arrival, a parked poll counts against the limit of long poll
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
 import msgspec
 import trio
 
+from ayder.broker.local_state.wakeups import topic_uid
 from ayder.broker.rocket.topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.http.confirmed_read import ConfirmedRead
@@ -63,18 +64,21 @@ def park(
     topics: Sequence[Topic],
     group: str | None,
     wants: Callable[[str], bool] = lambda _name: False,
+    assigned: Collection[int] | None = None,
 ) -> ConfirmedRead:
     """Like ``linearizable``, but first wait for a record in ``topics``. ``read`` gets the options for the rest of the poll.
 
-    ``wants`` returns whether the poll would also read a new topic of a given name.
+    ``wants`` returns whether the poll would also read a new topic of a given name. ``assigned`` has the uids of the only
+    partitions that it reads.
     """
     if group:
         for topic in topics:
             note_group_read(context, request, topic.name, group, uses_commits=False)
     slot = context.stream_limiter.hold_long_poll()
     resume = partial(_resume, context, read, options, arrived_at=trio.current_time())
-    poll = _ParkedPoll(context, slot, [topic.topic_id for topic in topics], read=resume)
-    context.broker.wakeups.add_reader(poll, poll.topic_ids, wants)
+    uids = [topic_uid(topic.topic_id) for topic in topics] if assigned is None else assigned
+    poll = _ParkedPoll(context, slot, uids, read=resume)
+    context.broker.wakeups.add_reader(poll, poll.uids, wants)
     context.broker.driver.reads.park(poll.confirmed, context.proposer.timeout_s)
     return poll
 
@@ -82,7 +86,7 @@ def park(
 class _ParkedPoll(ConfirmedRead):
     context: Context
     slot: StreamSlot
-    topic_ids: list[int]
+    uids: Collection[int]
 
     def set(self) -> None:
         """Wake the poll. ``Wakeups`` calls this, as it would set an event."""
@@ -96,7 +100,7 @@ class _ParkedPoll(ConfirmedRead):
 
     def stop_waiting(self) -> None:
         super().stop_waiting()
-        self.context.broker.wakeups.remove_reader(self, self.topic_ids)
+        self.context.broker.wakeups.remove_reader(self, self.uids)
         self.context.broker.driver.reads.forget(self.confirmed)
         self.slot.release()
 

@@ -1,0 +1,305 @@
+"""Decides which member of a group owns each partition.
+
+A heartbeat says which assignment the member *holds*: it may be handling those records, or have yet to commit them. The response
+*offers* the assignment that it should have. A partition moves in three steps::
+
+    the owner is offered an assignment without it --> the owner reports that it holds that one --> the next member is offered it
+
+The second step is skipped if the owner leaves or its lease ends.
+
+Invariant: a partition has at most one *owner*, the member that holds it or was last offered it. Only its commits count.
+
+**Late heartbeats.** A heartbeat repeats the stamp of the last response, as its *sequence*. One that is no newer than the last
+changes nothing, and gets the same response. A member must not adopt an offer after it has sent a further heartbeat, whose lost
+response may have withdrawn the offer.
+
+**A new leader** knows no members. For one lease it is *recovering*, and lets members keep what they hold, but gives them nothing
+else of the topics that existed before. A heartbeat with an earlier leader's sequence may have been delayed for any time. It
+therefore only gets a new sequence, and the member is admitted when it repeats that.
+
+**A reset** of a partition's offset makes its owner's position *void*. The owner's commits are then ignored, and it must release
+the partition before it gets it again. Every node notes the resets that it applies, in case it leads before the owner has heard.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
+
+import attrs
+
+from ayder.broker.sharing.assignments import NO_STAMP, NOTHING, Assignment, Committer, Stamp
+from ayder.broker.sharing.balancing import Topics, divide
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import partition_uid, topic_of
+from ayder.model.resources import LimitReached, Resource
+
+LEASE_MS: Final = 10_000
+_MARGIN_MS: Final = 100
+"""How much longer than a lease the leader waits, because a member's clock may run slower than its own."""
+_MAX_RESETS: Final = 10_000
+
+
+class Heartbeat(NamedTuple):
+    group: str
+    name: str
+    token: str
+    """The name of the request's token."""
+    topics: Topics
+    sequence: Stamp
+    """``NO_STAMP`` in a member's first heartbeat."""
+    holds: Assignment
+    arrived_ms: int
+    """When the request arrived. At any later time, another node may already lead and have renewed other members' leases."""
+
+
+class Offer(NamedTuple):
+    """The response to a heartbeat."""
+
+    assignment: Assignment
+    sequence: Stamp
+    lease_ms: int
+    is_provisional: bool = False
+    """Whether the member is not admitted until its next heartbeat."""
+    awaits_recovery: bool = False
+    awaits_owner: bool = False
+    """Whether a part of its share must first be released by its owner."""
+
+
+@attrs.define(eq=False)
+class Member:
+    name: str
+    token: str
+    topics: Topics = ()
+    seen_ms: int = 0
+    last_sequence: Stamp | None = None
+    """The sequence of the newest heartbeat."""
+    held: Assignment = NOTHING
+    offer: Offer = Offer(NOTHING, NO_STAMP, 0)
+    void: set[int] = attrs.Factory(set)
+    """The partitions of ``held`` and ``offer`` in which it may not commit."""
+
+    @property
+    def partitions(self) -> frozenset[int]:
+        return self.held.uids | self.offer.assignment.uids
+
+    def has_expired(self, now_ms: int) -> bool:
+        return now_ms >= self.seen_ms + LEASE_MS + _MARGIN_MS
+
+
+@attrs.define(eq=False)
+class _Group:
+    members: dict[str, Member] = attrs.Factory(dict)
+    owners: dict[int, str] = attrs.Factory(dict)
+    shares: dict[str, list[int]] | None = None
+    """The partitions that each member should have, or ``None`` if the members or their topics have changed since."""
+
+    def share_of(self, member: Member) -> list[int]:
+        if self.shares is None:
+            self.shares = divide({name: each.topics for name, each in self.members.items()}, self.owners)
+        return self.shares[member.name]
+
+    def release(self, member: Member, uids: Collection[int]) -> None:
+        for uid in uids:
+            if self.owners.get(uid) == member.name:
+                del self.owners[uid]
+
+
+class Members:
+    """The members of all groups. Call ``lead`` before any method other than ``note_reset``."""
+
+    def __init__(self, max_per_token: int) -> None:
+        self.term = 0
+        self._max_per_token = max_per_token
+        self._groups: dict[str, _Group] = {}
+        self._by_age = OrderedDict[tuple[str, str], Member]()
+        """By group and name. The one that has been silent longest is first."""
+        self._per_token = Counter[str]()
+        self._recovered_at_ms = 0
+        self._first_new_topic_id = 0
+        self._responses = 0
+        self._resets = OrderedDict[tuple[str, int], int]()
+        """By group and partition, the applied index just before the most recent resets."""
+
+    def lead(self, term: int, next_topic_id: int, now_ms: int) -> None:
+        """Forget all members, because this node has become the leader of ``term``."""
+        self.term = term
+        self._groups.clear()
+        self._by_age.clear()
+        self._per_token.clear()
+        self._recovered_at_ms = now_ms + LEASE_MS + _MARGIN_MS
+        self._first_new_topic_id = next_topic_id
+
+    # -- heartbeats -----------------------------------------------------------------------------------------------
+    def heartbeat(self, beat: Heartbeat, applied_index: int, withheld: Collection[int] = ()) -> Offer:
+        """Renew a lease, and offer the member its share of all but the ``withheld`` topic ids.
+
+        This node must have confirmed its leadership since the heartbeat arrived. Raises ``AyderError``.
+        """
+        self._expire(beat.arrived_ms)
+        member = self._find(beat.group, beat.name, beat.token)
+        if member is None:
+            if beat.sequence != NO_STAMP and not self._may_be_inherited(beat):
+                raise _lease_lost(beat.name)
+            if beat.sequence > NO_STAMP and beat.sequence.term < self.term:
+                lease_ms = max(0, self._recovered_at_ms - _MARGIN_MS - beat.arrived_ms)
+                return Offer(beat.holds, self._stamp(applied_index), min(lease_ms, LEASE_MS), is_provisional=True)
+            member = self._admit(beat)
+
+        if member.last_sequence is None or member.last_sequence < beat.sequence:
+            if beat.holds not in (member.held, member.offer.assignment):
+                raise _lease_lost(beat.name)
+            self._update(member, beat, self._stamp(applied_index), withheld)
+        member.seen_ms = max(member.seen_ms, beat.arrived_ms)
+        self._by_age.move_to_end((beat.group, beat.name))
+        return member.offer
+
+    def leave(self, group: str, name: str, token: str) -> None:
+        """Release a member's partitions. Raises ``AyderError`` (forbidden)."""
+        if (member := self._find(group, name, token)) is not None:
+            self._remove(group, member)
+
+    def _stamp(self, applied_index: int) -> Stamp:
+        self._responses += 1
+        return Stamp(self.term, applied_index, self._responses)
+
+    def _find(self, group: str, name: str, token: str) -> Member | None:
+        member = self._by_age.get((group, name))
+        if member is not None and member.token != token:
+            raise AyderError(ErrorCode.FORBIDDEN, f"the member {name!r} belongs to another token; nothing happened")
+        return member
+
+    def _is_recovering(self, now_ms: int) -> bool:
+        return now_ms < self._recovered_at_ms
+
+    def _may_be_inherited(self, beat: Heartbeat) -> bool:
+        """Return whether an unknown member may have a lease from an earlier leader."""
+        is_from_the_past = beat.sequence.term <= self.term and beat.holds.stamp.term < self.term
+        return is_from_the_past and self._is_recovering(beat.arrived_ms)
+
+    def _admit(self, beat: Heartbeat) -> Member:
+        """Add a member, as the owner of what it holds."""
+        if self._per_token[beat.token] >= self._max_per_token:
+            problem = f"the limit of {self._max_per_token} group members for each token (topics.max_members_per_token) is reached"
+            raise LimitReached(Resource.GROUP_MEMBERS, ErrorCode.OVERLOADED, problem)
+        member = Member(beat.name, beat.token, held=beat.holds)
+        group = self._groups.setdefault(beat.group, _Group())
+        group.members[member.name] = self._by_age[beat.group, member.name] = member
+        group.shares = None
+        self._per_token[member.token] += 1
+
+        old_topic_ids = {topic_id for topic_id, _ in beat.topics if topic_id < self._first_new_topic_id}
+        for uid in beat.holds.uids:
+            is_owner = topic_of(uid) in old_topic_ids and group.owners.setdefault(uid, member.name) == member.name
+            was_reset = self._resets.get((beat.group, uid), -1) >= beat.holds.stamp.applied_index
+            if was_reset or not is_owner:
+                member.void.add(uid)
+        return member
+
+    def _update(self, member: Member, beat: Heartbeat, stamp: Stamp, withheld: Collection[int]) -> None:
+        """Note what a member holds, and make it a new offer."""
+        group = self._groups[beat.group]
+        owned_before = member.partitions
+        member.last_sequence = beat.sequence
+        member.held = beat.holds
+        member.void &= member.held.uids
+        if member.topics != beat.topics:
+            member.topics = beat.topics
+            group.shares = None
+
+        # Partitions with a lower uid may have an owner that this leader has not heard from.
+        first_known_uid = partition_uid(self._first_new_topic_id, 0) if self._is_recovering(beat.arrived_ms) else 0
+        share = group.share_of(member)
+        due = {uid for uid in member.held.uids if uid < first_known_uid} | {uid for uid in share if uid >= first_known_uid}
+        if withheld:
+            due = {uid for uid in due if topic_of(uid) not in withheld}
+        available = frozenset([uid for uid in due - member.void if group.owners.get(uid, member.name) == member.name])
+
+        # An unchanged set keeps its stamp, or the member would start again for nothing.
+        assignment = member.held
+        if available != assignment.uids:
+            assignment = Assignment(stamp, available) if available else NOTHING
+        member.offer = Offer(
+            assignment,
+            stamp,
+            LEASE_MS,
+            awaits_recovery=any(uid < first_known_uid and uid not in available for uid in share),
+            awaits_owner=available != due,
+        )
+        group.release(member, owned_before - member.partitions)
+        group.owners.update(dict.fromkeys(available, member.name))
+
+    def _expire(self, now_ms: int) -> None:
+        while self._by_age:
+            (group, _), oldest = next(iter(self._by_age.items()))
+            if not oldest.has_expired(now_ms):
+                return
+            self._remove(group, oldest)
+
+    def forget_expired(self, now_ms: int) -> None:
+        """Free the memory of silent members. It spares any that a heartbeat which has already arrived may still find alive."""
+        self._expire(now_ms - LEASE_MS)
+
+    def _remove(self, group_name: str, member: Member) -> None:
+        group = self._groups[group_name]
+        group.release(member, member.partitions)
+        group.shares = None
+        del group.members[member.name]
+        del self._by_age[group_name, member.name]
+        if not group.members:
+            del self._groups[group_name]
+        self._per_token[member.token] -= 1
+        if not self._per_token[member.token]:
+            del self._per_token[member.token]
+
+    # -- commits --------------------------------------------------------------------------------------------------
+    def may_commit(self, group: str, committer: Committer, token: str, uid: int, now_ms: int) -> bool:
+        """Return whether a member still owns a partition, as it did when it read the records.
+
+        Raises ``AyderError`` if this leader cannot know that yet (member_unknown), or the member is another token's (forbidden).
+        """
+        member = self._find(group, committer.name, token)
+        term = committer.stamp.term
+        is_inherited = member is None and term < self.term and self._is_recovering(now_ms)
+        if is_inherited or term > self.term:
+            text = f"the leader has changed, and needs a heartbeat from the member {committer.name!r} first; nothing happened"
+            raise AyderError(ErrorCode.MEMBER_UNKNOWN, text)
+        if member is None or uid in member.void:
+            return False
+        return any(each.stamp == committer.stamp and uid in each.uids for each in (member.held, member.offer.assignment))
+
+    def note_reset(self, group: str, uid: int, applied_index: int) -> None:
+        """Make the position of a partition's owner void. Call this when a reset is submitted, and again when it is applied."""
+        self._resets[group, uid] = applied_index
+        self._resets.move_to_end((group, uid))
+        if len(self._resets) > _MAX_RESETS:
+            self._resets.popitem(last=False)
+        state = self._groups.get(group)
+        if state is not None and uid in state.owners:
+            state.members[state.owners[uid]].void.add(uid)
+
+    # -- monitoring and rate limits -------------------------------------------------------------------------------
+    def is_owner(self, group: str, name: str, token: str) -> bool:
+        member = self._by_age.get((group, name))
+        return member is not None and member.token == token and bool(member.held.uids or member.offer.assignment.uids)
+
+    def may_be_owner(self, holds: Assignment, now_ms: int) -> bool:
+        """Return whether a member that holds this assignment may have it from an earlier leader."""
+        return bool(holds.uids) and holds.stamp.term < self.term and self._is_recovering(now_ms)
+
+    def of_group(self, group: str, now_ms: int) -> Iterator[tuple[Member, list[int]]]:
+        """Yield a group's live members, each with the partitions that it owns."""
+        state = self._groups.get(group, _Group())
+        for name, member in sorted(state.members.items()):
+            if not member.has_expired(now_ms):
+                yield member, [uid for uid in member.partitions if state.owners.get(uid) == name]
+
+    def most_of_one_token(self, now_ms: int) -> int:
+        live = Counter([member.token for member in self._by_age.values() if not member.has_expired(now_ms)])
+        return max(live.values(), default=0)
+
+
+def _lease_lost(name: str) -> AyderError:
+    text = f"the member {name!r} has lost its lease, or holds an assignment that it was not offered; join again under a new name"
+    return AyderError(ErrorCode.LEASE_LOST, text, member=name)

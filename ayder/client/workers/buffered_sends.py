@@ -1,0 +1,67 @@
+"""Tracks the records that a consumer's handler has given to producers, so that its input is not committed before they are stored.
+
+A producer finds the consumer through a context variable, so it may belong to any client. Tasks that the handler starts inherit
+the variable, as do ``asyncio.to_thread`` and its equivalents. A plain thread does not.
+
+A producer that fails stays *failed* here until the program has seen its error and the handler has not raised it.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Protocol
+
+
+class Entry(Protocol):
+    """A record in a producer's buffer."""
+
+    is_stored: bool
+
+
+class Buffer(Protocol):
+    """The unsent records of a producer."""
+
+    failure: Exception | None
+
+    @property
+    def is_failure_seen(self) -> bool: ...
+
+    def hurry(self) -> None:
+        """Send the queued records without lingering."""
+
+
+class BufferedSends:
+    """Any thread may call ``add``. Each method changes a collection in single atomic steps, so there is no lock."""
+
+    def __init__(self) -> None:
+        self.failed: set[Buffer] = set()
+        self._added: dict[Buffer, Entry] = {}
+        """The newest record in each buffer, since the last call of ``begin_flush``."""
+        self._awaited: dict[Buffer, Entry] = {}
+
+    def add(self, buffer: Buffer, entry: Entry) -> None:
+        self._added[buffer] = entry
+
+    def begin_flush(self) -> None:
+        """Have the records that were added so far sent at once. ``is_flushing`` ignores later ones."""
+        while self._added:
+            buffer, entry = self._added.popitem()
+            if not entry.is_stored:
+                self._awaited[buffer] = entry
+                buffer.hurry()
+
+    def is_flushing(self) -> bool:
+        """Return whether any of those records is still on its way. Producers that could not store theirs join ``failed``."""
+        for buffer, entry in self._awaited.copy().items():
+            if entry.is_stored:
+                del self._awaited[buffer]
+            elif buffer.failure is not None:
+                self.failed.add(buffer)
+                del self._awaited[buffer]
+        return bool(self._awaited)
+
+    def seen_failures(self) -> set[Buffer]:
+        return {buffer for buffer in self.failed.copy() if buffer.is_failure_seen}
+
+
+current_sends = ContextVar[BufferedSends | None]("ayder.current_sends", default=None)

@@ -1,0 +1,84 @@
+"""The header with which a consumer that does not share names itself, and the warnings that follow from it.
+
+Its value is the consumer's name and group, as in ``web-1;group=billing``. It may add ``;partitions=0,1`` if it reads only those,
+and ``;last`` in its final commit. ``broker/sharing/unshared.py`` keeps track of these consumers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from ayder.broker.local_state.group_activity import now_ms
+from ayder.broker.sharing.unshared import ALL_PARTITIONS
+from ayder.broker.state.topics import Topic
+from ayder.http.context import Context
+from ayder.http.messages import Request
+from ayder.http.parsing.parameter_types import Header
+from ayder.model.records import NAME, TOPIC_NAME
+
+CONSUMER: Final = Header("Ayder-Consumer", "Names a consumer that does not share, as in `NAME;group=GROUP`")
+_KEY: Final = CONSUMER.name.lower().encode()
+_VALUE: Final = re.compile(rf"({NAME});group=({TOPIC_NAME})(?:;partitions=([0-9]{{1,4}}(?:,[0-9]{{1,4}}){{0,1023}}))?(;last)?")
+_MALFORMED_WARNING: Final = b"ayder-warning: Ayder-Consumer was ignored, because it is not NAME;group=GROUP\r\n"
+_DUPLICATE_HEADER: Final = b"ayder-other-consumer: "
+_MAX_VALUE_BYTES: Final = 8192
+
+
+class _Consumer(NamedTuple):
+    name: str
+    group: str
+    partitions: int
+    is_last: bool
+
+
+@lru_cache(256)
+def _parse(value: bytes) -> _Consumer | None:
+    match = _VALUE.fullmatch(value.decode("latin-1"))
+    if match is None:
+        return None
+    name, group, listed, last = match.groups()
+    partitions = ALL_PARTITIONS if listed is None else sum({1 << int(number) for number in listed.split(",")})
+    return _Consumer(name, group, partitions, is_last=last is not None)
+
+
+def note_consumer(context: Context, request: Request, topic_names: Iterable[str]) -> None:
+    """Note the consumer that a request names, if any, and tell it of another that reads the same partitions.
+
+    Call this when the request arrives. The end of a long poll does not show that its client is still running.
+    """
+    value = request.header(_KEY)
+    if value is None or not context.broker.driver.ready:
+        return
+    consumer = _parse(value[:_MAX_VALUE_BYTES])
+    if consumer is None:
+        if _MALFORMED_WARNING not in request.response_lines:
+            request.response_lines += _MALFORMED_WARNING
+        return
+
+    activity = context.broker.group_activity
+    duplicate = ""
+    for topic_name in topic_names:
+        topic = context.broker.state.catalogue.by_name.get(topic_name)
+        if topic is None or not request.principal.allows("consume", topic_name):  # a token that only reads changes nothing
+            continue
+        activity.read(consumer.group)
+        other = activity.unshared.note_request(
+            consumer.group, topic.topic_id, consumer.name, consumer.partitions, now_ms(), is_last=consumer.is_last
+        )
+        duplicate = duplicate or other
+    if duplicate and _DUPLICATE_HEADER not in request.response_lines:
+        request.response_lines += b"%b%b\r\n" % (_DUPLICATE_HEADER, duplicate.encode())
+
+
+def reset_warning(context: Context, resets: Iterable[tuple[str, Topic]]) -> str:
+    """Return a warning if a consumer that does not share may undo the reset of any of these groups in its topic, or ``""``."""
+    for group, topic in resets:
+        if consumer := context.broker.group_activity.unshared.recent(group, topic.topic_id, now_ms()):
+            return (
+                f"the consumer {consumer} has read {topic.name} as group {group} within the last minute, without sharing. If it "
+                "is still running, its next commit can undo the seek; stop it, and seek again"
+            )
+    return ""
