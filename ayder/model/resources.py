@@ -43,7 +43,7 @@ REMEDIES: Final = {
         "find unused groups with `ayder group ls`; run `ayder queue rm TOPIC GROUP` for a work queue, because applications can "
         "share its group, and otherwise `ayder group rm GROUP`"
     ),
-    Resource.GROUP_MEMBERS: "stop those that `ayder group show GROUP` lists without partitions, or give some consumers another token",
+    Resource.GROUP_MEMBERS: "stop those that `ayder group show GROUP` lists without partitions, or give some another token",
     Resource.QUEUES: "find unused queues with `ayder queue ls` and run `ayder queue rm TOPIC GROUP`",
     Resource.SCHEDULES: "find unused schedules with `ayder schedule ls` and run `ayder schedule rm NAME`",
     Resource.QUERIES: "find unused queries with `ayder stream ls` and run `ayder stream rm STREAM`",

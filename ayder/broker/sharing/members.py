@@ -39,6 +39,8 @@ LEASE_MS: Final = 10_000
 _MARGIN_MS: Final = 100
 """How much longer than a lease the leader waits, because a member's clock may run slower than its own."""
 _MAX_RESETS: Final = 10_000
+_PROVISIONAL: Final = 0
+"""Replaces the applied index in the sequence that a new leader gives to a member before it admits it."""
 
 
 class Heartbeat(NamedTuple):
@@ -144,7 +146,7 @@ class Members:
                 raise _lease_lost(beat.name)
             if beat.sequence > NO_STAMP and beat.sequence.term < self.term:
                 lease_ms = max(0, self._recovered_at_ms - _MARGIN_MS - beat.arrived_ms)
-                return Offer(beat.holds, self._stamp(applied_index), min(lease_ms, LEASE_MS), is_provisional=True)
+                return Offer(beat.holds, self._stamp(_PROVISIONAL), min(lease_ms, LEASE_MS), is_provisional=True)
             member = self._admit(beat)
 
         if member.last_sequence is None or member.last_sequence < beat.sequence:
@@ -175,8 +177,9 @@ class Members:
 
     def _may_be_inherited(self, beat: Heartbeat) -> bool:
         """Return whether an unknown member may have a lease from an earlier leader."""
-        is_from_the_past = beat.sequence.term <= self.term and beat.holds.stamp.term < self.term
-        return is_from_the_past and self._is_recovering(beat.arrived_ms)
+        is_provisional = (beat.sequence.term, beat.sequence.applied_index) == (self.term, _PROVISIONAL)
+        is_inherited = (is_provisional or beat.sequence.term < self.term) and beat.holds.stamp.term < self.term
+        return is_inherited and self._is_recovering(beat.arrived_ms)
 
     def _admit(self, beat: Heartbeat) -> Member:
         """Add a member, as the owner of what it holds."""

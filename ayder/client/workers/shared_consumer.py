@@ -61,7 +61,7 @@ class _Turn:
 def is_rejection(error: BaseException) -> bool:
     """Return whether a node has refused to treat the consumer as the owner of its partitions. Nothing has happened then."""
     is_former_owner = isinstance(error, Conflict) and error.code == "lease_lost" and "member" in error.details
-    is_older_node = isinstance(error, Invalid) and str(error.details.get("parameter")).endswith(".member")
+    is_older_node = isinstance(error, Invalid) and error.message.endswith("member: unknown field")
     return is_former_owner or is_older_node or isinstance(error, AssignmentIgnored)
 
 

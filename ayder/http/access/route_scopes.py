@@ -87,6 +87,8 @@ def _candidates(action: str, body: Any) -> Iterator[tuple[str, Any]]:
     else:
         for part in (body, _field(body, "source"), _field(body, "left")):
             yield action, _field(part, "topic")
+        if isinstance(topics := _field(body, "topics"), str):
+            yield action, topics.partition(",")[0] or None
 
 
 def _first(value: Any) -> Any:

@@ -59,6 +59,7 @@ class _Details(LocalRead, total=False):
     operation: Annotated[int, "Index in the transaction"]
     committed: Annotated[bool, "True if the write is stored, although not yet on every voter"]
     refused: Annotated[list[Refusal] | int, "The rejected receipts or jobs; for a transaction, their number"]
+    member: Annotated[str, "The group member that has lost its lease or partition"]
     mistakes: list[Mistake]
     epoch: Annotated[str | None, "The topic's current epoch"]
     expired: Annotated[bool, "Whether the key has expired"]

@@ -223,7 +223,7 @@ async def test_a_group_reports_its_lag() -> None:
         assert found.pop("lag_seconds") >= 0
         assert [(topic["topic"], topic["lag"], topic["removed"]) for topic in found.pop("topics")] == [("a", 3, 2), ("b", 0, 0)]
         assert found == {
-            "ok": True, "group": "g", "lag": 3, "removed": 2,
+            "ok": True, "group": "g", "lag": 3, "removed": 2, "members": [],
             "partitions": [
                 {"topic": "a", "partition": 0, "committed_offset": None, "log_start_offset": 0, "high_watermark": 1, "lag": 1},
                 {"topic": "a", "partition": 1, "committed_offset": 1, "log_start_offset": 4, "high_watermark": 6, "lag": 2},

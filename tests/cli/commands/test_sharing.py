@@ -1,0 +1,82 @@
+"""``ayder consume -g``, with and without ``--share``, and what ``ayder group`` says about running consumers."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from ayder.cli.exit_codes import USAGE_ERROR
+from ayder.client import Client
+from tests.support.waiting import HANG_S
+
+
+@pytest.fixture
+def client(node):
+    with Client(node, token="dev") as client:
+        yield client
+
+
+def start(node, *words):
+    command = [sys.executable, "-m", "ayder", "consume", *words]
+    environment = {**os.environ, "AYDER_URL": node, "AYDER_TOKEN": "dev"}
+    return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+
+@pytest.mark.parametrize("words", [["--from", "latest"], ["--to", "5"], ["-n", "0"], ["-p", "0"], ["--curl"]])
+def test_share_refuses_options_that_choose_records(cli, words):
+    result = cli("consume", "t", "-g", "g", "--share", *words)
+    assert result.code == USAGE_ERROR
+    assert "--share cannot be combined" in result.err
+
+
+def test_share_needs_a_group(cli):
+    assert cli("consume", "t", "--share").code == USAGE_ERROR
+
+
+@pytest.mark.slow
+def test_share_follows_is_listed_and_commits_at_sigterm(cli, node, client):
+    client.topic("parcels").create(2)
+    client.topic("parcels").send("first")
+    with start(node, "parcels", "-g", "packing", "--share") as process:
+        assert process.stdout.readline() == b"first\n"
+        client.topic("parcels").send("second")
+        assert process.stdout.readline() == b"second\n"
+        assert cli("group", "show", "packing").lines[-1].endswith(" parcels/0,1")
+        process.terminate()
+        assert process.wait(HANG_S) == -signal.SIGTERM
+    assert client.group("packing").info()["lag"] == 0
+    assert client.group("packing").info()["members"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [[], ["--share"]])
+def test_a_closed_pipe_is_reported_with_the_number_of_committed_records(node, client, words):
+    name = f"pipe{len(words)}"
+    client.topic(name).create(1)
+    client.topic(name).send_batch(["x" * 20] * 9000)  # a page fits in the pipe, but the topic does not
+    with start(node, name, "-g", name, *words) as process:
+        process.stdout.read(2000 * 21 + 1)
+        process.stdout.close()
+        message = process.stderr.read().decode()
+        assert process.wait(HANG_S) == 0
+    committed = 9000 - client.group(name).info()["lag"]
+    assert committed >= 2000
+    assert re.search(r"closed, but ([\d,]+) records", message)[1] == f"{committed:,}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("position", [["earliest"], ["0", "-p", "0"]])
+def test_seek_and_from_warn_but_succeed(cli, node, client, position):
+    name = f"audit{len(position)}"
+    client.topic(name).send("first", partition=0)
+    assert "warning" not in cli("group", "seek", name, name, *position).err
+    assert cli("consume", name, "-g", name).lines == ["first"]
+    with start(node, name, "-g", name, "--from", "latest") as process:
+        assert b"overrides the commit" in process.communicate()[1]
+
+    seek = cli("group", "seek", name, name, *position)
+    assert seek.code == 0
+    assert "can undo the seek" in seek.err
