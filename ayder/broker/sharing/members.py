@@ -119,18 +119,20 @@ class Members:
         """By group and name. The one that has been silent longest is first."""
         self._per_token = Counter[str]()
         self._recovered_at_ms = 0
+        self._inherited_index = 0
         self._first_new_topic_id = 0
         self._responses = 0
         self._resets = OrderedDict[tuple[str, int], int]()
         """By group and partition, the applied index just before the most recent resets."""
 
-    def lead(self, term: int, next_topic_id: int, now_ms: int) -> None:
+    def lead(self, term: int, applied_index: int, next_topic_id: int, now_ms: int) -> None:
         """Forget all members, because this node has become the leader of ``term``."""
         self.term = term
         self._groups.clear()
         self._by_age.clear()
         self._per_token.clear()
         self._recovered_at_ms = now_ms + LEASE_MS + _MARGIN_MS
+        self._inherited_index = applied_index
         self._first_new_topic_id = next_topic_id
 
     # -- heartbeats -----------------------------------------------------------------------------------------------
@@ -179,7 +181,8 @@ class Members:
         """Return whether an unknown member may have a lease from an earlier leader."""
         is_provisional = (beat.sequence.term, beat.sequence.applied_index) == (self.term, _PROVISIONAL)
         is_inherited = (is_provisional or beat.sequence.term < self.term) and beat.holds.stamp.term < self.term
-        return is_inherited and self._is_recovering(beat.arrived_ms)
+        is_from_before_a_restore = beat.sequence.applied_index > self._inherited_index
+        return is_inherited and not is_from_before_a_restore and self._is_recovering(beat.arrived_ms)
 
     def _admit(self, beat: Heartbeat) -> Member:
         """Add a member, as the owner of what it holds."""
@@ -281,6 +284,11 @@ class Members:
         state = self._groups.get(group)
         if state is not None and uid in state.owners:
             state.members[state.owners[uid]].void.add(uid)
+
+    def note_removal(self, group: str, applied_index: int) -> None:
+        """Treat the deletion of a group as a reset of all its partitions, including those in which it has no commit."""
+        for uid in self._groups.get(group, _Group()).owners:
+            self.note_reset(group, uid, applied_index)
 
     # -- monitoring and rate limits -------------------------------------------------------------------------------
     def is_owner(self, group: str, name: str, token: str) -> bool:

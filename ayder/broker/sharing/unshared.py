@@ -17,9 +17,10 @@ RUNNING_MS: Final = 15_000
 """How long after its last request a consumer counts as running. The clients' long polls take at most ten seconds."""
 RECENT_MS: Final = 60_000
 """How long after its last request a consumer is remembered."""
-_MAX_TOPICS: Final = 10_000
+_MAX_NAMES: Final = 10_000
+"""Bounds the memory, because a client can use any number of names. A consumer counts once for each of its topics."""
 _MAX_IN_TOPIC: Final = 64
-"""With ``_MAX_TOPICS``, this bounds the memory, because a client can use any number of names."""
+"""Bounds the cost of a request."""
 
 
 @attrs.define(slots=True)
@@ -35,6 +36,7 @@ class _Consumer:
 class UnsharedConsumers:
     def __init__(self) -> None:
         self._requests = 0
+        self._names = 0
         self._by_topic = OrderedDict[tuple[str, int], dict[str, _Consumer]]()
         """By group and topic id, and then by name. In both, the one with the newest request is last."""
 
@@ -46,6 +48,7 @@ class UnsharedConsumers:
         self._requests += 1
         consumers = self._by_topic.setdefault((group, topic_id), {})
         self._by_topic.move_to_end((group, topic_id))
+        self._names += name not in consumers
         consumer = consumers.pop(name, None) or _Consumer(partitions, self._requests)
         consumer.last_request = self._requests
         consumer.seen_ms = now_ms
@@ -59,8 +62,10 @@ class UnsharedConsumers:
         consumers[name] = consumer
         if len(consumers) > _MAX_IN_TOPIC:
             del consumers[next(iter(consumers))]
-        if len(self._by_topic) > _MAX_TOPICS:
-            self._by_topic.popitem(last=False)
+            self._names -= 1
+        if self._names > _MAX_NAMES:
+            _, oldest = self._by_topic.popitem(last=False)
+            self._names -= len(oldest)
         return duplicate
 
     def running(self, group: str, topic_id: int, now_ms: int) -> str:
@@ -81,5 +86,6 @@ class UnsharedConsumers:
         for key, consumers in list(self._by_topic.items()):
             for name in [name for name, consumer in consumers.items() if now_ms - consumer.seen_ms >= RECENT_MS]:
                 del consumers[name]
+                self._names -= 1
             if not consumers:
                 del self._by_topic[key]

@@ -22,7 +22,7 @@ from ayder.client.errors import AyderError, Conflict, Invalid, Unavailable
 from ayder.client.reading import R
 from ayder.client.requests.plans import CallHandler, Pause, Plan, StopSignal, Wait, until_stopped
 from ayder.client.requests.session import Session
-from ayder.client.several_topics import AssignmentIgnored, SeveralTopicsReader
+from ayder.client.several_topics import AssignmentRefused, SeveralTopicsReader
 from ayder.client.workers.attempts import reject_unfinished
 from ayder.client.workers.consumer import Commit, Consumer, Handling
 from ayder.client.workers.membership import NOTHING, REQUEST_S, RETRY_S, Assignment, Membership, TopicPartition
@@ -30,6 +30,8 @@ from ayder.client.workers.worker_pool import POLL_S
 
 MEMBER_UNKNOWN = "member_unknown"
 """The error code with which a new leader asks for a heartbeat before a commit."""
+_OUTDATED_COMMITS = ("queue_busy", "offset_out_of_range")
+"""The error codes that show that workers have taken over the topic, or that the cluster was restored."""
 _UNWINDING_S = 0.5
 """How long a handler that was cancelled gets to end, so that the consumer can release its partitions."""
 
@@ -62,7 +64,7 @@ def is_rejection(error: BaseException) -> bool:
     """Return whether a node has refused to treat the consumer as the owner of its partitions. Nothing has happened then."""
     is_former_owner = isinstance(error, Conflict) and error.code == "lease_lost" and "member" in error.details
     is_older_node = isinstance(error, Invalid) and error.message.endswith("member: unknown field")
-    return is_former_owner or is_older_node or isinstance(error, AssignmentIgnored)
+    return is_former_owner or is_older_node or isinstance(error, AssignmentRefused)
 
 
 class SharedConsumer(Consumer[R]):
@@ -227,6 +229,6 @@ def _commit_as_member(membership: Membership, commit: Commit[R], records: Sequen
                 yield from membership.beat()
             yield from commit(records, timeout)
     except AyderError as error:
-        if error.code != "queue_busy" and not is_rejection(error):
+        if error.code not in _OUTDATED_COMMITS and not is_rejection(error):
             raise
         logger.warning("a commit was refused, so handled records may be read again: %s", error)

@@ -257,6 +257,19 @@ async def test_after_a_rollback_it_handles_nothing_and_says_why(caplog):
         assert offsets(ann) == [0, 0]
 
 
+@pytest.mark.parametrize(("status", "code"), [(400, "invalid_request"), (409, "offset_out_of_range")])
+async def test_it_continues_from_the_groups_offsets_if_a_restore_invalidates_its_cursor(status, code):
+    errors = [answer(status, {"error": code})]
+    async with simulated() as world:
+        await world.create(partitions=1, records=1)
+        ann = world.member("ann")
+        ann.link.intercept = lambda exchange: errors.pop() if errors and "last-event-id" in exchange.headers else None
+        await trio.sleep(1)
+        await world.produce(partitions=1)
+        await trio.sleep(1)
+        assert (errors, offsets(ann)) == ([], [0, 1])
+
+
 def test_a_heartbeat_tries_the_other_nodes_if_one_lacks_the_route():
     cluster = FakeCluster(old=answer(404, {"error": "not_found"}), new=answer(200))
     cluster.run(cluster.policy().execute(Call("PUT", "/", Reply.json, is_new_route=True)))

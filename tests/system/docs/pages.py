@@ -14,7 +14,7 @@ PACKAGE = ROOT / "ayder"
 FIRST = "reference/http/README.md"
 """The HTTP API overview, with the common rules and the endpoint index."""
 QUICK_START = "getting-started/quickstart.md"
-_ENDPOINTS = "admin cluster continuous-queries groups kv queries queues reading schedules schemas topics webhooks writing"
+_ENDPOINTS = "admin cluster continuous-queries groups sharing kv queries queues reading schedules schemas topics webhooks writing"
 SUBJECTS = (
     *(f"reference/http/{name}.md" for name in _ENDPOINTS.split()),
     "reference/errors.md",

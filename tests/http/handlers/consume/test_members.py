@@ -253,6 +253,13 @@ async def test_a_commit_that_follows_a_queued_reset_does_not_undo_it():
         assert await committed(client) == [None, None]
 
 
+async def test_deleting_the_group_voids_the_owners_position_where_it_has_no_commit_too():
+    async with one_member() as (client, ann):
+        await client.call("DELETE", "/broker/groups/g", ok=200)
+        assert await ann.is_ignored(0)
+        assert await ann.beat() == {}
+
+
 # -- other readers ----------------------------------------------------------------------------------------------------
 def named(name, *more):
     return {b"ayder-consumer": ";".join([name, "group=g", *more]).encode()}
@@ -455,6 +462,15 @@ async def test_a_reset_holds_if_the_leader_changes_before_the_owner_has_heard_of
         await ann.beat()
         assert await ann.beat() == {"t": [1]}
         assert await ann.is_ignored(0, offset=2)
+
+
+@pytest.mark.slow
+async def test_a_member_that_has_seen_more_of_the_log_than_a_restored_leader_must_join_again():
+    async with one_member_in_a_cluster() as (cluster, ann):
+        term, _, number = ann.last["sequence"].split(".")
+        ann.last = {"sequence": f"{term}.1000.{number}"}
+        ann.client = await hand_over(cluster)
+        assert await ann.error() == (409, "lease_lost")
 
 
 @pytest.mark.slow
