@@ -30,13 +30,21 @@ export interface Client {
   read(topic: string, options?: ReadOptions): AsyncIterable<StoredRecord>;
   /**
    * Call `handle` with each record of the topics, which can be patterns such as `orders.*`, and commit for the group.
+   * Each of a group's consumers gets every record, unless they `share`.
    * Resolves once `signal` is aborted. If `handle` throws, the earlier records are committed and the promise is rejected.
    */
   consume(
     topics: string | readonly string[],
     group: string,
-    handle: (record: StoredRecord) => unknown,
+    handle: (record: GroupRecord) => unknown,
     options?: ConsumeOptions,
+  ): Promise<void>;
+  /** Like `consume`, but call `handle` with an array of records, none of which is committed until it has returned. */
+  consumeBatches(
+    topics: string | readonly string[],
+    group: string,
+    handle: (records: GroupRecord[]) => unknown,
+    options?: BatchOptions,
   ): Promise<void>;
   /**
    * Call `handle` with the jobs of a queue. A job is acknowledged if `handle` returns, and retried if it throws.
@@ -113,6 +121,14 @@ export interface ReadOptions extends CallOptions {
   header?: string;
 }
 
+export interface GroupRecord extends StoredRecord {
+  /**
+   * With `share`, the `member` for this record's `commit` in a transaction. If the consumer has lost the partition, the
+   * transaction is rejected. Let the handler throw that error, and `consume` continues from the group's offsets.
+   */
+  member?: string;
+}
+
 export interface Job extends StoredRecord {
   /** The number of this delivery, starting at 1. */
   attempt: number;
@@ -140,7 +156,28 @@ export interface ConsumeOptions {
    * read again. Default: 0, which commits after each page.
    */
   commitIntervalMs?: number;
+  /** Whether to divide the partitions among the group's running consumers. Default: false. */
+  share?: boolean;
+  /**
+   * With `share`, the time after which a running handler loses the partitions. It is not interrupted, and the consumer joins
+   * again when it returns. Default: 300,000.
+   */
+  handlerTimeoutMs?: number;
+  /** With `share`, this is called and awaited between records when the partitions have changed, and after a clean stop. */
+  onRebalance?: (gained: TopicPartition[], lost: TopicPartition[]) => unknown;
   signal?: AbortSignal;
+}
+
+export interface TopicPartition {
+  topic: string;
+  partition: number;
+}
+
+export interface BatchOptions extends ConsumeOptions {
+  /** The maximum number of records in a batch. They can be from several partitions, each in order. Default: 500. */
+  size?: number;
+  /** How long a record waits for its batch to fill. After a stop, an incomplete batch is left unhandled. Default: 500. */
+  maxWaitMs?: number;
 }
 
 export interface WorkOptions {

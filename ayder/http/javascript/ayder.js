@@ -27,8 +27,24 @@ const MAX_BACKOFF_MS = 1000;
 /** After a request to the leader fails, the client keeps using a follower that can reach it for this long. */
 const AVOID_MS = 30_000;
 const CONSUME_WAIT_MS = 5000;
-/** How often a consumer lets the event loop run. A handler that never waits for I/O would otherwise hold up its commit timer. */
+/** How often a consumer lets the event loop run. A handler that never waits for I/O would otherwise hold up its timers. */
 const YIELD_INTERVAL_MS = 5;
+const DEFAULT_PAGE_SIZE = 100;
+const MAX_PAGE_SIZE = 1000;
+const DEFAULT_HANDLER_TIMEOUT_MS = 300_000;
+const HEARTBEAT_TIMEOUT_MS = 3000;
+const LEAVE_TIMEOUT_MS = 1000;
+/** After this time without a response to a heartbeat, a member waits for one before it calls its handler again. */
+const HEARTBEAT_OVERDUE_MS = 2000;
+/** The pause of a member after a failed heartbeat or commit, and before it reads again after a rejection. */
+const MEMBER_RETRY_MS = 200;
+/** The reasons for a member's wait that are part of normal operation, and cause no warning. */
+const ROUTINE_WAITS = ["owner", "standby"];
+/** The reasons which mean that consumers or workers that are not members use the group. */
+const WAITS_FOR_OTHER_READERS = ["consumer", "workers"];
+const NO_ASSIGNMENT = "none";
+/** The number of other consumers that are remembered, so that each causes one warning. */
+const MAX_OTHER_CONSUMERS = 64;
 /** Short, because a worker that stops waits for its last receive, whose response may already hold leased jobs. */
 const RECEIVE_WAIT_MS = 1000;
 /** The time that a stopping consumer or worker allows for its last request, or for handlers that it has aborted. */
@@ -172,14 +188,34 @@ class Client {
 
   /** @type {api.Client["consume"]} */
   async consume(topics, group, handle, options = {}) {
+    await this.#consume(topics, group, handle, options);
+  }
+
+  /** @type {api.Client["consumeBatches"]} */
+  async consumeBatches(topics, group, handle, { size = 500, maxWaitMs = 500, ...options } = {}) {
+    requireInteger("size", size, 1, Number.MAX_SAFE_INTEGER);
+    requireInteger("maxWaitMs", maxWaitMs, 0, MAX_TIMER_MS);
+    await this.#consume(topics, group, handle, options, { size, maxWaitMs });
+  }
+
+  async #consume(topics, group, handle, options, batching = undefined) {
     const { start = "earliest", skipErased = false, signal = new AbortController().signal, ...rest } = options;
-    const { key, keyPrefix, header, commitIntervalMs = 0, ...unknown } = rest;
+    const { key, keyPrefix, header, commitIntervalMs = 0, share = false, ...sharing } = rest;
+    const { handlerTimeoutMs = DEFAULT_HANDLER_TIMEOUT_MS, onRebalance = () => {}, ...unknown } = sharing;
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
     requireInteger("commitIntervalMs", commitIntervalMs, 0, MAX_TIMER_MS);
-    const parameters = { default_from: start, key, key_prefix: keyPrefix, header };
+    requireInteger("handlerTimeoutMs", handlerTimeoutMs, 1, MAX_TIMER_MS);
+    if (typeof share !== "boolean") throw new TypeError("share must be true or false");
+    if (typeof onRebalance !== "function") throw new TypeError("onRebalance must be a function");
+    const hasSharingOption = Object.values(sharing).some((value) => value !== undefined);
+    if (hasSharingOption && !share) throw new TypeError("handlerTimeoutMs and onRebalance apply only with share: true");
+
     const names = [topics].flat().join(",");
-    await new Consumer(this.#policy, { topics: names, group, handle, parameters, skipErased, commitIntervalMs, signal }).run();
+    const filter = { key, key_prefix: keyPrefix, header };
+    const common = { topics: names, group, handle, batching, start, filter, skipErased, commitIntervalMs, signal };
+    if (share) await new SharedConsumer(this.#policy, { ...common, handlerTimeoutMs, onRebalance }).run();
+    else await new UnsharedConsumer(this.#policy, common).run();
   }
 
   /** @type {api.Client["work"]} */
@@ -294,19 +330,25 @@ function fieldsOf(body) {
   }
 }
 
-// -- Consumers and workers ---------------------------------------------------------------------------------------------------
+// -- Consumers ---------------------------------------------------------------------------------------------------------------
 
 /**
- * Reads one page after another, and handles its records in order.
+ * Reads one page after another, and handles its records in order, singly or in batches. A batch can span several pages.
  *
  * It commits after each page, or in the background if it has an interval. It also commits after a stop or an exception.
+ * `UnsharedConsumer` and `Turn` adapt it by overriding the methods that are not private.
  */
 class Consumer {
+  /** @type {string | undefined} The `member` of the records and commits. */
+  memberId;
+  hasFailed = false;
   #stop = new AbortController();
   #markedTopicIds = new Set();
+  /** The records that have been read and not handled. The last one of each page has the cursor after that page. */
+  #waiting = [];
   /** The cursor after the last page that is completely handled, until it is committed. */
   #uncommittedCursor = "";
-  /** For each partition, the commit of the current page's last handled record, until it is committed. */
+  /** For each partition, the commit of its last handled record after that cursor, until it is committed. */
   #uncommittedOffsets = new Map();
 
   constructor(policy, options) {
@@ -322,45 +364,75 @@ class Consumer {
     const finished = new AbortController();
     const tasks = [this.#read().finally(() => finished.abort())];
     if (commitIntervalMs > 0) tasks.push(this.#commitAtInterval(finished.signal).finally(stop));
-    await Promise.allSettled(tasks);
+    const results = await Promise.allSettled(tasks);
     stopListening();
 
-    const committing = this.#commit({ timeoutMs: CLEANUP_MS });
-    await committing.catch((error) => this.policy.warn(`some records may be read again: ${error.message}`));
+    this.hasFailed = results.some(({ status }) => status === "rejected");
+    await this.commitLast();
     await Promise.all(tasks); // throws the error that stopped the consumer, if any
   }
 
+  /** Whether other work on the event loop, such as a commit, must get to run between calls of the handler. */
+  get hasBackgroundWork() {
+    return this.options.commitIntervalMs > 0;
+  }
+
+  /** Whether the next call of the handler must wait. */
+  get isPaused() {
+    return false;
+  }
+
+  fetchPage(call) {
+    return this.policy.sendNow("GET", "/broker/records", { result: checkedPage, ...call });
+  }
+
+  sendCommit(call) {
+    return this.policy.sendNow("POST", "/broker/commit", call);
+  }
+
+  callHandler(argument) {
+    const { handle } = this.options;
+    return handle(argument);
+  }
+
+  /** Warn that the handler has thrown `error` for the records that `place` describes. */
+  reportFailure(error, place) {
+    this.policy.warn(`the handler failed for ${place}: ${describe(error)}`);
+  }
+
+  /** Commit before the consumer ends. A failure is only reported. */
+  async commitLast() {
+    const committing = this.commit({ timeoutMs: CLEANUP_MS });
+    await committing.catch((error) => this.policy.warn(`some records may be read again: ${error.message}`));
+  }
+
   async #read() {
-    const { parameters, commitIntervalMs } = this.options;
+    const { start, commitIntervalMs } = this.options;
     const { signal } = this.#stop;
     let cursor = "";
     while (!signal.aborted) {
-      const page = await this.policy.persist(signal, () => this.#fetchPage(cursor));
+      const page = await this.policy.persist(signal, () => this.#nextPage(cursor));
       if (!page) return;
-      if (parameters.default_from === "latest") await this.#markStarts(page);
-      if (page.next_cursor === cursor) {
-        await pause(FIRST_BACKOFF_MS, signal);
-        continue;
-      }
-      await this.#handlePage(page);
+      if (start === "latest") await this.#markStarts(page);
+      if (page.next_cursor === cursor) await pause(Math.min(FIRST_BACKOFF_MS, this.#timeUntilDue()), signal);
+      else this.#addRecords(page);
+      await this.#handleDueRecords();
       // The first page is committed at once, even if it is empty. Otherwise "latest" would apply again after a restart.
-      if (commitIntervalMs === 0 || !cursor) await this.policy.persist(signal, () => this.#commit({ signal }));
+      if (commitIntervalMs === 0 || !cursor) await this.policy.persist(signal, () => this.commit({ signal }));
       cursor = page.next_cursor;
     }
   }
 
-  async #fetchPage(cursor) {
-    const { policy } = this;
-    const { topics, group, parameters } = this.options;
-    const waitMs = cursor ? CONSUME_WAIT_MS : 0;
-    const query = { topics, group, ...parameters, encoding: "b64", wait_ms: waitMs };
+  async #nextPage(cursor) {
+    const { topics, group, filter, batching } = this.options;
+    const waitMs = cursor ? Math.min(CONSUME_WAIT_MS, this.#timeUntilDue()) : 0;
+    const limit = batching?.size > DEFAULT_PAGE_SIZE ? Math.min(batching.size, MAX_PAGE_SIZE) : undefined;
+    const query = { topics, group, ...filter, limit, encoding: "b64", wait_ms: waitMs };
     const headers = cursor ? { "last-event-id": cursor } : {}; // a cursor can be too long for a URL
-    const call = { query, headers, waitMs, isWrite: false, signal: this.#stop.signal, result: checkedPage };
-    const page = await policy.sendNow("GET", "/broker/records", call);
+    const page = await this.fetchPage({ query, headers, waitMs, isWrite: false, signal: this.#stop.signal });
     for (const notice of ["skipped", "deleted"]) {
-      if (page[notice]) policy.warn(`while reading ${topics}: ${notice} ${stringify(page[notice])}`);
+      if (page[notice]) this.policy.warn(`while reading ${topics}: ${notice} ${stringify(page[notice])}`);
     }
-    if (page.unmatched) policy.warn(`no topic that this token may read matches ${page.unmatched.join(", ")}; waiting for one`);
     return page;
   }
 
@@ -375,43 +447,83 @@ class Consumer {
       if (this.#markedTopicIds.has(topicId)) continue;
       const body = { group: this.options.group, topic, topic_id: topicId, partition: 0, next_offset: 0 };
       const call = { body, signal, tolerates: "topic_not_found" };
-      await this.policy.persist(signal, () => this.policy.sendNow("POST", "/broker/commit", call));
+      await this.policy.persist(signal, () => this.sendCommit(call));
       this.#markedTopicIds.add(topicId);
     }
   }
 
-  async #handlePage(page) {
-    const { group, handle, skipErased, commitIntervalMs } = this.options;
-    let yieldAt = performance.now() + YIELD_INTERVAL_MS;
+  #addRecords(page) {
+    const { skipErased, batching } = this.options;
+    const dueAt = performance.now() + (batching?.maxWaitMs ?? 0);
+    const { memberId: member } = this;
     for (const message of page.messages) {
-      if (this.#stop.signal.aborted) return;
       const { topic, partition, offset } = message;
       const record = new StoredRecord(topic, message);
-      if (!(skipErased && isErased(record))) await handle(record);
-      this.#uncommittedOffsets.set(`${topic} ${partition}`, { group, topic, topic_id: page.topic_ids[topic], partition, offset });
+      if (skipErased && isErased(record)) continue;
+      if (member) Object.assign(record, { member });
+      const commit = { group: this.options.group, topic, topic_id: page.topic_ids[topic], partition, offset, member };
+      this.#waiting.push({ record, commit, dueAt, cursor: "" });
+    }
+    if (this.#waiting.length > 0) this.#waiting.at(-1).cursor = page.next_cursor;
+    else this.#noteHandledUpTo(page.next_cursor);
+  }
 
-      if (commitIntervalMs > 0 && performance.now() >= yieldAt) {
+  /** Return the milliseconds until the oldest waiting record must be handled, even if its batch is not full. */
+  #timeUntilDue() {
+    if (this.#waiting.length === 0) return Infinity;
+    return Math.max(0, Math.ceil(this.#waiting[0].dueAt - performance.now()));
+  }
+
+  async #handleDueRecords() {
+    const { signal } = this.#stop;
+    const size = this.options.batching?.size ?? 1;
+    let yieldAt = performance.now() + YIELD_INTERVAL_MS;
+    while (this.#waiting.length >= size || this.#timeUntilDue() === 0) {
+      while (this.isPaused && !signal.aborted) await pause(FIRST_BACKOFF_MS, signal);
+      if (signal.aborted) return;
+      await this.#handle(this.#waiting.splice(0, size));
+
+      if (this.hasBackgroundWork && performance.now() >= yieldAt) {
         await setImmediate();
         yieldAt = performance.now() + YIELD_INTERVAL_MS;
       }
     }
-    this.#uncommittedCursor = page.next_cursor;
+  }
+
+  async #handle(entries) {
+    const { batching } = this.options;
+    try {
+      await this.callHandler(batching ? entries.map(({ record }) => record) : entries[0].record);
+    } catch (error) {
+      const { topic, partition, offset } = entries[0].commit;
+      const what = batching ? `a batch of ${entries.length} that begins` : "the record";
+      this.reportFailure(error, `${what} at offset ${offset} of partition ${partition} of topic ${topic}`);
+      throw error;
+    }
+    for (const { commit, cursor } of entries) {
+      if (cursor) this.#noteHandledUpTo(cursor);
+      else this.#uncommittedOffsets.set(`${commit.topic} ${commit.partition}`, commit);
+    }
+  }
+
+  #noteHandledUpTo(cursor) {
+    this.#uncommittedCursor = cursor;
     this.#uncommittedOffsets.clear();
   }
 
   async #commitAtInterval(signal) {
     while (!signal.aborted) {
       await pause(this.options.commitIntervalMs, signal);
-      await this.policy.persist(signal, () => this.#commit({ signal }));
+      await this.policy.persist(signal, () => this.commit({ signal }));
     }
   }
 
   /** Commit what has been handled so far. More records may be handled meanwhile. */
-  async #commit(call) {
+  async commit(call) {
     const cursor = this.#uncommittedCursor;
     const offsets = new Map(this.#uncommittedOffsets);
     if (cursor) {
-      await this.policy.sendNow("POST", "/broker/commit", { ...call, body: { group: this.options.group, cursor } });
+      await this.sendCommit({ ...call, body: { group: this.options.group, cursor, member: this.memberId } });
       if (this.#uncommittedCursor === cursor) this.#uncommittedCursor = "";
     }
     await this.#commitOffsets([...offsets.values()], call);
@@ -424,7 +536,7 @@ class Consumer {
   async #commitOffsets(commits, call) {
     if (commits.length === 0) return;
     try {
-      await this.policy.sendNow("POST", "/broker/commit", { ...call, body: commits });
+      await this.sendCommit({ ...call, body: commits });
     } catch (error) {
       if (error.code !== "topic_not_found") throw error;
       const others = commits.filter(({ topic }) => topic !== error.details.topic);
@@ -434,6 +546,409 @@ class Consumer {
     }
   }
 }
+
+/** Reads all partitions. It names itself in its requests, so that the leader can tell it of another consumer that does too. */
+class UnsharedConsumer extends Consumer {
+  #name = uniqueName();
+  #isStopping = false;
+  #others = new Set();
+
+  async fetchPage(call) {
+    const query = { ...call.query, default_from: this.options.start };
+    const page = await super.fetchPage(this.#named({ ...call, query }, checkedPage));
+    warnOfUnmatched(this.policy, page);
+    return page;
+  }
+
+  sendCommit(call) {
+    return super.sendCommit(this.#named(call));
+  }
+
+  commitLast() {
+    this.#isStopping = true; // so that consumers which share need not wait for this one
+    return super.commitLast();
+  }
+
+  #named(call, convert = (fields) => fields) {
+    const name = `${this.#name};group=${segment(this.options.group)}${this.#isStopping ? ";last" : ""}`;
+    const result = (fields, { headers }) => {
+      this.#warnOfOther(headers["ayder-other-consumer"]);
+      return convert(fields);
+    };
+    return { ...call, headers: { ...call.headers, "ayder-consumer": name }, result };
+  }
+
+  #warnOfOther(name) {
+    if (!name || this.#others.has(name)) return;
+    if (this.#others.size >= MAX_OTHER_CONSUMERS) this.#others.clear();
+    this.#others.add(name);
+    const problem = `${name} also reads these partitions as group ${this.options.group}, so both handle every record`;
+    this.policy.warn(`${problem}; to divide them, give all its consumers share: true`);
+  }
+}
+
+function warnOfUnmatched(policy, { unmatched }) {
+  if (unmatched) policy.warn(`no topic that this token may read matches ${unmatched.join(", ")}; waiting for one`);
+}
+
+// -- Consumers that share a group's partitions -------------------------------------------------------------------------------
+
+/**
+ * Reads the partitions that the leader assigns to it, in *turns*. The HTTP reference has the protocol.
+ *
+ * A turn has one assignment, and starts at the group's committed offsets. It ends if the leader offers another assignment, the
+ * lease ends, or a node rejects the member. The consumer then waits for its handler, commits, and adopts the next assignment.
+ * If the lease has ended, it first joins again as a new `Member`.
+ */
+class SharedConsumer {
+  #hasAppliedStart = false;
+  /** The partitions that `onRebalance` has been told of. */
+  #reported = [];
+  #waitReason = "";
+
+  constructor(policy, options) {
+    this.policy = policy;
+    this.options = options;
+  }
+
+  async run() {
+    const { signal, group } = this.options;
+    while (!signal.aborted) {
+      const member = new Member(this.policy, this.options, (waiting) => this.#warnOfWait(waiting));
+      const tasks = [this.#takeTurns(member).finally(() => member.leave()), member.sendHeartbeats()];
+      await Promise.allSettled(tasks);
+      await Promise.all(tasks); // throws the error that stopped the member, if any
+
+      if (!signal.aborted) this.policy.warn(`this consumer's lease has ended, so it joins group ${group} again`);
+      await this.#reportPartitions([]);
+      await pause(MEMBER_RETRY_MS, signal);
+    }
+  }
+
+  async #takeTurns(member) {
+    const { signal, group } = this.options;
+    for (let assignment; (assignment = await member.adoptNext()); ) {
+      try {
+        await this.#takeTurn(member, assignment);
+      } catch (error) {
+        if (!isRejection(error)) throw error;
+        this.policy.warn(`this consumer will continue from the offsets of group ${group}: ${error.message}`);
+        await pause(MEMBER_RETRY_MS, signal); // in case the handler causes the same error each time
+      }
+    }
+  }
+
+  async #takeTurn(member, assignment) {
+    const { partitions, hasOtherReaders, signal } = assignment;
+    if (!this.#hasAppliedStart && (partitions.length > 0 || !hasOtherReaders)) {
+      await this.policy.persist(signal, () => this.#applyStart(assignment));
+      if (signal.aborted) return;
+    }
+    const turn = new Turn(this.policy, this.options, member, assignment);
+    await turn.withinHandlerTimeout(() => this.#reportPartitions(partitions));
+    if (partitions.length > 0) await turn.run();
+    else await pause(MAX_TIMER_MS, signal);
+  }
+
+  /**
+   * If `start` is "latest" and the group has no commit, commit the ends of all partitions, including those of other members.
+   *
+   * The turns read without `default_from`, because it would skip the first records of a topic that is created later.
+   */
+  async #applyStart({ memberId, hasOtherReaders, signal }) {
+    const { topics, group, filter, start } = this.options;
+    const query = { topics, group, ...filter, default_from: start, assignment: NO_ASSIGNMENT };
+    const page = await this.policy.sendNow("GET", "/broker/records", { query, isWrite: false, signal, result: checkedPage });
+    requireAssigned(page);
+    warnOfUnmatched(this.policy, page);
+    if (start === "latest") {
+      // Naming the member limits the commit to its own partitions, which leaves the other readers their records.
+      const body = { group, cursor: page.next_cursor, member: hasOtherReaders ? memberId : undefined };
+      await this.policy.sendNow("POST", "/broker/commit", { body, signal, tolerates: "queue_busy" });
+    }
+    this.#hasAppliedStart = true;
+  }
+
+  async #reportPartitions(partitions) {
+    const { onRebalance } = this.options;
+    const gained = partitionsWithout(partitions, this.#reported);
+    const lost = partitionsWithout(this.#reported, partitions);
+    this.#reported = partitions;
+    if (gained.length > 0 || lost.length > 0) await onRebalance(gained, lost);
+  }
+
+  #warnOfWait({ reason = "", message = "" } = {}) {
+    const isNew = reason !== "" && reason !== this.#waitReason;
+    this.#waitReason = reason;
+    if (isNew && !ROUTINE_WAITS.includes(reason)) {
+      this.policy.warn(`this consumer of group ${this.options.group} is waiting, because ${message}`);
+    }
+  }
+}
+
+/** Reads the partitions of one assignment, until the assignment's signal is aborted. */
+class Turn extends Consumer {
+  #member;
+  #assignment;
+  #consumerSignal;
+
+  constructor(policy, options, member, assignment) {
+    super(policy, { ...options, signal: assignment.signal });
+    this.memberId = assignment.memberId;
+    this.#member = member;
+    this.#assignment = assignment.text;
+    this.#consumerSignal = options.signal;
+  }
+
+  get hasBackgroundWork() {
+    return true;
+  }
+
+  /** A timer cannot end the lease while the process is paused or the event loop is blocked, so each call checks it. */
+  get isPaused() {
+    return this.#member.hasEnded || this.#member.isOverdue;
+  }
+
+  async fetchPage(call) {
+    const page = await super.fetchPage({ ...call, query: { ...call.query, assignment: this.#assignment } });
+    requireAssigned(page);
+    return page;
+  }
+
+  /** A new leader's `member_unknown` is retried like any 503, because the heartbeats that it asks for go on meanwhile. */
+  async sendCommit(call) {
+    try {
+      await super.sendCommit({ ...call, finalCode: this.#member.hasEnded ? "member_unknown" : undefined });
+    } catch (error) {
+      if (error.code !== "queue_busy") throw error;
+      // Workers have begun to use the group, and the next heartbeat withdraws their topic.
+      this.policy.warn(`some records may be read again: ${error.message}`);
+    }
+  }
+
+  callHandler(argument) {
+    return this.withinHandlerTimeout(() => super.callHandler(argument));
+  }
+
+  /** Wait for `action()`. If it takes longer than the handler may, commit the earlier records and leave the group meanwhile. */
+  async withinHandlerTimeout(action) {
+    let leaving;
+    const timer = setTimeout(() => (leaving = this.#giveUpPartitions()), this.options.handlerTimeoutMs);
+    try {
+      await action();
+    } finally {
+      clearTimeout(timer);
+      if (leaving) await leaving;
+    }
+  }
+
+  async #giveUpPartitions() {
+    this.policy.warn("the handler has not returned within handlerTimeoutMs, so this consumer gives up its partitions");
+    await super.commitLast();
+    await this.#member.leave();
+  }
+
+  reportFailure(error, place) {
+    if (!isRejection(error)) super.reportFailure(error, place);
+  }
+
+  /** While the lease lasts, keep the partitions until the commit has succeeded, so that their next owner repeats nothing. */
+  async commitLast() {
+    while (!this.hasFailed && !this.#member.hasEnded && !this.#consumerSignal.aborted) {
+      try {
+        return await this.commit({ timeoutMs: HEARTBEAT_TIMEOUT_MS });
+      } catch (error) {
+        if (!error.temporary) break;
+        await pause(MEMBER_RETRY_MS, this.#consumerSignal);
+      }
+    }
+    await super.commitLast();
+  }
+}
+
+/**
+ * One membership of a group: a name, a lease, and the assignment that is *held*. Each heartbeat's response *offers* one.
+ *
+ * Two rules keep a partition from having two owners:
+ *
+ * - An offer is adopted only as its response arrives. A later heartbeat, whose response may be lost, can withdraw it.
+ * - The lease runs from when a heartbeat was sent, and nothing renews it once it has ended.
+ */
+class Member {
+  #path;
+  #onWait;
+  #held = { text: NO_ASSIGNMENT, hasOtherReaders: false };
+  #sequence = "";
+  #expiresAt = Infinity;
+  #expiryTimer;
+  #answeredAt = -Infinity;
+  /** Resolves the promise of `adoptNext`, while that is waiting. */
+  #adopt;
+  #leaving;
+  #lease = new AbortController();
+  #turn = new AbortController();
+  /** Aborted to send the next heartbeat early. */
+  #interval = new AbortController();
+
+  constructor(policy, options, onWait) {
+    this.policy = policy;
+    this.options = options;
+    // The name is new, so that no late request of an earlier member can affect this one.
+    this.#path = `/broker/groups/${segment(options.group)}/members/${uniqueName()}`;
+    this.#onWait = onWait;
+  }
+
+  get hasEnded() {
+    return performance.now() >= this.#expiresAt;
+  }
+
+  get isOverdue() {
+    return performance.now() - this.#answeredAt >= HEARTBEAT_OVERDUE_MS;
+  }
+
+  /** Resolves when the lease has ended. The consumer's signal ends only the turn, because the last commit needs the lease. */
+  async sendHeartbeats() {
+    const stopListening = onAbort(this.options.signal, () => this.#endTurn());
+    try {
+      while (!this.hasEnded) {
+        this.#interval = new AbortController();
+        const dueAt = await this.#beat();
+        await pause(dueAt - performance.now(), this.#interval.signal);
+      }
+    } finally {
+      stopListening();
+      this.#endLease();
+    }
+  }
+
+  /**
+   * Send a heartbeat, and resolve to the assignment that it offers, with a `signal` for the end of its turn.
+   *
+   * Resolves to undefined if the lease ends or the consumer stops first. The caller must be done with the last assignment.
+   */
+  async adoptNext() {
+    if (this.hasEnded || this.options.signal.aborted) return undefined;
+    this.#interval.abort();
+    return new Promise((resolve) => (this.#adopt = resolve));
+  }
+
+  /** Release the partitions. If the request fails, the lease ends by itself. */
+  leave() {
+    this.#endLease();
+    const call = { isWrite: false, isNewRoute: true, timeoutMs: LEAVE_TIMEOUT_MS };
+    this.#leaving ??= this.policy.sendNow("DELETE", this.#path, call).catch(() => {});
+    return this.#leaving;
+  }
+
+  /** Send a heartbeat, and return when the next one is due. Throws any error that waiting will not cure. */
+  async #beat() {
+    const body = { topics: this.options.topics, sequence: this.#sequence, holds: this.#held.text };
+    const call = { body, isWrite: false, isNewRoute: true, timeoutMs: HEARTBEAT_TIMEOUT_MS, signal: this.#lease.signal };
+    const mayAdopt = this.#adopt !== undefined;
+    const sentAt = performance.now();
+    let offer;
+    try {
+      offer = await this.policy.sendNow("PUT", this.#path, { ...call, result: offerOf });
+    } catch (error) {
+      return performance.now() + this.#noteFailure(error);
+    }
+    if (this.hasEnded) return -Infinity;
+
+    this.#renew(offer, sentAt);
+    if (this.hasEnded) return -Infinity; // a new leader can grant a lease that is shorter than the request took
+    const isNew = offer.text !== this.#held.text || offer.hasOtherReaders !== this.#held.hasOtherReaders;
+    if (mayAdopt && this.#adopt) {
+      this.#beginTurn(offer);
+      if (isNew) return -Infinity; // the next owner is waiting for the report
+    } else if (isNew) {
+      this.#turn.abort();
+    }
+    return sentAt + offer.nextMs;
+  }
+
+  /** Return how long to wait before the next heartbeat. */
+  #noteFailure(error) {
+    if (this.hasEnded || error.code === "lease_lost") {
+      this.#endLease();
+      return 0;
+    }
+    if (error.status === 404) {
+      const message = "no node that it has reached can share partitions, which needs release 0.13.0 or later";
+      this.#onWait({ reason: "no_route", message });
+      return MAX_BACKOFF_MS;
+    }
+    if (!error.temporary) throw error;
+    this.#onWait({ reason: error.code, message: `its heartbeats fail: ${error.message}` });
+    return MEMBER_RETRY_MS;
+  }
+
+  #renew(offer, sentAt) {
+    this.#sequence = offer.sequence;
+    this.#answeredAt = performance.now();
+    this.#expiresAt = sentAt + offer.leaseMs;
+    clearTimeout(this.#expiryTimer);
+    this.#expiryTimer = setTimeout(() => this.#endLease(), Math.max(0, this.#expiresAt - performance.now()));
+    this.#onWait(offer.waiting);
+  }
+
+  #beginTurn(offer) {
+    this.#held = offer;
+    this.#turn = new AbortController();
+    this.#adopt({ ...offer, signal: this.#turn.signal });
+    this.#adopt = undefined;
+  }
+
+  #endTurn() {
+    this.#turn.abort();
+    this.#adopt?.(undefined);
+    this.#adopt = undefined;
+  }
+
+  #endLease() {
+    this.#expiresAt = -Infinity;
+    clearTimeout(this.#expiryTimer);
+    this.#lease.abort();
+    this.#interval.abort();
+    this.#endTurn();
+  }
+}
+
+function offerOf({ assignment, member, partitions, sequence, lease_ms, next_ms, waiting }) {
+  return {
+    text: assignment,
+    memberId: member,
+    partitions: Object.entries(partitions).flatMap(([topic, numbers]) => numbers.map((partition) => ({ topic, partition }))),
+    hasOtherReaders: WAITS_FOR_OTHER_READERS.includes(waiting?.reason),
+    sequence,
+    leaseMs: lease_ms,
+    nextMs: next_ms,
+    waiting,
+  };
+}
+
+/** Return copies of those `partitions` that are not among `others`. */
+function partitionsWithout(partitions, others) {
+  const nameOf = ({ topic, partition }) => `${topic} ${partition}`;
+  const excluded = new Set(others.map(nameOf));
+  return partitions.filter((each) => !excluded.has(nameOf(each))).map((each) => ({ ...each }));
+}
+
+/** A node of an earlier release has ignored an assignment, and returned a page of all partitions. */
+class AssignmentIgnored extends Error {}
+
+function requireAssigned(page) {
+  if (!page.assigned) throw new AssignmentIgnored("the leader runs a release before 0.13.0, and cannot share partitions");
+}
+
+/** Return whether a node has refused to treat the consumer as the owner of its partitions. */
+function isRejection(error) {
+  if (!(error instanceof AyderError)) return error instanceof AssignmentIgnored;
+  const isFormerOwner = error.code === "lease_lost" && "member" in error.details;
+  const isOlderNode = error.status === 400 && /\bmember: unknown field/.test(error.message);
+  return isFormerOwner || isOlderNode;
+}
+
+// -- Workers -----------------------------------------------------------------------------------------------------------------
 
 /** What a worker knows about a job, from its start until its outcome has been reported. */
 class Lease {
@@ -463,7 +978,7 @@ class Lease {
  * lost response cannot make this worker skip a job.
  */
 class Worker {
-  #name = `${hostname().replace(/[^A-Za-z0-9]/g, "").slice(0, 64) || "node"}-${process.pid}-${randomUUID().slice(0, 8)}`;
+  #name = uniqueName();
   #stop = new AbortController();
   /** @type {Map<string, Lease>} By receipt. */
   #leases = new Map();
@@ -885,6 +1400,7 @@ class RetryPolicy {
    * - `call.signal` interrupts an attempt, whereas `call.retriesUntil` only prevents the next one.
    * - `call.tolerates` is the code of an error whose response counts as a result.
    * - `call.finalCode` is the code of an error that is not retried, whatever its status.
+   * - `call.isNewRoute` means that some nodes may be too old for the endpoint. A 404 is thrown if all that respond send it.
    * - `call.firstSilenceMs` ends a silent first attempt early, which leaves time for a retry within a short timeout.
    * - `details` has the response's `headers`, and `wasRepeated`: whether an earlier attempt may have taken effect.
    */
@@ -915,6 +1431,7 @@ class RetryPolicy {
       const first = this.#nodes.indexOf(this.#preferred);
       let delayMs = backoffMs;
       let isAnyTrusted = false;
+      const refusals = [];
       for (const node of [...this.#nodes.slice(first), ...this.#nodes.slice(0, first)]) {
         if (retriesUntil?.aborted) throw giveUp(abortedBy(retriesUntil));
         const sentAt = performance.now();
@@ -945,7 +1462,9 @@ class RetryPolicy {
           const { status, headers } = response;
           problem = errorOf(response, node);
           if (problem.code === call.finalCode) throw giveUp(problem);
-          if (!isRetried(response)) {
+          refusals.push(problem);
+          const lacksRoute = call.isNewRoute && status === 404;
+          if (!isRetried(response) && !lacksRoute) {
             if (mayHaveHappened) call.onRefusedRetry?.();
             const mayHaveEndedLease = problem.code === "lease_lost";
             mayHaveHappened &&= TIME_DEPENDENT_STATUSES.includes(status) || mayHaveEndedLease;
@@ -961,6 +1480,7 @@ class RetryPolicy {
           this.#preferred = this.#nodes[(this.#nodes.indexOf(node) + 1) % this.#nodes.length];
         }
       }
+      if (refusals.length > 0 && refusals.every(({ status }) => status === 404)) throw giveUp(refusals[0]);
       delayMs *= 1 + 0.2 * Math.random(); // clients that were rejected together should not retry together
       problem.temporary = isAnyTrusted;
       if (!isAnyTrusted || performance.now() + delayMs >= deadline) throw giveUp(problem);
@@ -1201,6 +1721,12 @@ function checkedPage(fields) {
 function describe(error) {
   const text = error instanceof Error ? String(error) : inspect(error);
   return text.slice(0, MAX_REASON_LENGTH).toWellFormed();
+}
+
+/** Return a new name for a consumer or worker, from which an operator can tell its machine and process. */
+function uniqueName() {
+  const machine = hostname().replace(/[^A-Za-z0-9]/g, "").slice(0, 64) || "node";
+  return `${machine}-${process.pid}-${randomUUID().slice(0, 8)}`;
 }
 
 /** Escape a name or key for a path. An empty one would change the endpoint. */

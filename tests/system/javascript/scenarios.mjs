@@ -5,64 +5,16 @@ import { once } from "node:events";
 import http from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { PermanentError, connect } from "ayder";
+import { PATIENT, api, client, create, deferred, fill, onWarning, range, signal, stop } from "./scenario_helpers.mjs";
+import { take, throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
 
-const PATIENT = { timeoutMs: 300_000 };
 const LONG_LEASE_MS = 600_000;
-const warnings = [];
-const onWarning = (message) => warnings.push(message);
-const client = connect({ ...PATIENT, onWarning });
-const topic = randomUUID();
 const queue = `/broker/queue/${topic}/g`;
-const stop = new AbortController();
-const { signal } = stop;
-
-const api = async (method, path, body) => (await client.request(method, path, { body, repeatable: true })).json();
-const create = (name = topic, partitions = 1) => api("POST", "/broker/topics", { name, partitions });
-const fill = (values, name = topic) => client.publishBatch(name, values.map((value) => ({ value, partition: 0 })));
-const range = (count) => [...Array(count).keys()];
 const work = (handle, options, via = client) => via.work(topic, "g", handle, { leaseMs: LONG_LEASE_MS, signal, ...options });
 const jobs = async () => (await api("GET", `${queue}/jobs`)).jobs.map((job) => [job.preview, job.state, job.attempt]);
-const wasWarned = (text) => warnings.some((message) => message.includes(text));
-
-async function until(condition) {
-  while (!(await condition())) await sleep(20);
-}
 
 async function stored(name = topic) {
   return (await api("GET", `/broker/topics/${name}/records?encoding=b64&limit=1000`)).messages;
-}
-
-/** Return the first `count` records that a new consumer gets. */
-async function take(count, topics, options = {}) {
-  const records = [];
-  const done = new AbortController();
-  const handle = (record) => records.push(record) === count && done.abort();
-  await client.consume(topics, "g", handle, { ...options, signal: done.signal });
-  return records;
-}
-
-/** Return a client behind a proxy. `intercept(url, pass)` returns the response to send, or nothing to hang up. */
-async function throughProxy(intercept, options = PATIENT) {
-  const server = http.createServer(async (request, response) => {
-    const body = Buffer.concat(await request.toArray());
-    const pass = async (url = request.url) => {
-      const outgoing = http.request(process.env.AYDER_URL + url, { method: request.method, headers: request.headers });
-      const [incoming] = await once(outgoing.end(body), "response");
-      return { status: incoming.statusCode, headers: incoming.headers, body: Buffer.concat(await incoming.toArray()) };
-    };
-    const reply = await intercept(request.url, pass);
-    if (reply) response.writeHead(reply.status, { ...reply.headers, connection: "close" }).end(reply.body);
-    else request.socket.destroy();
-  });
-  await once(server.listen(0, "127.0.0.1").unref(), "listening");
-  return connect({ ...options, onWarning, urls: `127.0.0.1:${server.address().port}` });
-}
-
-/** Return a promise, and the function that resolves it. */
-function deferred() {
-  let resolve;
-  const promise = new Promise((given) => (resolve = given));
-  return { promise, resolve };
 }
 
 function acknowledgeInTransaction(job, via = client, ...operations) {
@@ -377,6 +329,106 @@ export async function leasesAndLongPollsDoNotWaitBehindABurst() {
 
   released.resolve();
   await burst;
+}
+
+export async function aFailingHandlerIsReportedWithItsRecord() {
+  await create(topic, 3);
+  await client.publishBatch(topic, range(2).map((value) => ({ value, partition: 2 })));
+  const failure = { reason: "not even an Error" };
+  const consuming = client.consume(topic, "g", (record) => record.json() === 1 && Promise.reject(failure));
+  await assert.rejects(consuming, (error) => error === failure);
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], new RegExp(`offset 1 of partition 2 of topic ${topic}: .*not even an Error`));
+}
+
+export async function aConsumerNamesItselfInTheRequestsThatItMakesAnyway() {
+  await fill(range(2));
+  const requests = [];
+  const watched = await throughProxy((url, pass, { headers }) => {
+    requests.push(`${url.split("?")[0]} ${headers["ayder-consumer"]}`);
+    return pass();
+  });
+  await watched.consume(topic, "team:g", () => stop.abort(), { signal });
+  const [, name] = / (.*?);/.exec(requests[0]);
+  assert.deepEqual(requests, [`/broker/records ${name};group=team:g`, `/broker/commit ${name};group=team:g;last`]);
+  const { waiting } = await api("PUT", "/broker/groups/team:g/members/successor", { topics: topic });
+  assert.equal(waiting, undefined);
+}
+
+export async function twoConsumersThatDoNotShareEachWarnOnce() {
+  await create();
+  const seen = [0, 0];
+  const consuming = range(2).map((number) => client.consume(topic, "g", (record) => (seen[number] = record.json()), { signal }));
+  const isEachWarned = () => warnings.length >= 2;
+  for (let value = 1, later = 3; later > 0; value += 1) {
+    await fill([value]);
+    await until(() => seen.every((last) => last === value));
+    if (isEachWarned()) later -= 1;
+  }
+  stop.abort();
+  await Promise.all(consuming);
+  assert.equal(new Set(warnings).size, 2);
+  assert.equal(warnings.length, 2);
+  for (const warning of warnings) assert.match(warning, /as group g,.*share: true/);
+}
+
+// -- Batches -----------------------------------------------------------------------------------------------------------------
+
+export async function batchesSpanPagesAndAreCommittedOnlyAfterTheHandler() {
+  await fill(range(7));
+  const inPairs = await throughProxy((url, pass) => pass(url.replace("/records?", "/records?limit=2&")));
+  const calls = [];
+  async function handle(records) {
+    calls.push(`${records.splice(0).map((record) => record.text())} of ${await unread()}`); // the array is the handler's own
+    if (calls.length === 2) stop.abort();
+  }
+  await inPairs.consumeBatches(topic, "g", handle, { size: 3, maxWaitMs: LONG_LEASE_MS, signal });
+  assert.deepEqual(calls, ["0,1,2 of 0,1,2,3,4,5,6", "3,4,5 of 3,4,5,6"]);
+  assert.equal(await unread(), "6");
+}
+
+export async function anIncompleteBatchIsHandledAfterItsWait() {
+  await fill(range(2));
+  const waits = [];
+  const watched = await throughProxy((url, pass) => {
+    waits.push(Number(/wait_ms=(\d+)/.exec(url)?.[1] ?? 0));
+    return pass();
+  });
+  const sizes = [];
+  const handle = (records) => sizes.push(records.length) && stop.abort();
+  await watched.consumeBatches(topic, "g", handle, { maxWaitMs: 200, signal });
+  assert.deepEqual(sizes, [2]);
+  assert.ok(Math.max(...waits) <= 200, "a long poll outlasted the batch's wait");
+  assert.equal(await unread(), "");
+}
+
+export async function aStopLeavesAnIncompleteBatchUncommitted() {
+  await fill(range(2));
+  const stopping = await throughProxy((url, pass) => (url.includes("wait_ms=5000") ? stop.abort() : pass()));
+  const options = { maxWaitMs: LONG_LEASE_MS, commitIntervalMs: 1, signal };
+  await stopping.consumeBatches(topic, "g", () => assert.fail(), options);
+  assert.equal(await unread(), "0,1");
+}
+
+export async function aFailedBatchComesAgainWhole() {
+  await fill(range(5));
+  const failure = new Error("down");
+  const handle = ([first]) => first.json() === 2 && Promise.reject(failure);
+  await assert.rejects(client.consumeBatches(topic, "g", handle, { size: 2 }), (error) => error === failure);
+  assert.equal(await unread(), "2,3,4");
+  assert.ok(wasWarned("a batch of 2 that begins at offset 2 of partition 0"));
+}
+
+export async function aBatchHasNoErasedOrFilteredRecords() {
+  await create();
+  await client.publishBatch(topic, ["a1", "a2", "b1", "a3", "b2"].map((key) => ({ key, value: key })));
+  await api("POST", "/broker/erase", { keys: ["a2"], topics: [topic] });
+  let batch;
+  const handle = (records) => (batch = records.map((record) => record.text())) && stop.abort();
+  const options = { size: 2, maxWaitMs: LONG_LEASE_MS, keyPrefix: "a", skipErased: true, signal };
+  await client.consumeBatches(topic, "g", handle, options);
+  assert.deepEqual(batch, ["a1", "a3"]);
+  assert.equal(await unread(), "");
 }
 
 // -- Workers -----------------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Runs each function that ``scenarios.mjs`` exports against a node."""
+"""Runs each function that ``scenarios.mjs`` or ``sharing_scenarios.mjs`` exports against a node."""
 
 import re
 
@@ -8,11 +8,23 @@ from tests.system.javascript.programs import HERE, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("javascript client")]
 
-SCENARIOS = HERE / "scenarios.mjs"
+
+def each_scenario_of(module):
+    names = re.findall(r"^export async function (\w+)", (HERE / module).read_text(), re.MULTILINE)
+    return pytest.mark.parametrize("name", names)
 
 
-@pytest.mark.parametrize("name", re.findall(r"^export async function (\w+)", SCENARIOS.read_text(), re.MULTILINE))
-def test_scenario(url, name):
+def run_scenario(url, module, name):
     """The program must also end by itself, so the client may leave no timer or busy connection behind."""
-    program = f"await (await import('{SCENARIOS.as_uri()}')).{name}(); console.log('passed')"
-    assert run("node", "--input-type=module", "--eval", program, AYDER_URL=url, AYDER_TOKEN="dev") == "passed\n"
+    program = f"await (await import('{(HERE / module).as_uri()}')).{name}(); console.log('passed')"
+    return run("node", "--input-type=module", "--eval", program, AYDER_URL=url, AYDER_TOKEN="dev")
+
+
+@each_scenario_of("scenarios.mjs")
+def test_scenario(url, name):
+    assert run_scenario(url, "scenarios.mjs", name) == "passed\n"
+
+
+@each_scenario_of("sharing_scenarios.mjs")
+def test_sharing(url, name):
+    assert run_scenario(url, "sharing_scenarios.mjs", name) == "passed\n"

@@ -10,6 +10,13 @@ await client.consume(["a.*", "b"], "g", (record) => record.json<{ id: number }>(
 await client.work("t", "g", (job) => Promise.reject(new PermanentError(`${job.attempt}`)), { order: "key", backoffMs: [1] });
 await client.publish("t", "v", { headers: new Headers({ type: "x" }) });
 await client.consume("t", "g", () => {}, { skipErased: true });
+await client.consume("t", "g", (record) => record.member?.length, { share: true, handlerTimeoutMs: 1 });
+await client.consumeBatches("t", "g", (records) => records[0].offset, {
+  size: 2,
+  maxWaitMs: 1,
+  share: true,
+  onRebalance: (gained, lost) => gained[0].topic.length + lost[0].partition,
+});
 await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1 });
 const entry = await client.kv("n").get("k");
 try {
@@ -27,3 +34,5 @@ await client.work("t", "g", () => {}, { order: "fifo" });
 await client.publish("t", "v", { idempotency_key: "i" });
 // @ts-expect-error: only a job has attempts
 await client.consume("t", "g", (record) => record.attempt);
+// @ts-expect-error: only batches have a size
+await client.consume("t", "g", () => {}, { size: 2 });

@@ -97,8 +97,8 @@ def test_records_and_keys_are_written_once(cell):
 @row()
 def test_a_consumer_that_starts_before_its_topic_and_fails_skips_nothing(cell, start, interval_ms):
     source = """
-        // The first warning says that no topic matches yet.
-        const publish = () => bus.publishBatch(name, [..."0123"].map((value) => ({ value, key: "k" })));
+        const records = [..."0123"].map((value) => ({ value, key: "k" }));
+        const publish = (warning) => warning.includes("no topic") && bus.publishBatch(name, records);
         const fail = () => Promise.reject(new Error("down"));
         await assert.rejects(connect({ onWarning: publish }).consume(name, name, fail, options), /down/);
         const handle = (record) => {
@@ -108,6 +108,78 @@ def test_a_consumer_that_starts_before_its_topic_and_fails_skips_nothing(cell, s
         await bus.consume(name, name, handle, { ...options, signal });
     """
     cell.started = cell.js(f'const options = {{ start: "{start}", commitIntervalMs: {interval_ms} }};' + source)
+    cell.check_jobs("key")
+
+
+@row(only="/members/|/commit", max_requests=12)
+def test_a_join_and_two_stops_repeat_no_record(cell):
+    cell.topic.create(2)
+    source = """
+        const owned = [0, 0];
+        const stops = [new AbortController(), new AbortController()];
+        let handled = 0;
+        function join(number) {
+          const handle = (record) => (handled += 1) && console.log(record.text());
+          const onRebalance = (gained, lost) => (owned[number] += gained.length - lost.length);
+          const { signal } = stops[number];
+          return bus.consume(name, name, handle, { share: true, commitIntervalMs: 600_000, onRebalance, signal });
+        }
+        async function until(condition) {
+          while (!condition()) await new Promise((resolve) => setTimeout(resolve, 20));
+        }
+        async function publishAndWait(value) {
+          await bus.publishBatch(name, [0, 1].map((partition) => ({ value: `${partition}:${value}`, partition })));
+          await until(() => handled >= 2 * (value + 1));
+        }
+
+        const first = join(0);
+        await publishAndWait(0);
+        await publishAndWait(1);
+        const second = join(1);
+        await until(() => owned[1] === 1);
+        await publishAndWait(2);
+        stops[0].abort();
+        await first;
+        await publishAndWait(3);
+        stops[1].abort();
+        await second;
+    """
+    handled = cell.js(source)
+    by_partition = sorted(handled, key=lambda value: value[0])
+    assert by_partition == [f"{partition}:{value}" for partition in range(2) for value in VALUES]
+    assert cell.unread() == []
+
+
+@row(max_requests=8)
+def test_a_member_writes_each_result_once_in_a_transaction(cell):
+    cell.fill()
+    cell.direct.topic(cell.name + ".out").create(1)
+    source = """
+        async function handle(record) {
+          const { topic, partition, offset, member } = record;
+          const produce = { topic: `${name}.out`, value: record.text() };
+          const body = { operations: [{ produce }, { commit: { topic, group: name, partition, offset, member } }] };
+          await bus.request("POST", "/broker/transaction", { body, idempotencyKey: `${member} ${offset}` });
+          if (record.text() === "3") stop.abort();
+        }
+        await bus.consume(name, name, handle, { share: true, signal });
+    """
+    cell.js(source)
+    assert cell.stored(".out") == VALUES
+    assert cell.unread() == []
+
+
+@row()
+def test_batches_skip_and_repeat_nothing(cell):
+    cell.fill()
+    source = """
+        function handle(records) {
+          for (const record of records) console.log(record.text());
+          if (records.at(-1).text() === "3") stop.abort();
+        }
+        await bus.consumeBatches(name, name, handle, { size: 3, maxWaitMs: 50, signal });
+    """
+    cell.started = cell.js(source)
     cell.check_jobs("key")
 
 

@@ -1,0 +1,469 @@
+// Tests of consumers that share a group's partitions. test_client.py runs each exported function in a process of its own.
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "ayder";
+import { PATIENT, api, client, create, deferred, fill, onWarning, range, startProxy } from "./scenario_helpers.mjs";
+import { throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
+
+const NEVER_MS = 600_000;
+const QUICK_HEARTBEATS = { next_ms: 50 };
+const NO_ROUTE = { status: 404, body: '{"error":"not_found","message":"no such endpoint"}' };
+const group = `group-${topic}`;
+
+const refusal = (status, error, details = {}) => ({ status, body: JSON.stringify({ error, message: error, ...details }) });
+const members = async () => (await api("GET", `/broker/groups/${group}`)).members;
+const unread = async () => (await api("GET", `/broker/records?topics=${topic}&group=${group}`)).messages.map(({ value }) => value);
+const fillEach = (count, value) => client.publishBatch(topic, range(count).map((partition) => ({ value, partition })));
+const block = (milliseconds) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, milliseconds);
+
+/** Return a proxy's reply with other values for some of its fields. */
+function changed(reply, fields) {
+  if (reply.status !== 200) return reply;
+  return { status: 200, body: JSON.stringify({ ...JSON.parse(reply.body), ...fields }) };
+}
+
+/**
+ * Return a client that sends heartbeats often. `heartbeat`, `read` and `commit` intercept those requests, and get a function
+ * that passes the request on, and the fields of its body.
+ */
+function intercepting({ heartbeat, read, commit, transaction } = {}) {
+  return throughProxy((url, pass, { method, body }) => {
+    const isHeartbeat = method === "PUT";
+    const [, endpoint] = /^\/broker\/(\w+)/.exec(url);
+    const intercept = isHeartbeat ? heartbeat : { records: read, commit, transaction }[endpoint];
+    // A long poll that outlived its client would keep the proxy, and so the process, alive.
+    const passOn = async () => (isHeartbeat ? changed(await pass(), QUICK_HEARTBEATS) : pass(url.replace("=5000", "=100")));
+    return intercept ? intercept(passOn, body.length > 0 ? JSON.parse(body) : undefined) : passOn();
+  });
+}
+
+const quick = await intercepting();
+
+/** A running consumer that notes the values that it has handled, its partitions, and the calls of `onRebalance`. */
+class Running {
+  seen = [];
+  changes = [];
+  owned = 0;
+  #stop = new AbortController();
+
+  constructor({ via = quick, topics = topic, handle = () => {}, ...options } = {}) {
+    const note = async (record) => {
+      await handle(record);
+      this.seen.push(record.text());
+    };
+    const onRebalance = (gained, lost) => {
+      const listed = (sign, partitions) => partitions.map(({ partition }) => sign + partition).join("");
+      this.changes.push(listed("+", gained) + listed("-", lost));
+      this.owned += gained.length - lost.length;
+    };
+    this.done = via.consume(topics, group, note, { share: true, onRebalance, signal: this.#stop.signal, ...options });
+  }
+
+  stop() {
+    this.#stop.abort();
+    return this.done;
+  }
+
+  async stopAfter(count) {
+    await until(() => this.seen.length >= count);
+    await this.stop();
+    return this.seen;
+  }
+}
+
+function commitInTransaction({ partition, offset, member }, via = client, fields = {}) {
+  const commit = { topic, group, partition, offset, member, ...fields };
+  return via.request("POST", "/broker/transaction", { body: { operations: [{ commit }] } });
+}
+
+// -- Dividing the partitions -------------------------------------------------------------------------------------------------
+
+export async function aJoinAndAStopMovePartitionsAndRepeatNothing() {
+  await create(topic, 2);
+  const first = new Running({ commitIntervalMs: NEVER_MS });
+  for (const value of ["a", "b"]) {
+    await fillEach(2, value);
+    await until(() => first.seen.filter((each) => each === value).length === 2);
+  }
+  const second = new Running({ commitIntervalMs: NEVER_MS });
+  await until(() => second.owned === 1);
+  await fillEach(2, "c");
+  assert.deepEqual(await first.stopAfter(5), [..."aabbc"]);
+  assert.equal((await members()).length, 1);
+  await fillEach(2, "d");
+  assert.deepEqual(await second.stopAfter(3), [..."cdd"]);
+
+  assert.deepEqual(first.changes, ["+0+1", "-1", "-0"]);
+  assert.deepEqual(second.changes, ["+1", "+0", "-0-1"]);
+  assert.deepEqual(await unread(), []);
+  assert.deepEqual(warnings, []);
+}
+
+export async function aPartitionMovesOnlyAfterItsHandlerAndItsCommit() {
+  await create(topic, 2);
+  const { promise: mayReturn, resolve: letReturn } = deferred();
+  let [isHandling, offers, commits] = [false, 0, 0];
+  async function heartbeat(pass, { holds }) {
+    const reply = await pass();
+    if (holds !== "none" && JSON.parse(reply.body).assignment !== holds) offers += 1;
+    return reply;
+  }
+  const outage = { ...refusal(503, "no_quorum"), headers: { "retry-after": "60" } };
+  const commit = (pass) => ([2, 3].includes(++commits) ? outage : pass()); // the first is that of the empty page
+  const handle = () => (isHandling = true) && mayReturn;
+  const first = new Running({ via: await intercepting({ heartbeat, commit }), handle, commitIntervalMs: NEVER_MS });
+  await until(() => commits === 1);
+  await client.publish(topic, "slow", { partition: 1 });
+  await until(() => isHandling);
+
+  const second = new Running();
+  await until(() => offers >= 3);
+  assert.equal(second.owned, 0);
+  letReturn();
+  await until(() => second.owned === 1);
+  await client.publish(topic, "next", { partition: 1 });
+  assert.deepEqual(await second.stopAfter(1), ["next"]);
+  assert.deepEqual(await first.stopAfter(1), ["slow"]);
+}
+
+export async function anOfferIsNotAdoptedAfterALostResponse() {
+  await create(topic, 2);
+  await fillEach(2, "a");
+  const rival = `/broker/groups/${group}/members/rival`;
+  const { sequence, assignment } = await api("PUT", rival, { topics: topic });
+  const { promise: mayReturn, resolve: letReturn } = deferred();
+  const held = new Set();
+  let [isLosing, lost, offered] = [false, 0, undefined];
+  async function heartbeat(pass, { holds }) {
+    held.add(holds);
+    const reply = await pass();
+    if (isLosing) return void (lost += 1);
+    const fields = JSON.parse(reply.body);
+    isLosing = offered === undefined && fields.partitions[topic]?.length === 2;
+    if (isLosing) offered = fields.assignment;
+    return reply;
+  }
+  const consumer = new Running({ via: await intercepting({ heartbeat }), handle: () => mayReturn });
+  await until(() => held.size > 0 && members().then((all) => all.length === 2));
+  const smaller = await api("PUT", rival, { topics: topic, sequence, holds: assignment });
+  await api("PUT", rival, { topics: topic, sequence: smaller.sequence, holds: smaller.assignment });
+  await until(() => consumer.owned === 1);
+
+  await api("DELETE", rival);
+  await until(() => lost >= 1);
+  letReturn();
+  await until(() => lost >= 4);
+  assert.equal(consumer.owned, 1);
+  assert.ok(!held.has(offered));
+  isLosing = false;
+  assert.deepEqual(await consumer.stopAfter(2), ["a", "a"]);
+}
+
+export async function batchesAndFiltersWorkWithSharing() {
+  await create(topic, 2);
+  const keys = ["a1", "b1", "a2", "b2"];
+  await client.publishBatch(topic, keys.map((key, number) => ({ key, value: key, partition: number >> 1 })));
+  const stop = new AbortController();
+  let batch;
+  const handle = (records) => (batch = records) && stop.abort();
+  await quick.consumeBatches(topic, group, handle, { share: true, size: 2, keyPrefix: "a", signal: stop.signal });
+  assert.deepEqual(batch.map((record) => record.text()).sort(), ["a1", "a2"]);
+  assert.ok(batch.every((record) => record.member));
+  assert.deepEqual(await unread(), []);
+}
+
+export async function aSeekTakesEffectOnARunningMember() {
+  await create();
+  await fill(["a", "b"]);
+  const consumer = new Running({ commitIntervalMs: NEVER_MS });
+  await until(() => consumer.seen.length === 2);
+  await api("POST", `/broker/groups/${group}/reset`, { topic, to: "earliest" });
+  assert.deepEqual(await consumer.stopAfter(4), [..."abab"]);
+}
+
+export async function aFailingHandlerCommitsTheEarlierRecordsAndLeaves() {
+  await create();
+  await fill(["a", "b", "c"]);
+  const failure = new Error("down");
+  const consumer = new Running({ handle: (record) => record.text() === "b" && Promise.reject(failure) });
+  await assert.rejects(consumer.done, (error) => error === failure);
+  assert.deepEqual(await members(), []);
+  assert.deepEqual(await unread(), ["b", "c"]);
+  assert.ok(wasWarned("offset 1 of partition 0"));
+}
+
+export async function wrongOptionsAndTopicsAreRefused() {
+  const consume = (options) => client.consume(topic, group, () => {}, options);
+  await assert.rejects(consume({ handlerTimeoutMs: 1 }), /only with share/);
+  await assert.rejects(consume({ onRebalance() {} }), /only with share/);
+  await assert.rejects(consume({ share: "false" }), TypeError);
+  await assert.rejects(consume({ share: true, onRebalance: 1 }), TypeError);
+  await assert.rejects(consume({ share: true, handlerTimeoutMs: 0 }), RangeError);
+  await assert.rejects(consume({ share: true, size: 2 }), /no option size/);
+  await assert.rejects(client.consumeBatches(topic, group, () => {}, { size: 0 }), RangeError);
+  await assert.rejects(client.consumeBatches(topic, group, () => {}, { maxWaitMs: -1 }), RangeError);
+  await assert.rejects(consume({ share: true, start: "newest" }), { status: 400 });
+  await assert.rejects(connect({ token: "wrong" }).consume(topic, group, () => {}, { share: true }), { status: 401 });
+  await api("POST", "/broker/topics", { name: topic, storage: "rocket" });
+  await assert.rejects(consume({ share: true }), /rocket/);
+}
+
+// -- Where a group starts ----------------------------------------------------------------------------------------------------
+
+export async function theLatestRecordIsTheStartOfEveryPartitionOnlyOnce() {
+  await create(topic, 2);
+  await fillEach(2, "old");
+  const rival = `/broker/groups/${group}/members/rival`;
+  await api("PUT", rival, { topics: topic });
+  let hasCommitted = false;
+  const commit = (pass) => pass().finally(() => (hasCommitted = true));
+  const consumer = new Running({ via: await intercepting({ commit }), start: "latest" });
+  await until(() => hasCommitted);
+  await fillEach(2, "new");
+  await api("DELETE", rival);
+  assert.deepEqual(await consumer.stopAfter(2), ["new", "new"]);
+
+  await fillEach(2, "missed");
+  assert.deepEqual(await new Running({ start: "latest" }).stopAfter(2), ["missed", "missed"]);
+}
+
+export async function aLaterTopicIsReadFromItsFirstRecordEvenAfterAFailure() {
+  const options = { topics: `${topic}*`, start: "latest" };
+  const failing = assert.rejects(new Running({ ...options, handle: () => Promise.reject(new Error("down")) }).done, /down/);
+  await until(() => wasWarned("no topic"));
+  await fill(["first"]);
+  await failing;
+  assert.deepEqual(await new Running(options).stopAfter(1), ["first"]);
+}
+
+export async function theStartIsNotCommittedWhileWorkersUseTheGroup() {
+  await create();
+  await fill(["job"]);
+  let beats = 0;
+  const waiting = { reason: "workers", message: "workers use it" };
+  async function heartbeat(pass) {
+    beats += 1;
+    return changed(await pass(), { assignment: "none", partitions: {}, waiting });
+  }
+  const consumer = new Running({ via: await intercepting({ heartbeat }), start: "latest" });
+  await until(() => beats >= 5);
+  await consumer.stop();
+  assert.deepEqual(await unread(), ["job"]);
+}
+
+// -- Leases ------------------------------------------------------------------------------------------------------------------
+
+export async function theLeaseIsCheckedBeforeEachRecord() {
+  await create();
+  await fill(["a", "b"]);
+  const heartbeat = async (pass) => changed(await pass(), { lease_ms: 1000 });
+  const names = [];
+  function handle({ member }) {
+    if (names.push(member) === 1) block(1100);
+  }
+  const consumer = new Running({ via: await intercepting({ heartbeat }), handle });
+  assert.deepEqual(await consumer.stopAfter(2), ["a", "b"]);
+  assert.notEqual(names[0], names[1]);
+  assert.deepEqual(consumer.changes.slice(-4), ["+0", "-0", "+0", "-0"]);
+  assert.ok(wasWarned("lease has ended"));
+}
+
+export async function theLeaseRunsFromTheRequestAndNotFromItsResponse() {
+  await create();
+  await fill(["a"]);
+  let beats = 0;
+  async function heartbeat(pass) {
+    const reply = await pass();
+    return ++beats > 1 ? reply : sleep(300, changed(reply, { lease_ms: 200 }));
+  }
+  const consumer = new Running({ via: await intercepting({ heartbeat }), handle: () => assert.ok(wasWarned("lease has ended")) });
+  assert.deepEqual(await consumer.stopAfter(1), ["a"]);
+}
+
+export async function aMemberThatTheLeaderHasDroppedJoinsUnderANewName() {
+  await create();
+  const consumer = new Running();
+  await until(() => consumer.owned === 1);
+  const [{ member }] = await members();
+  await api("DELETE", `/broker/groups/${group}/members/${member}`);
+  await until(() => consumer.changes.length === 3);
+  assert.notEqual((await members())[0].member, member);
+  await consumer.stop();
+}
+
+export async function aHandlerThatNeverAwaitsLetsTheEventLoopRun() {
+  await create();
+  await fill(range(3));
+  const events = [];
+  function handle(record) {
+    events.push(record.text());
+    setImmediate(() => events.push("|"));
+    block(10);
+  }
+  await new Running({ handle }).stopAfter(3);
+  assert.equal(events.join(""), "0|1|2|");
+}
+
+export async function aHandlerThatBlocksForSecondsWaitsForAHeartbeat() {
+  await create();
+  await fill(range(2));
+  let beats = 0;
+  const heartbeat = (pass) => pass().finally(() => (beats += 1));
+  const beatsAtCall = [];
+  const handle = () => beatsAtCall.push(beats) === 1 && block(2100);
+  await new Running({ via: await intercepting({ heartbeat }), handle }).stopAfter(2);
+  assert.ok(beatsAtCall[1] > beatsAtCall[0]);
+}
+
+export async function aHungHandlerLosesItsPartitionsAndJoinsAgainWhenItReturns() {
+  await create();
+  await fill(["a", "b", "c"]);
+  const { promise: mayReturn, resolve: letReturn } = deferred();
+  const hung = new Running({ handle: (record) => record.text() === "b" && mayReturn, handlerTimeoutMs: 100 });
+  await until(() => wasWarned("handlerTimeoutMs"));
+  assert.deepEqual(await new Running().stopAfter(2), ["b", "c"]);
+
+  await api("POST", `/broker/groups/${group}/reset`, { topic, to: "earliest" });
+  letReturn();
+  assert.deepEqual(await hung.stopAfter(5), [..."ababc"], "the former owner's commit has moved the group");
+}
+
+export async function aFormerOwnersCursorIsIgnored() {
+  await create();
+  await fill(["a"]);
+  let hasSought = false;
+  async function commit(pass, { cursor }) {
+    if (cursor && !hasSought) await api("POST", `/broker/groups/${group}/reset`, { topic, to: "earliest" });
+    hasSought = true;
+    return pass();
+  }
+  assert.deepEqual(await new Running({ via: await intercepting({ commit }) }).stopAfter(2), ["a", "a"]);
+}
+
+// -- Rejections --------------------------------------------------------------------------------------------------------------
+
+export async function aFormerOwnersTransactionIsRejectedAndItsRecordComesAgain() {
+  await create();
+  await fill(["a", "b"]);
+  const attempts = [];
+  async function handle(record) {
+    if (attempts.push(record.text()) === 2) await api("DELETE", `/broker/groups/${group}/members/${(await members())[0].member}`);
+    await commitInTransaction(record);
+  }
+  assert.deepEqual(await new Running({ handle }).stopAfter(2), ["a", "b"]);
+  assert.deepEqual(attempts, ["a", "b", "b"]);
+  assert.ok(wasWarned("will continue from"));
+  assert.ok(!wasWarned("the handler failed"));
+}
+
+export async function afterAnOlderNodeHasRejectedATransactionNothingIsReadWithoutAHeartbeat() {
+  await create();
+  await fill(["a"]);
+  const parameter = "operations[0].commit.member";
+  const unknownField = refusal(400, "invalid_request", { parameter, message: `${parameter}: unknown field` });
+  let [attempts, isOld] = [0, false];
+  const transaction = (pass) => ((isOld = ++attempts === 1) ? unknownField : pass());
+  let refusedBeats = 0;
+  const heartbeat = (pass) => (isOld && ++refusedBeats ? NO_ROUTE : pass());
+  const via = await intercepting({ transaction, heartbeat });
+  const consumer = new Running({ via, handle: (record) => commitInTransaction(record, via) });
+  await until(() => refusedBeats >= 3);
+  assert.equal(attempts, 1);
+  isOld = false;
+  assert.deepEqual(await consumer.stopAfter(1), ["a"]);
+}
+
+export async function aMistakeInATransactionsMemberIsThrown() {
+  await create();
+  await fill(["a"]);
+  const consumer = new Running({ handle: (record) => commitInTransaction(record, client, { member: "made up" }) });
+  await assert.rejects(consumer.done, { status: 400 });
+}
+
+export async function aCommitWaitsUntilANewLeaderKnowsTheMember() {
+  await create();
+  await fill(["a", "b"]);
+  let neededBeats = 0;
+  const heartbeat = (pass) => pass().finally(() => (neededBeats -= 1));
+  const commit = (pass) => (neededBeats > 0 ? refusal(503, "member_unknown") : pass());
+  function handle() {
+    neededBeats = 2;
+    consumer.stop();
+  }
+  const consumer = new Running({ via: await intercepting({ heartbeat, commit }), handle });
+  await consumer.done;
+  assert.deepEqual(await unread(), ["b"]);
+}
+
+export async function aCommitThatWorkersPreventDoesNotEndTheConsumer() {
+  await create();
+  await fill(["a"]);
+  const commit = () => refusal(409, "queue_busy");
+  const consumer = new Running({ via: await intercepting({ commit }) });
+  await until(() => wasWarned("queue_busy"));
+  await fill(["b"]);
+  assert.deepEqual(await consumer.stopAfter(2), ["a", "b"]);
+}
+
+// -- Waiting -----------------------------------------------------------------------------------------------------------------
+
+export async function aMemberWaitsForAConsumerThatDoesNotShareAndSaysSoOnce() {
+  await create();
+  await fill(["a", "b"]);
+  const { promise: mayStop, resolve: letStop } = deferred();
+  let isHandling = false;
+  const stop = new AbortController();
+  const handle = () => (isHandling = true) && mayStop.then(() => stop.abort());
+  const unshared = client.consume(topic, group, handle, { signal: stop.signal });
+  await until(() => isHandling);
+
+  let beats = 0;
+  const consumer = new Running({ via: await intercepting({ heartbeat: (pass) => ++beats && pass() }) });
+  await until(() => beats >= 4);
+  assert.equal(consumer.owned, 0);
+  letStop();
+  await unshared;
+  assert.deepEqual(await consumer.stopAfter(1), ["b"]);
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /is waiting, because .* without sharing/);
+}
+
+export async function aMemberWaitsWhileItsTokenHasTooManyMembers() {
+  await create();
+  await fill(["a"]);
+  const full = { ...refusal(503, "overloaded", { message: "max_members_per_token" }), headers: { "retry-after": "5" } };
+  const heartbeat = (pass) => (wasWarned("max_members_per_token") ? pass() : full);
+  assert.deepEqual(await new Running({ via: await intercepting({ heartbeat }) }).stopAfter(1), ["a"]);
+}
+
+export async function aNodeWithoutTheRouteIsPassedOver() {
+  await create();
+  await fill(["a"]);
+  const older = await startProxy((url, pass) => (url.includes("/members/") ? NO_ROUTE : pass()));
+  const via = connect({ ...PATIENT, onWarning, urls: [older, process.env.AYDER_URL] });
+  assert.deepEqual(await new Running({ via }).stopAfter(1), ["a"]);
+  assert.deepEqual(await members(), []);
+  assert.deepEqual(warnings, []);
+}
+
+export async function withoutTheRouteAMemberWaitsAndReadsNothing() {
+  await create();
+  await fill(["a"]);
+  let [beats, reads] = [0, 0];
+  const heartbeat = (pass) => (++beats <= 2 ? NO_ROUTE : pass());
+  const read = (pass) => (beats <= 2 ? void (reads += 1) : pass());
+  assert.deepEqual(await new Running({ via: await intercepting({ heartbeat, read }) }).stopAfter(1), ["a"]);
+  assert.equal(reads, 0);
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /needs release 0\.13\.0/);
+}
+
+export async function aPageThatIgnoresTheAssignmentIsDropped() {
+  await create();
+  await fill(["a"]);
+  const messages = [{ topic, partition: 0, offset: 0, timestamp_ms: 0, value_b64: btoa("another member's") }];
+  let reads = 0;
+  const read = async (pass) => (++reads === 2 ? changed(await pass(), { assigned: undefined, messages }) : pass());
+  assert.deepEqual(await new Running({ via: await intercepting({ read }) }).stopAfter(1), ["a"]);
+  assert.ok(wasWarned("before 0.13.0"));
+}
