@@ -1,4 +1,4 @@
-// Consumer group views: committed offsets, lag, offset reset and deletion.
+// Consumer group views: committed offsets, lag, members, offset reset and deletion.
 
 import { call, get, listAll, poll } from "./api.js";
 import { followerNote } from "./cluster.js";
@@ -116,12 +116,14 @@ async function groupView({ page, path: [group], signal }) {
     ],
     { key: (item) => `${item.topic} ${item.partition}` },
   );
+  const members = memberList();
   const reset = h("details.sheet");
   let [shownTopics, latest] = ["", null];
   const load = async () => {
     latest = await get(["broker", "groups", group], { signal });
     const { lag, lag_seconds: seconds, removed, partitions } = latest;
     table.update(partitions);
+    members.update(latest.members ?? []); // a leader before 0.13.0 has no such field
     const topics = [...new Set(partitions.map(({ topic }) => topic))];
     show(
       head,
@@ -143,9 +145,27 @@ async function groupView({ page, path: [group], signal }) {
     h("div.title", {}, h("h1", {}, group), reset),
     head,
     table.element,
+    members.element,
     deleteSection(group, () => latest),
   );
   await poll(2000, signal, load);
+}
+
+/** Create the list of the running consumers that share the partitions. Return its `element` and `update`. */
+function memberList() {
+  const ownedBy = ({ partitions }) => {
+    const lines = Object.entries(partitions).map(([topic, numbers]) => h("div", {}, topicLink(topic), `: ${numbers.join(", ")}`));
+    return lines.length ? h("div", {}, lines) : "none";
+  };
+  const table = new Table(
+    [
+      { title: "Member", kind: "wide", of: ({ member }) => member },
+      { title: "Partitions", kind: "text", of: ownedBy },
+    ],
+    { key: ({ member }) => member, empty: "No running consumer shares this group's partitions." },
+  );
+  const element = h("section.members", {}, h("h2", {}, "Members"), table.element);
+  return { element, update: (members) => table.update(members) };
 }
 
 const at = ({ topic, partition }, offset) => h("a", { href: recordUrl(topic, { partition, offset }) }, count(offset));
@@ -182,7 +202,7 @@ function resetForm(group, topics, load) {
   choose();
   const where = [field("Topic", topic), field("Partition", partition), field("Reset to", to), offsetField, timeField];
   const parts = h("div.fields", {}, where);
-  return form([parts], "Reset", async () => {
+  return form([parts], "Reset", async (_form, outcome) => {
     const where = partition.value ? `partition ${partition.value} of ${topic.value}` : `all partitions of ${topic.value}`;
     const targets = { offset: `offset ${offset.value}`, time: dateTime(new Date(time.value).getTime()) };
     const target = targets[to.value] ?? to.selectedOptions[0].text;
@@ -194,13 +214,16 @@ function resetForm(group, topics, load) {
       time: (item) => offsetAtTime(topic.value, item, new Date(time.value).getTime()),
     }[to.value];
     const effect = await describeReset(group, topic.value, only.partition, offsetIn);
-    const advice = "Stop the group's consumers first, or their commits will undo the reset.";
+    const advice = "Consumers that share follow the reset. Stop any others first, or their commits will undo it.";
     if (!(await askToConfirm(`Reset ${group}?`, `Resets ${where} to ${target}. ${effect} ${advice}`, "Reset"))) return;
-    if (to.value === "offset") await moveTo(group, topic.value, only.partition, Number(offset.value));
+    let response;
+    if (to.value === "offset") response = await moveTo(group, topic.value, only.partition, Number(offset.value));
     else {
       const position = to.value === "time" ? `time:${new Date(time.value).toISOString()}` : to.value;
-      await call("POST", ["broker", "groups", group, "reset"], { body: { topic: topic.value, to: position, ...only } });
+      const body = { topic: topic.value, to: position, ...only };
+      response = await call("POST", ["broker", "groups", group, "reset"], { body });
     }
+    if (response.warning) show(outcome, h("div.notice.forbidden", {}, h("strong", {}, "Warning: "), response.warning));
     notify(`Reset ${group} to ${target}.`);
     await load();
   });
@@ -225,7 +248,7 @@ async function moveTo(group, topic, partition, offset) {
       return { topic, group, partition: item.partition, next_offset: next, reset: true };
     });
   if (!body.length) throw new Error(`${topic} has no partition ${partition}`);
-  await call("POST", ["broker", "commit"], { body });
+  return call("POST", ["broker", "commit"], { body });
 }
 
 /** Return elements that list the group's queues if it has several, because they may belong to different applications. */
