@@ -1,7 +1,7 @@
 """Python and JavaScript processes that share the group ``ledger``, while a thread writes to the topic ``events``.
 
-Each handler first appends its process id and its record's position to one file, the *ledger*. For every fifth record, it then adds
-one to its partition's counter, in a transaction that commits the record. That transaction has no condition, and a random
+Each handler first appends its process id and its record's position to one file, the *ledger*. For every fifth record, it then
+adds one to its partition's counter, in a transaction that commits the record. That transaction has no condition, and a random
 idempotency key, so only the node's check of the member keeps the counter exact. The other records depend on the commits of
 ``consume``.
 

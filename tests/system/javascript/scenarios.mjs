@@ -1,6 +1,5 @@
 // Tests of the client against the node at AYDER_URL. test_client.py runs each exported function in a process of its own.
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import http from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";

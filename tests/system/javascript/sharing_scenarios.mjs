@@ -12,7 +12,8 @@ const group = `group-${topic}`;
 
 const refusal = (status, error, details = {}) => ({ status, body: JSON.stringify({ error, message: error, ...details }) });
 const members = async () => (await api("GET", `/broker/groups/${group}`)).members;
-const unread = async () => (await api("GET", `/broker/records?topics=${topic}&group=${group}`)).messages.map(({ value }) => value);
+const nextPage = () => api("GET", `/broker/records?topics=${topic}&group=${group}`);
+const unread = async () => (await nextPage()).messages.map(({ value }) => value);
 const fillEach = (count, value) => client.publishBatch(topic, range(count).map((partition) => ({ value, partition })));
 const block = (milliseconds) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, milliseconds);
 
@@ -110,7 +111,10 @@ export async function aPartitionMovesOnlyAfterItsHandlerAndItsCommit() {
   }
   const outage = { ...refusal(503, "no_quorum"), headers: { "retry-after": "60" } };
   const commit = (pass) => ([2, 3].includes(++commits) ? outage : pass()); // the first is that of the empty page
-  const handle = () => (isHandling = true) && mayReturn;
+  function handle() {
+    isHandling = true;
+    return mayReturn;
+  }
   const first = new Running({ via: await intercepting({ heartbeat, commit }), handle, commitIntervalMs: NEVER_MS });
   await until(() => commits === 1);
   await client.publish(topic, "slow", { partition: 1 });
@@ -362,7 +366,11 @@ export async function afterAnOlderNodeHasRejectedATransactionNothingIsReadWithou
   const parameter = "operations[0].commit.member";
   const unknownField = refusal(400, "invalid_request", { parameter, message: `${parameter}: unknown field` });
   let [attempts, isOld] = [0, false];
-  const transaction = (pass) => ((isOld = ++attempts === 1) ? unknownField : pass());
+  function transaction(pass) {
+    attempts += 1;
+    isOld = attempts === 1;
+    return isOld ? unknownField : pass();
+  }
   let refusedBeats = 0;
   const heartbeat = (pass) => (isOld && ++refusedBeats ? NO_ROUTE : pass());
   const via = await intercepting({ transaction, heartbeat });
@@ -413,7 +421,11 @@ export async function aMemberWaitsForAConsumerThatDoesNotShareAndSaysSoOnce() {
   const { promise: mayStop, resolve: letStop } = deferred();
   let isHandling = false;
   const stop = new AbortController();
-  const handle = () => (isHandling = true) && mayStop.then(() => stop.abort());
+  async function handle() {
+    isHandling = true;
+    await mayStop;
+    stop.abort();
+  }
   const unshared = client.consume(topic, group, handle, { signal: stop.signal });
   await until(() => isHandling);
 
