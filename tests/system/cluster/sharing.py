@@ -49,7 +49,8 @@ class Member:
         environment = os.environ | {"AYDER_URL": ",".join(urls), "AYDER_TOKEN": "dev"}
         directory.mkdir()
         with self._log.open("w") as log:
-            self.process = subprocess.Popen([*program, ledger, self._pause_file], env=environment, stderr=log)
+            # In pytest's process group, a paused member would bring SIGHUP on all of it if pytest's parent ended.
+            self.process = subprocess.Popen([*program, ledger, self._pause_file], env=environment, stderr=log, process_group=0)
 
     def __str__(self):
         return f"--- {self.kind} member {self.process.pid}, status {self.process.poll()}\n{self.messages}"
