@@ -19,7 +19,7 @@ def note(record):
 def count(record, entry, changes):
     if PAUSE_FILE.exists():
         PAUSE_FILE.unlink()
-        os.kill(os.getpid(), signal.SIGSTOP)
+        signal.raise_signal(signal.SIGSTOP)  # after os.kill, this thread could run on until another one takes the signal
     changes.put("counts", str(record.partition), str(int(entry.text) + 1))
     changes.commit("ledger", record)
 
