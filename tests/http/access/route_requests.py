@@ -15,6 +15,7 @@ PROTECTED = [route for route in table() if route.scope is not None]
 NAMES = {
     "topic": "t",
     "group": "g",
+    "member": "m",
     "partition": "0",
     "offset": "0",
     "ns": "n",
@@ -32,6 +33,7 @@ BODIES = {
     "POST /tickets": {"url": "/broker/topics/t/records"},
     "POST /broker/transaction": {"operations": [{"put": {"namespace": "n", "key": "k", "value": "v"}}, {"commit": COMMIT}]},
     "POST /broker/groups/{group}/reset": {"topic": "t", "to": "earliest"},
+    "PUT /broker/groups/{group}/members/{member}": {"topics": "t"},
     "PUT /broker/queue/{topic}/{group}": {"dead_letter": "dead"},
     "POST /broker/queue/{topic}/{group}/discard": {"all": True},
     "POST /broker/query": {"source": {"topic": "t"}},

@@ -96,6 +96,32 @@ async def test_lists_and_suggestions_leave_out_the_other_team(tmp_path):
         assert b"red_secret" not in (await red.call("DELETE", "/broker/topics/red-secret", ok=404)).body
 
 
+async def test_a_shared_group_lists_only_the_teams_own_members(tmp_path):
+    async with shared_node(tmp_path) as (operator, red):
+        for team in TEAMS:
+            await operator.holding(team).call("PUT", f"/broker/groups/shared/members/{team}-m", {"topics": "*-t"}, ok=200)
+        await operator.call("PUT", "/broker/groups/shared/members/both", {"topics": "*-out"}, ok=200)
+        assert len((await operator.get("/broker/groups/shared"))["members"]) == 3
+        assert (await red.get("/broker/groups/shared"))["members"] == [
+            {"member": "both", "partitions": {"red-out": [0]}},
+            {"member": "red-m", "partitions": {"red-t": [0]}},
+        ]
+
+
+async def test_an_assignment_or_a_consumers_name_does_not_reach_the_other_teams_topic(tmp_path):
+    async with shared_node(tmp_path) as (operator, red):
+        blue = operator.holding("blue")
+        name = {b"ayder-consumer": b"red-1;group=blue-new"}
+        await red.call("GET", "/broker/records?topics=*&group=blue-new", headers=name, ok=200)
+        await red.call("POST", "/broker/commit", filled(two_teams.COMMIT, "blue"), headers=name, ok=403)
+        offer = (await blue.call("PUT", "/broker/groups/blue-new/members/m", {"topics": "blue-t"}, ok=200)).json()
+        assert offer["partitions"] == {"blue-t": [0]}
+
+        target = f"/broker/records?topics=*&group=blue-new&assignment={offer['assignment']}"
+        assert (await blue.get(target))["count"] == 1
+        assert (await red.get(target))["count"] == 0
+
+
 async def test_a_name_that_the_other_team_has_taken_is_reported_as_taken(tmp_path):
     async with shared_node(tmp_path) as (operator, red):
         table_of_red = {"source": {"topic": "red-t"}, "into": {"kv": "blue-table", "by_record_key": True}}

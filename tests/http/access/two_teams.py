@@ -15,15 +15,17 @@ RECEIPTS = {"receipts": ["0" * 31 + "1"]}
 JOBS = {"jobs": [{"partition": 0, "offset": 0}]}
 SCHEMA = {"type": "avro", "schema": {"type": "record", "name": "R", "fields": [{"name": "TEAM", "type": "int"}]}}
 COMMIT = {"topic": "TEAM-t", "group": "TEAM-readers", "partition": 0, "offset": 0}
+AS_MEMBER = COMMIT | {"topic": "red-t", "member": "TEAM-m@1.1.1"}
 STREAM = {"source": {"topic": "TEAM-t"}, "into": {"topic": "TEAM-out"}}
 SCHEDULE = {"topic": "TEAM-t", "value": "TEAM", "cron": "@yearly"}
 DECODED = {"topic": "red-t", "decode": {"type": "avro", "schema": "TEAM-s", "encoding": "json"}}
 NAMES = {
     "{topic}": "TEAM-t", "{group}": "TEAM-g", "{ns}": "TEAM-n", "{name}": "TEAM-s", "{key*}": "k", "{partition}": "0",
-    "{offset}": "0", "{version}": "1", "{id}": "SCHEMA_ID", "{change}": "remove",
+    "{offset}": "0", "{version}": "1", "{id}": "SCHEMA_ID", "{change}": "remove", "{member}": "TEAM-m",
 }  # fmt: skip
 SCHEMA_IDS = {"red": "1", "blue": "2"}
 QUEUE = "/broker/queue/{topic}/{group}"
+MEMBER = "/broker/groups/{group}/members/{member}"
 
 
 def scopes_of(team):
@@ -42,6 +44,7 @@ def setup_requests(team):
         ("POST", "/broker/topics/TEAM-t/produce?key=k", {"TEAM": 1}),
         ("POST", "/broker/commit", COMMIT),
         ("PUT", "/broker/queue/TEAM-t/TEAM-g", {"dead_letter": "TEAM-dead"}),
+        ("PUT", "/broker/groups/TEAM-readers/members/TEAM-m", {"topics": "TEAM-t"}),
         ("PUT", "/streams/TEAM-s", STREAM),
         ("PUT", "/schedules/TEAM-s", SCHEDULE | {"topic": "TEAM-out"}),
         ("PUT", "/kv/TEAM-n/k", "TEAM"),
@@ -95,7 +98,10 @@ REQUESTS = {
     f"PUT {QUEUE}/limits": [{"concurrency": 1}],
     f"PUT {QUEUE}/filter": [{"key_prefix": "k"}],
     f"POST {QUEUE}/hold": [{"for_ms": 1}],
-    "GET /broker/records": [("/broker/records?topics=red-out,TEAM-t", None)],
+    "GET /broker/records": [
+        ("/broker/records?topics=red-out,TEAM-t", None),
+        ("/broker/records?topics=TEAM-t&group=red-g&assignment=1.1.1-1.1", None),
+    ],
     "POST /tickets": [{"url": "/broker/topics/TEAM-t/records"}, {"url": "/kv/TEAM-n?watch=1"}],
     "POST /broker/topics/{topic}/decode": [{"values_b64": ["e30="]}],
     "POST /broker/topics": [
@@ -111,13 +117,20 @@ REQUESTS = {
         {"keys": ["x"], "topics": ["red-t", "TEAM-t"]},
         {"stored": [{"namespace": "red-n", "key": "x"}, {"namespace": "TEAM-n", "key": "x"}]},
     ],
-    "POST /broker/commit": [COMMIT],
+    "POST /broker/commit": [COMMIT, AS_MEMBER],
+    f"PUT {MEMBER}": [
+        {"topics": "TEAM-t"},
+        ("/broker/groups/red-g/members/red-new", {"topics": "red-out,TEAM-t"}),
+        ("/broker/groups/TEAM-readers/members/TEAM-m", {"topics": "red-t"}),
+    ],
+    f"DELETE {MEMBER}": [("/broker/groups/TEAM-readers/members/TEAM-m", None)],
     "POST /broker/transaction": [
         transaction("produce", topic="TEAM-out", value="v"),
         transaction("produce", topic="red-out", value_from={"topic": "TEAM-t", "partition": 0, "offset": 0}),
         transaction("put", namespace="TEAM-n", key="x", value="v"),
         transaction("delete", namespace="TEAM-n", key="x"),
         transaction("commit", **COMMIT),
+        transaction("commit", **AS_MEMBER),
         transaction("ack", topic="TEAM-t", group="TEAM-g", **RECEIPTS),
         transaction("nack", topic="TEAM-t", group="TEAM-g", **RECEIPTS),
         transaction("check", topic="TEAM-t", last_erasure=0),

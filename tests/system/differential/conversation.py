@@ -183,6 +183,12 @@ PUT /broker/queue/jobs/q/filter {"key_prefix":"k"}
 POST /broker/queue/jobs/q/hold {"for_ms":1000}
 DELETE /broker/queue/jobs/q
 GET /broker/records?topics=jobs,none.*&limit=1
+PUT /broker/groups/shared/members/m {"topics":"jobs"}
+GET /broker/records?topics=jobs&group=shared&assignment=none
+POST /broker/commit {"topic":"jobs","group":"shared","partition":0,"offset":0,"member":"m@1.1.1"}
+POST /broker/transaction {"operations":[{"commit":{"topic":"jobs","group":"shared","partition":0,"offset":0,"member":"m@1.1.1"}}]}
+GET /broker/groups/shared
+DELETE /broker/groups/shared/members/m
 """
 _ABBREVIATIONS = {
     "JOIN": '"left":{"topic":"t","partition":0},"right":{"topic":"t","partitions":"all"},'

@@ -125,6 +125,35 @@ class Groups(Counted):
             api(client, "POST", "/broker/commit", {"topic": "other", "group": group, "partition": 0, "offset": 0})
 
 
+class GroupMembers(Row):
+    """Each write starts a consumer of a topic with one partition. None sends heartbeats, so their leases are made long."""
+
+    resource = Resource.GROUP_MEMBERS
+    code = "overloaded"
+    cause = "10 group members"
+    settings = {"topics__max_members_per_token": 10}
+    startup_code = patch("ayder.broker.sharing.members", "LEASE_MS", 3_600_000)
+
+    def prepare(self, client):
+        for name in ("owner", "old", "older"):
+            self.write(client, name)
+
+    def write(self, client, number):
+        api(client, "PUT", f"/broker/groups/readers/members/item-{number}", {"topics": "witness"})
+
+    def follow(self, message):
+        (command,) = re.findall(r"`(ayder [^`]+)`", message)
+        (group,) = self.site.run(f"{command.replace('GROUP', 'readers')} -o json").documents
+        idle = [one["member"] for one in group["members"] if not one["partitions"]]
+        assert "item-owner" not in idle
+        for name in ("item-old", "item-older"):
+            assert name in idle
+            api(self.site.client(), "DELETE", f"/broker/groups/readers/members/{name}")
+
+    def stored(self, client):
+        return re.findall(r"\bitem-(\d+)", self.site.run("ayder group show readers").out.decode())
+
+
 class Queues(Counted):
     resource = Resource.QUEUES
     cause = "10 queues"

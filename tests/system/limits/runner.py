@@ -16,6 +16,7 @@ from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.limits import (  # noqa: F401
     cases_broker,
+    cases_members,
     cases_produce,
     cases_queues,
     cases_schedules,

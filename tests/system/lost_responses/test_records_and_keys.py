@@ -79,6 +79,42 @@ def test_consume_commits_exactly_the_handled_records(cell, suffix, is_async):
     assert cell.unread() == ["3"]
 
 
+@pytest.mark.parametrize("is_async", [False, in_soak(True)])
+@row(in_ci=BOTH)
+def test_a_shared_consumer_handles_each_record_once(cell, is_async):
+    def handle(record):
+        if record.text == "3":
+            raise ValueError("the last record")
+        cell.started.append(record.text)
+
+    def consume(client):
+        handler = (lambda record: asyncio.to_thread(handle, record)) if is_async else handle
+        return client.group(cell.name).consume(cell.name, handler, share=True)
+
+    cell.fill()
+    with pytest.raises(ValueError, match="the last record"):
+        cell.in_asyncio(consume) if is_async else consume(cell.client)
+    assert cell.started == VALUES[:3]
+    assert cell.unread() == ["3"]
+
+
+@row()
+def test_a_shared_consumers_transactions_copy_each_record_once(cell):
+    def copy(record):
+        with cell.client.transaction() as changes:
+            changes.send(cell.name + ".copy", record.value)
+            changes.commit(cell.name, record)
+        if record.text == "3":
+            raise ValueError("the last record")
+
+    cell.fill()
+    cell.direct.topic(cell.name + ".copy").create(1)
+    with pytest.raises(ValueError, match="the last record"):
+        cell.client.group(cell.name).consume(cell.name, copy, share=True)
+    assert cell.stored(".copy") == VALUES
+    assert cell.unread() == []
+
+
 @ONE_OR_SEVERAL_TOPICS
 @pytest.mark.parametrize("history", [[], ["old"]], ids=["empty", "with records"])
 @row(in_ci=BOTH)

@@ -1,0 +1,99 @@
+"""Cases for the members of a group, and for the consumers that do not share."""
+
+from __future__ import annotations
+
+from tests.system.limits.generator import NAME, PRODUCE_BODY, OneOf, Range, Request, case
+
+MEMBER = "/broker/groups/{group}/members/{member}"
+NAMES = Range(NAME, 8)
+SET_PARTITIONS = 1024
+"""The most partitions that one member can read."""
+OPERATIONS = 10_000
+
+
+def member_path(api, group=8, member=8):
+    return MEMBER.format(group=api.name(group), member=api.name(member))
+
+
+def joined(api, topic, member=8):
+    """Join a new group as its only member. Return the group's name and the ``member`` field of its commits."""
+    group = api.name()
+    return group, api.ok("PUT", MEMBER.format(group=group, member=api.name(member)), {"topics": topic})["member"]
+
+
+def has_partitions(count):
+    def verify(response):
+        assert sum(map(len, response["partitions"].values())) == count
+
+    return verify
+
+
+@case(f"PUT {MEMBER}", group=NAMES, member=NAMES, patterns=Range(32, minimum=1), partitions=OneOf(1, SET_PARTITIONS))
+def join(api, group, member, patterns, partitions):
+    names = [api.shared_topic(partitions), *(f"*{api.name(NAME - 2)}*" for _ in range(patterns))]
+    return Request(member_path(api, group, member), {"topics": ",".join(names[:patterns])}, verify=has_partitions(partitions))
+
+
+@case(f"PUT {MEMBER}", partitions=Range(SET_PARTITIONS, 2))
+def join_two_topics(api, partitions):
+    topics = f"{api.topic(partitions - 1)},{api.shared_topic()}"
+    return Request(member_path(api), {"topics": topics}, verify=has_partitions(partitions))
+
+
+@case(f"PUT {MEMBER}", heavy=True, topics=OneOf(1, 64), others=OneOf(0, 100), are_alike=OneOf(True, False))
+def heartbeat_that_divides_everything(api, topics, others, are_alike):
+    """The member holds all partitions, and has just been joined by others. Unless they are alike, each reads other topics."""
+    prefix = api.name()
+    names = [f"{prefix}-{number}-".ljust(NAME, "_") for number in range(topics)]
+    for name in names:
+        api.ok("POST", "/broker/topics", {"name": name, "partitions": SET_PARTITIONS // topics})
+    path = f"/broker/groups/{api.name(NAME)}/members/"
+    first = api.ok("PUT", f"{path}first", {"topics": f"{prefix}-*"})
+    for number in range(others):
+        listed = f"{prefix}-*" if are_alike else ",".join(api.chance.sample(names, min(topics, 32)))
+        api.ok("PUT", f"{path}{number}", {"topics": listed})
+    api.ok("DELETE", f"{path}0")
+    body = {"topics": f"{prefix}-*", "sequence": first["sequence"], "holds": first["assignment"]}
+    return Request(f"{path}first", body)
+
+
+@case(f"DELETE {MEMBER}", group=NAMES, member=NAMES, partitions=OneOf(1, SET_PARTITIONS))
+def leave(api, group, member, partitions):
+    group_name = api.name(min(group, NAME))
+    member_name = api.name(min(member, NAME))
+    api.ok("PUT", MEMBER.format(group=group_name, member=member_name), {"topics": api.shared_topic(partitions)})
+    return Request(MEMBER.format(group=group_name.ljust(group, "_"), member=member_name.ljust(member, "_")))
+
+
+@case("POST /broker/commit", member=OneOf(8, NAME), is_set=OneOf(False, True))
+def commit_as_member(api, member, is_set):
+    topic = api.shared_topic(SET_PARTITIONS, records=1)
+    path = f"/broker/records?topics={topic}&" if is_set else f"/broker/topics/{topic}/records?"
+    cursor = api.get(f"{path}limit=10000")["next_cursor"]
+    group, committer = joined(api, topic, member)
+
+    def verify(response):
+        assert not response["ignored"]
+
+    body = {"group": group, "cursor": cursor, "member": committer}
+    return Request("/broker/commit", body if is_set else body | {"topic": topic}, verify=verify)
+
+
+@case("POST /broker/commit", name=OneOf(8, NAME, NAME + 1), partitions=OneOf(1, 1024, 1025))
+def commit_as_unshared_consumer(api, name, partitions):
+    """A header beyond the limits is ignored."""
+    group = api.name()
+    listed = ",".join(str(9999 - number) for number in range(partitions))
+    body = {"topic": api.shared_topic(records=1), "group": group, "partition": 0, "offset": 0}
+    return Request("/broker/commit", body, {"Ayder-Consumer": f"{api.name(name)};group={group};partitions={listed}"})
+
+
+@case("POST /broker/transaction", body_limit=PRODUCE_BODY, heavy=True, groups=OneOf(1, OPERATIONS // SET_PARTITIONS))
+def transaction_of_members(api, groups):
+    topic = api.shared_topic(SET_PARTITIONS, records=1)
+    operations = [
+        {"commit": {"topic": topic, "group": group, "partition": partition, "offset": 0, "member": committer}}
+        for group, committer in [joined(api, topic, NAME) for _ in range(groups)]
+        for partition in range(SET_PARTITIONS)
+    ]
+    return Request("/broker/transaction", {"operations": operations})
