@@ -16,12 +16,15 @@ from tests.system.aging.features.rocket import Rocket
 from tests.system.aging.features.routing import Routing
 from tests.system.aging.features.schedules import Schedules
 from tests.system.aging.features.schemas import Schemas
+from tests.system.aging.features.sharing import Sharing
 from tests.system.aging.features.sqs import Sqs
 from tests.system.aging.features.tables import Tables
 from tests.system.aging.features.webhooks import Webhooks
 from tests.system.aging.features.workers import Workers
 
-WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules, Workers, Tables, Filters, Routing)
+WORKLOADS = (
+    Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules, Workers, Tables, Filters, Routing, Sharing,
+)  # fmt: skip
 EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles, LostLogFiles)
 FEATURES = (*WORKLOADS, *EVENTS)
 

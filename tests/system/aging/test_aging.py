@@ -15,7 +15,8 @@ from tests.system.aging import swarm
 from tests.system.aging.features.events import Events
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
 from tests.system.aging.features.jobs import Jobs
-from tests.system.aging.features.operations import Archive, Restarts, Restores
+from tests.system.aging.features.operations import Archive, Members, Restarts, Restores
+from tests.system.aging.features.sharing import Sharing
 from tests.system.aging.features.tasks import TaskCalls
 from tests.system.aging.features.workers import Workers
 from tests.system.aging.run import Plan, run
@@ -92,6 +93,12 @@ def test_the_blocking_client(seed, steps, tmp_path):
 @pytest.mark.parametrize(("seed", "steps"), [(108, 40), *(in_soak(seed, 160) for seed in SOAK_SEEDS[::5])])
 def test_workflows_that_wait(seed, steps, tmp_path):
     run(Plan(seed, steps, features=(Events, Restarts), uses_blocking_client=True), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", SOAK_SEEDS[:6])
+def test_shared_consumers_through_failovers_and_restores(seed, tmp_path):
+    run(Plan(seed, steps=240, features=(Sharing, Restarts, Members, Restores)), tmp_path)
 
 
 @pytest.mark.soak

@@ -7,6 +7,7 @@ import trio
 
 from ayder.broker.local_state.group_activity import GroupActivity
 from ayder.broker.queues.page_source import PageSource
+from ayder.broker.sharing.members import Members
 from ayder.storage.segments.retained import count_retained
 from tests.system.aging.features.housekeeping import Housekeeping
 from tests.system.aging.features.idle_groups import IdleGroups
@@ -14,12 +15,15 @@ from tests.system.aging.features.jobs import Jobs
 from tests.system.aging.features.operations import Maintenance, Restarts
 from tests.system.aging.features.queries import Queries
 from tests.system.aging.features.records import Records
+from tests.system.aging.features.sharing import Sharing
 from tests.system.aging.run import Plan, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 SEEDS = range(100, 140)
+MEMBERS = "ayder.broker.sharing.members"
 _page, _idle_ms = PageSource.page, GroupActivity.idle_ms
+_lead = Members.lead
 
 
 def size_after_erasure(sizes, count):
@@ -52,6 +56,10 @@ def count_again(counts, view, segment, log_starts):
 def release_as_nack(records, first, count, until_ms=0):
     for offset in range(first, first + count):
         records.release(offset, until_ms)
+
+
+def lead_without_old_topics(members, term, _next_topic_id, now_ms):
+    _lead(members, term, 0, now_ms)
 
 
 def fault(name, target, replacement, symptom, *features):
@@ -114,6 +122,16 @@ FAULTS = [
         lambda *_: False,
         "erased|read returned",
         Jobs,
+    ),
+    fault("any member may commit", f"{MEMBERS}.Members.may_commit", lambda *_: True, "former owner|undone a reset", Sharing),
+    fault("members miss a seek", f"{MEMBERS}.Members.note_reset", lambda *_: None, "a reset", Sharing),
+    fault(
+        "a new leader does not wait",
+        f"{MEMBERS}.Members.lead",
+        lead_without_old_topics,
+        "got a partition|was refused|after a reset",
+        Sharing,
+        Restarts,
     ),
 ]
 

@@ -25,7 +25,7 @@ def checkpoint_bytes(data):
 class Api:
     """``send(method, target, body)`` returns the body of a response, and raises an exception unless it is a success.
 
-    ``jump(seconds)`` advances the node's clocks, which is only possible in virtual time.
+    ``jump(seconds)`` advances the node's clocks, which is only possible in virtual time. There, ``send`` also takes ``headers``.
     """
 
     def __init__(self, send, jump=None):

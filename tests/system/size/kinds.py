@@ -52,6 +52,9 @@ class Kind:
     """Allowed for a timer that fires during an operation on only one of the nodes."""
     decoded_bytes = 0
     """Further memory that a checkpoint or a start may take for each item, if it is far smaller in a checkpoint than decoded."""
+    settings: ClassVar = {}
+    constants: ClassVar = {}
+    """Values for constants of the node, by their dotted names."""
     delete_all = None
     """A method that deletes the topics, groups, queues or queries that hold the state, after ``use``."""
 
@@ -311,6 +314,115 @@ class Groups(Kind):
     @linear
     async def retention(self):
         await self.expire("events")
+
+
+class GroupMembers(Kind):
+    """A hundred share each group's partitions. Only the leader's memory has them, so they join after each start."""
+
+    in_ci, in_soak = 1000, 10_000
+    settings: ClassVar = {"topics__max_members_per_token": 10_000}
+    constants: ClassVar = {"ayder.broker.sharing.members.LEASE_MS": DAY_MS}  # so that they need no heartbeats
+    exceptions: ClassVar = {"scrape": IN_LOOP}  # the meter of the limit counts the members that are alive
+
+    async def fill(self):
+        await self.join_all("before")
+
+    async def join_all(self, topic):
+        await self.api.create_topic(topic, 8)
+        await self.api.for_each(self.count, lambda n: self.api.put(self.path(n), {"topics": topic}))
+
+    def path(self, number):
+        return f"/broker/groups/g{number // 100}/members/m{number}"
+
+    async def check(self):
+        await self.join_all("events")
+        assert len((await self.api.get("/broker/groups/g0"))["members"]) == 100
+
+    async def delete_all(self):
+        await self.api.for_each(self.count, lambda n: self.api.delete(self.path(n)))
+
+    @fixed
+    async def leave_and_join(self):
+        await self.api.delete(self.path(1))
+        offer = await self.api.put(self.path(1), {"topics": "events"})
+        await self.api.put(self.path(1), {"topics": "events", "sequence": offer["sequence"], "holds": offer["assignment"]})
+
+    @fixed
+    async def describe(self):
+        await self.api.get("/broker/groups/g0")
+
+    @linear
+    async def all_expire(self):
+        self.api.jump(2 * DAY_S)
+        offer = await self.api.put("/broker/groups/g0/members/new", {"topics": "events"})
+        assert len(offer["partitions"]["events"]) == 8
+
+
+class UnsharedConsumers(Kind):
+    """Each group has fifty. Like members, they are only in the leader's memory."""
+
+    in_ci, in_soak = 2000, 500_000
+    constants: ClassVar = {"ayder.broker.sharing.unshared.RECENT_MS": DAY_MS}
+
+    async def fill(self):
+        for number in range(10):
+            await self.api.create_topic(f"events{number}")
+
+    async def read(self, number):
+        """Name a consumer in each of the ten topics."""
+        header = f"c{number};group=g{number // 50}"
+        await self.api.send("GET", "/broker/records?topics=events*", b"", {b"ayder-consumer": header.encode()})
+
+    async def check(self):
+        await self.api.for_each(self.count // 10, self.read)
+        assert "warning" in await self.seek()
+
+    @fixed
+    async def seek(self):
+        return await self.api.post("/broker/groups/g0/reset", {"topic": "events0", "to": "latest"})
+
+    @fixed
+    async def read_again(self):
+        await self.read(0)
+
+    @linear
+    async def sweep(self):
+        await trio.sleep(61)
+
+    async def delete_all(self):
+        self.api.jump(DAY_S)
+        await trio.sleep(61)
+        assert "warning" not in await self.seek()
+
+
+class Resets(Kind):
+    """Seeks of one partition, which every node remembers for the members that have not heard of them."""
+
+    in_ci, in_soak = 2000, 90_000
+    decoded_bytes = 500
+    batch_lines = METRICS_LINES
+    exceptions: ClassVar = {"scrape": ("loop_lines", "thread_lines")}  # the groups have metrics
+    constants: ClassVar = {"ayder.broker.sharing.members._MAX_RESETS": 100}  # so that both nodes reach the limit
+
+    async def fill(self):
+        await self.api.create_topic("events", 100)
+
+    async def seek(self, number):
+        await self.api.post(f"/broker/groups/g{number}/reset", {"topic": "events", "to": "earliest"})
+
+    async def check(self):
+        await self.api.for_each(self.count // 100, self.seek)
+
+    async def delete_all(self):
+        await self.api.delete("/broker/topics/events")
+
+    @fixed
+    async def seek_again(self):
+        await self.seek(0)
+
+    @fixed
+    async def join(self):
+        await self.api.put("/broker/groups/g0/members/m", {"topics": "events"})
 
 
 class FullWindows(Kind):
@@ -701,6 +813,7 @@ class TableRows(Query):
 
 KINDS = (
     *(PackedRecords, RecentRecords, Topics, Groups, FullWindows, Erasures),
+    *(GroupMembers, UnsharedConsumers, Resets),
     *(LeasedJobs, DelayedJobs, WaitingWorkflows, DeadLetters),
     *(KvKeys, KvNamespaces, Schedules),
     *(QueryGroups, ListGroups, DistinctValues, JoinRecords, TableRows),

@@ -67,14 +67,14 @@ class Trial:
         self._state = kind(self._api, count)
         self._client = None
 
-    async def _send(self, method, target, body):
+    async def _send(self, method, target, body, headers=None):
         await trio.lowlevel.checkpoint()  # as over a socket, each request has a turn of its own
         while self._client.node.broker.state.kv.overlay_bytes > MAX_UNFLUSHED_BYTES:
             await trio.sleep(0.05)  # requests take no virtual time, so the flusher's timer would never fire
-        return (await self._client.call(method, target, body, ok=200)).body
+        return (await self._client.call(method, target, body, headers=headers, ok=200)).body
 
     async def run(self, directory):
-        settings = SETTINGS | {"storage__data_dir": directory}
+        settings = SETTINGS | self._state.settings | {"storage__data_dir": directory}
         async with running(**settings) as self._client:
             await self._fill()
             await self._measure_with_memory("checkpoint", self._api.checkpoint)
@@ -94,7 +94,7 @@ class Trial:
                     await trio.sleep(5)  # the node verifies new files, which must not be charged to the next operation
 
     async def _measure_deletion(self, directory):
-        settings = SETTINGS | {"storage__data_dir": directory, "kv__history_memory_bytes": 0}
+        settings = SETTINGS | self._state.settings | {"storage__data_dir": directory, "kv__history_memory_bytes": 0}
         with tracing_allocations() as held_bytes:
             async with running(**settings) as self._client:
                 await self._state.use()
@@ -170,6 +170,8 @@ def find_breaches(tmp_path, virtual_time, monkeypatch):
     monkeypatch.setattr(large_buffers, "allocate", lambda size: memoryview(bytearray(size)))  # tracemalloc sees no mappings
 
     async def find(kind, count):
+        for name, value in kind.constants.items():
+            monkeypatch.setattr(name, value)
         small, large = (Trial(kind, size, virtual_time) for size in (count // FACTOR, count))
         await small.run(tmp_path / "small")
         await large.run(tmp_path / "large")
