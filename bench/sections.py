@@ -37,6 +37,7 @@ from bench import (
     replicated_kv,
     restart,
     saturation,
+    sharing,
     sqs,
     three_nodes,
     waiting_clients,
@@ -759,6 +760,55 @@ def lookups(scale: Scale) -> Section:
     )
 
 
+def shared_groups(scale: Scale) -> Section:
+    tables = (shared_rates, shared_costs, shared_pauses, shared_steps)
+    return Section("\n\n".join(measure(scale) for measure in tables))
+
+
+def shared_rates(scale: Scale) -> str:
+    systems = {"ayder": sharing.ayder_rate, "NATS": sharing.nats_rate}
+    with ExitStack() as stack:
+        loads = {
+            (system, count): start(stack, scale.root, count, scale.records(1200))
+            for system, start in systems.items()
+            for count in (1, 3)
+        }
+        found = {case: rate for case, (rate,) in in_turns(scale.rounds(3), loads).items()}
+    rows = [(name, figure(found[name, 1]), figure(found[name, 3]), f"{found[name, 3] / found[name, 1]:.2f}") for name in systems]
+    return table(("Handlers that wait 5 ms", "One process, records/s", "Three", "Three ÷ one"), rows)
+
+
+def shared_costs(scale: Scale) -> str:
+    cases = (("unshared", 1), ("shared", 1), ("shared", 3))
+    records = scale.records(300_000)
+    with sharing.node_with_topic(scale.root) as (node, producer):
+        sharing.fill(producer, records)
+        loads = {case: partial(sharing.backlog_cost, scale.root, node, *case, records) for case in cases}
+        backlog = in_turns(scale.rounds(3), loads)
+    with ExitStack() as stack:
+        loads = {case: sharing.live_cost(stack, scale.root, *case, scale.records(400)) for case in cases}
+        live = in_turns(scale.rounds(5), loads)
+
+    rows = []
+    for label, found in {"A backlog": backlog, "Live records": live}.items():
+        unshared, *shared = (cost for (cost,) in found.values())
+        rows.append((label, us(unshared), *(f"{cost / unshared:.2f}" for cost in shared)))
+    return table(("Node's CPU for a record", "One unshared consumer", "One shared ÷ that", "Three shared ÷ that"), rows)
+
+
+def shared_pauses(scale: Scale) -> str:
+    pauses = sharing.longest_pauses(scale.root, scale.rounds(3))
+    return table(("Longest pause", "A join", "A clean stop", "A kill"), [("Of a partition", *map(duration, pauses))])
+
+
+def shared_steps(scale: Scale) -> str:
+    rows = []
+    for label, topics in {"One topic of 1,024 partitions": 1, "256 topics of four": 256}.items():
+        rounds = [sharing.longest_steps(scale.root, topics, scale.seconds(5)) for _ in range(scale.rounds(3))]
+        rows.append((label, *(ms(1000 * seconds) for seconds in medians(rounds))))
+    return table(("Longest step with 100 members", "Joins", "Steady", "Leaves"), rows)
+
+
 def sizing(scale: Scale) -> Section:
     rows = []
     for label, (kind, usual) in large_state.STATES.items():
@@ -783,6 +833,7 @@ SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
         consumers,
+        shared_groups,
         kv_cluster,
         protocols,
         request_costs,

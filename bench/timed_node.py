@@ -21,6 +21,8 @@ import trio
 from tests.system.size import full_windows
 
 PROGRAM = ("-m", "bench.timed_node")
+STEP_PROGRAM = (*PROGRAM, "--steps")
+"""Records the longest step of a task in place of the longest turn."""
 _FILE = "stalls"
 _LAYOUT = struct.Struct("dd")
 _TURN, _COLLECTION = range(2)
@@ -65,9 +67,21 @@ class _Timer(trio.abc.Instrument):
             self._turn_started += seconds
 
 
+class _StepTimer(_Timer):
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        super().after_io_wait(0)
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        super().before_io_wait(0)
+
+
 if __name__ == "__main__":
     data_directory = Path(sys.argv[sys.argv.index("--data") + 1])
-    timer = _Timer(data_directory.with_name(_FILE))
+    timer_class = _Timer
+    if "--steps" in sys.argv:
+        sys.argv.remove("--steps")
+        timer_class = _StepTimer
+    timer = timer_class(data_directory.with_name(_FILE))
     gc.callbacks.append(timer.on_collection)
     trio.run = partial(trio.run, instruments=[timer])
     full_windows.install()  # for large_state.py; it affects only requests with an idempotency key
