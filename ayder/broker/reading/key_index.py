@@ -214,22 +214,27 @@ class KeyIndex:
             batches *= 8
         return candidates
 
-    def look_back(self, uid: int, stop: int, wanted: Hashes, max_batches: int, max_records: int) -> int:
-        """Like ``search``, but go backwards from ``stop``, and return only the offset that was reached."""
+    def look_back(self, uid: int, stop: int, wanted: Hashes, max_batches: int, max_records: int) -> range:
+        """Like ``search``, but go backwards from ``stop``.
+
+        Return the offsets from where the search ended to the end of the last candidate, which are none if there is no candidate.
+        """
         blocks = self._use(uid)
         reached = stop
+        candidates_end = 0
         last_block = bisect_left(blocks, stop, key=_end)
         for block in reversed(blocks[max(0, last_block - _SEARCHED_BLOCKS) : last_block + 1]):
             if not block.start < reached <= block.end:
                 break
             for batch in block.batches_before(wanted, reached):
                 batch_start, batch_stop = block.offsets_of(batch)
+                candidates_end = candidates_end or min(batch_stop, stop)
                 max_batches -= 1
                 max_records -= batch_stop - batch_start
                 if max_batches <= 0 or max_records <= 0:
-                    return batch_start
+                    return range(batch_start, candidates_end)
             reached = block.start
-        return reached
+        return range(reached, max(reached, candidates_end))
 
     def gap_at(self, uid: int, offset: int, end: int) -> range:
         """Return the gap that contains ``offset``, in a partition that ends at ``end``. No block may contain that offset."""

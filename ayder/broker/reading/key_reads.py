@@ -101,18 +101,18 @@ async def offset_of_last(fetcher: Fetcher, partition: Partition, records: Record
     found = stop = end
     batches = count
     while count and stop > partition.log_start_offset:
-        start = search.look_back(partition, stop, batches)
-        newest: deque[int] = deque(maxlen=min(count, stop - start))
-        position = start
-        while position < stop:
-            page = await FilteredRead(fetcher, records, STEP_RECORDS, STEP_BYTES).in_partition(partition, position, stop)
+        window = search.look_back(partition, stop, batches)
+        newest: deque[int] = deque(maxlen=min(count, len(window)))
+        position = window.start
+        while position < window.stop:
+            page = await FilteredRead(fetcher, records, STEP_RECORDS, STEP_BYTES).in_partition(partition, position, window.stop)
             for piece in page.slices:
                 newest += range(piece.cached.base_offset + piece.first, piece.cached.base_offset + piece.last)
             position = page.next_offset
-            await time_slice.next_if_over()
         if newest:
             found = newest[0]
             count -= len(newest)
-        stop = start
+        stop = window.start
         batches = min(2 * batches, STEP_RECORDS)  # the candidates may fail another condition
+        await time_slice.next_if_over()
     return max(found, min(partition.log_start_offset, end))

@@ -82,14 +82,17 @@ class KeySearch:
             return self._index.extend(partition.uid, first, self._wanted, min(first.start + max_records, within.stop))
         return first
 
-    def look_back(self, partition: Partition, stop: int, count: int) -> int:
-        """Return an offset before ``stop`` from which to search for about ``count`` matches. This reads no records."""
-        start = self._index.look_back(partition.uid, stop, self._wanted, count, STEP_RECORDS)
-        if start == stop:  # the distance grows, so that neither a recent match nor a distant one costs much more than it must
+    def look_back(self, partition: Partition, stop: int, count: int) -> range:
+        """Return the offsets to search for about ``count`` matches. They start before ``stop``, and leave out no match up to it.
+
+        This reads no records.
+        """
+        found = self._index.look_back(partition.uid, stop, self._wanted, count, STEP_RECORDS)
+        if found.start == stop:  # the distance grows, so that both a recent match and a distant one are found cheaply
             gap = self._index.gap_at(partition.uid, stop - 1, stop)
-            start = max(gap.start, stop - self._look_back_records)
+            found = range(max(gap.start, stop - self._look_back_records), stop)
             self._look_back_records = min(4 * self._look_back_records, 4 * STEP_RECORDS)
-        return max(start, partition.log_start_offset)
+        return range(max(found.start, partition.log_start_offset), found.stop)
 
     def _search(self, partition: Partition, within: range, limit: int) -> Candidates | None:
         """Return the next candidates, or ``None`` if the index cannot tell."""

@@ -154,7 +154,9 @@ class Chunk:
 
     def _sums(self, flag: int) -> array[int]:
         """Return a column's running totals, which turn lengths into end positions and time differences into times."""
-        return array(_COLUMNS[flag], accumulate(self._column(flag)))
+        typecode = _COLUMNS[flag]
+        sums = struct.pack(f"{self.count}{typecode}", *accumulate(self._column(flag)))  # twice as fast as filling the array
+        return array(typecode, sums)
 
     @cached_property
     def log_times(self) -> array[int]:

@@ -38,10 +38,11 @@ def test_searches_in_both_directions_match_a_list_of_batches(monkeypatch, seed):
         assert reached == min(stop, covered.index(False, start))
         assert [offset for found in ranges for offset in found] == [n for n in range(start, reached) if key in batches[n // 3]]
 
-        reached = index.look_back(1, stop, Hashes.of([key]), 1, MANY)
+        window = index.look_back(1, stop, Hashes.of([key]), 1, MANY)
         ends_search = (n for n in reversed(range(stop)) if not covered[n] or (key in batches[n // 3] and n % 3 == 0))
         last = next(ends_search, -1)
-        assert reached == last + (last < 0 or not covered[last])
+        assert window.start == last + (last < 0 or not covered[last])
+        assert list(window) == [n for n in range(window.start, stop) if key in batches[n // 3]]
 
 
 def test_a_full_index_evicts_only_idle_partitions_and_unpacked_records_for_packed_ones(monkeypatch):
