@@ -90,16 +90,6 @@ def scrapes(root: Path, topics: int) -> tuple[float, float]:
         return median(_cpu_s(node, api.scrape) for _ in range(7)), before_s
 
 
-def key_reads(root: Path, records: int) -> tuple[float, float]:
-    """Return the CPU seconds of reading one key's records after another key's, and those of a scan that finds as many."""
-    with _new_node(root) as (node, api):
-        state, keys = kinds.PackedRecords(api, records), records // 10
-        trio.run(state.fill)
-        scan_s = _cpu_s(node, state.read_history, f"key_prefix=k{keys - 1}")
-        trio.run(state.read_first_key)
-        return median(_cpu_s(node, state.read_history, f"key=k{keys // part}") for part in range(2, 7)), scan_s
-
-
 def kv_expiry(root: Path, keys: int) -> tuple[float, float]:
     """Return the elapsed seconds that this many keys take to expire, and to be put. CPU time would hide any waiting."""
     with _new_node(root) as (node, api):
@@ -118,7 +108,6 @@ def kv_expiry(root: Path, keys: int) -> tuple[float, float]:
 
 OPERATIONS = {
     "A repeated scrape of {:,} topics with lagging groups, after packing": (scrapes, 1000, "Before packing"),
-    "Reading one key among {:,} packed records, after the first such read": (key_reads, 2_000_000, "A scan"),
     "Expiry of {:,} KV keys, in elapsed time": (kv_expiry, 50_000, "Putting them in transactions"),
 }
 """By label: the function, the size of the state, and what the function's second result is."""

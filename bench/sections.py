@@ -26,6 +26,7 @@ from bench import (
     fixed_rate,
     frontends,
     jobs,
+    keys,
     kv,
     large_state,
     links,
@@ -45,7 +46,7 @@ from bench import (
     wrk,
 )
 from bench.cluster import catch_up_time, cluster, failover_times
-from bench.node import AUTH, Node, fresh_directory
+from bench.node import AUTH, Node, checkout, fresh_directory, running
 from bench.page import CHART, duration, figure, ms, table, us
 from bench.records import Loader
 
@@ -809,6 +810,28 @@ def shared_steps(scale: Scale) -> str:
     return table(("Longest step with 100 members", "Joins", "Steady", "Leaves"), rows)
 
 
+def key_reads(scale: Scale) -> Section:
+    rows = []
+    for label, (small, large), theirs in keys.reads(scale.root, scale.records):
+        beside = [*map(ms, theirs), figure(large / theirs[1], 2)] if theirs else [""] * 3
+        rows.append((label, ms(small), ms(large), figure(large / small, 2), *beside))
+    return Section(table(("Case", "Small topic", "Large topic", "Large ÷ small", "NATS: small", "Large", "Large ÷ NATS"), rows))
+
+
+def key_reconnects(scale: Scale) -> Section:
+    release, commit = keys.WITHOUT_INDEX
+    measure = partial(keys.reconnects, scale.root, scale.records(200_000))
+
+    def without_index(source: Path) -> list[float]:
+        with running(source):
+            return measure()
+
+    with checkout(scale.root, commit) as source:
+        found = in_turns(1, {"This release": measure, release: partial(without_index, source)})
+    rows = [(label, *map(duration, figures)) for label, figures in found.items()]
+    return Section(table(("Release", "Resuming: time", "CPU time", "Reloading: time", "CPU time"), rows))
+
+
 def sizing(scale: Scale) -> Section:
     rows = []
     for label, (kind, usual) in large_state.STATES.items():
@@ -832,6 +855,8 @@ def large_operations(scale: Scale) -> Section:
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        key_reads,
+        key_reconnects,
         consumers,
         shared_groups,
         kv_cluster,
