@@ -296,6 +296,9 @@ class Backend(Protocol):
     def is_exiting(self) -> bool:
         """Return whether the main thread has finished."""
 
+    def thread_id(self) -> int:
+        """Identify the calling thread. The events of an async backend may be set only in the thread of their event loop."""
+
     def run(self, plan: Plan[Any]) -> Any: ...
 
     def iterate(self, items: Pages[Any]) -> Any: ...

@@ -43,6 +43,8 @@ const ROUTINE_WAITS = ["owner", "standby"];
 /** The reasons which mean that consumers or workers that are not members use the group. */
 const WAITS_FOR_OTHER_READERS = ["consumer", "workers"];
 const NO_ASSIGNMENT = "none";
+/** The error codes that show that workers have taken over the topic, or that the cluster was restored. */
+const OUTDATED_COMMITS = ["queue_busy", "offset_out_of_range"];
 /** The number of other consumers that are remembered, so that each causes one warning. */
 const MAX_OTHER_CONSUMERS = 64;
 /** Short, because a worker that stops waits for its last receive, whose response may already hold leased jobs. */
@@ -710,9 +712,15 @@ class Turn extends Consumer {
   }
 
   async fetchPage(call) {
-    const page = await super.fetchPage({ ...call, query: { ...call.query, assignment: this.#assignment } });
-    requireAssigned(page);
-    return page;
+    try {
+      const page = await super.fetchPage({ ...call, query: { ...call.query, assignment: this.#assignment } });
+      requireAssigned(page);
+      return page;
+    } catch (error) {
+      // A restore invalidates the cursor. Any other cause recurs in the next read, which has none.
+      const mayBeRestored = [400, 409].includes(error.status) && "last-event-id" in call.headers;
+      throw mayBeRestored ? new AssignmentRefused(error.message) : error;
+    }
   }
 
   /** A new leader's `member_unknown` is retried like any 503, because the heartbeats that it asks for go on meanwhile. */
@@ -720,8 +728,7 @@ class Turn extends Consumer {
     try {
       await super.sendCommit({ ...call, finalCode: this.#member.hasEnded ? "member_unknown" : undefined });
     } catch (error) {
-      if (error.code !== "queue_busy") throw error;
-      // Workers have begun to use the group, and the next heartbeat withdraws their topic.
+      if (!OUTDATED_COMMITS.includes(error.code)) throw error;
       this.policy.warn(`some records may be read again: ${error.message}`);
     }
   }
@@ -933,16 +940,16 @@ function partitionsWithout(partitions, others) {
   return partitions.filter((each) => !excluded.has(nameOf(each))).map((each) => ({ ...each }));
 }
 
-/** A node of an earlier release has ignored an assignment, and returned a page of all partitions. */
-class AssignmentIgnored extends Error {}
+/** A member's read must start again: the cluster was restored, or the leader's release ignores assignments. */
+class AssignmentRefused extends Error {}
 
 function requireAssigned(page) {
-  if (!page.assigned) throw new AssignmentIgnored("the leader runs a release before 0.13.0, and cannot share partitions");
+  if (!page.assigned) throw new AssignmentRefused("the leader runs a release before 0.13.0, and cannot share partitions");
 }
 
 /** Return whether a node has refused to treat the consumer as the owner of its partitions. */
 function isRejection(error) {
-  if (!(error instanceof AyderError)) return error instanceof AssignmentIgnored;
+  if (!(error instanceof AyderError)) return error instanceof AssignmentRefused;
   const isFormerOwner = error.code === "lease_lost" && "member" in error.details;
   const isOlderNode = error.status === 400 && /\bmember: unknown field/.test(error.message);
   return isFormerOwner || isOlderNode;

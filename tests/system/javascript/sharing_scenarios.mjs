@@ -415,6 +415,20 @@ export async function aCommitThatWorkersPreventDoesNotEndTheConsumer() {
 
 // -- Waiting -----------------------------------------------------------------------------------------------------------------
 
+export async function aMemberContinuesFromTheGroupsOffsetsIfARestoreInvalidatesItsCursor() {
+  await create();
+  await fill(["a"]);
+  const refusals = [refusal(400, "invalid_request"), refusal(409, "offset_out_of_range")];
+  async function refuseCursors(url, pass, { headers }) {
+    if ("last-event-id" in headers && refusals.length > 0) return refusals.pop();
+    return pass(url.replace("=5000", "=100"));
+  }
+  const member = new Running({ via: await throughProxy(refuseCursors) });
+  await Promise.race([member.done, until(() => refusals.length === 0)]);
+  await fill(["b"]);
+  assert.deepEqual(await member.stopAfter(2), ["a", "b"]);
+}
+
 export async function aMemberWaitsForAConsumerThatDoesNotShareAndSaysSoOnce() {
   await create();
   await fill(["a", "b"]);
