@@ -28,7 +28,11 @@ async def test_only_a_stream_with_start_event_gets_position_events(mock_clock, t
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("path", [PARTITION, TOPIC])
-async def test_a_keyed_stream_scans_in_the_steps_of_a_page_and_builds_no_index(mock_clock, monkeypatch, path):
+async def test_without_the_key_index_a_stream_scans_in_the_steps_of_a_page_and_hashes_no_keys(mock_clock, monkeypatch, path):
+    async def leave_to_the_scan(*_arguments):
+        return None
+
+    monkeypatch.setattr(records, "read_by_key", leave_to_the_scan)
     async with tails(mock_clock) as t:
         for _ in range(2):
             await send(t.client, *({"key": "bob", "value": "." * 100} for _ in range(4999)), {"key": "ann", "value": "a"})

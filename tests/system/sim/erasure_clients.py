@@ -235,7 +235,7 @@ def _seen(node: SimNode, uid: int, offset: int) -> tuple[bytes, bytes] | None:
     cached = broker.tail.find(uid, offset)
     if cached is None:
         read: Any = partial(broker.store.read_runs, uid, offset, max_records=1, max_bytes=1)
-        (runs,) = record_reader._read_each([read], broker.erased.mask, ())
+        (runs,) = record_reader._read_each([read], broker.erased.mask, (), max_bytes=1)
         if isinstance(runs, CorruptLog):
             raise runs
         cached = next((one for one in runs if one.base_offset <= offset < one.end_offset), None)

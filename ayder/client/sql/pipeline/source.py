@@ -188,7 +188,7 @@ class Source:
     def _new_reader(self, start: str | None, *, follow: bool) -> Reader[Record]:
         """Return a reader that begins at ``start``, or at the group's position if that is ``None``."""
 
-        def record(*fields: Any, topic_id: str = "") -> Record:  # the ID is not needed, because ``_describe`` checks it
+        def record(*fields: Any, **_for_commits: Any) -> Record:  # the topic's ID is not needed: ``_describe`` checks it
             return Record(*fields)
 
         options = Options(start, follow=follow, limit=None, partitions=None, group=self._group)
