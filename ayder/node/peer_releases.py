@@ -1,7 +1,7 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
-The cluster raises its feature level only when every member supports the new one. Protocol versions 3 to 9 mean levels 1 to 7.
-Versions 10 and 11 add no level.
+The cluster raises its feature level only when every member supports the new one. ``model/levels.py`` has each level's
+first protocol version.
 
 For a member that is down, the version that it last announced is used, so that it does not block the raise. The versions are
 saved on disk, so that this also works after a restart.
@@ -19,8 +19,8 @@ import trio
 from ayder.broker.state.machine import StateMachine
 from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
-from ayder.model.commands import NEWEST_LEVEL
 from ayder.model.entries import NodeId
+from ayder.model.levels import LEVELS, level_of_protocol
 from ayder.node.cluster import members
 from ayder.node.disk.data_directory import DataDirectory
 from ayder.raft.driver import Driver
@@ -31,13 +31,7 @@ from ayder.storage.metadata.json_files import Upgrade, load_peer_versions, save_
 
 logger = logging.getLogger("ayder.node")
 
-_VERSION_OF_LEVEL_0: Final = 2
 _SAVE_INTERVAL_S: Final = 1.0
-
-
-def level_of(version: int) -> int:
-    """Return the highest of this release's feature levels that a peer with this protocol version supports."""
-    return min(max(version - _VERSION_OF_LEVEL_0, 0), NEWEST_LEVEL)
 
 
 def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
@@ -93,7 +87,7 @@ class PeerReleases:
         consensus = self._driver.consensus
         versions = self._current_versions()
         others = [name for name in consensus.membership.members if name != consensus.node_id]
-        return {name: level_of(versions[name]) if name in versions else None for name in others}
+        return {name: level_of_protocol(versions[name]) if name in versions else None for name in others}
 
     def _current_versions(self) -> dict[NodeId, int]:
         if self._network is None:
@@ -106,7 +100,7 @@ class PeerReleases:
     def level_raised(self, level: int) -> None:
         """Reject peers that do not support feature level ``level``, because the log may now hold commands that need it."""
         if self._network is not None:
-            self._network.oldest_version = max(self._network.oldest_version, _VERSION_OF_LEVEL_0 + level)
+            self._network.oldest_version = max(self._network.oldest_version, LEVELS[level].first_protocol)
 
     def save_soon(self) -> None:
         """Save the members' protocol versions now. Called after an election or a membership change, when peers have connected."""
