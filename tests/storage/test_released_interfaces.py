@@ -59,7 +59,6 @@ def resolves(path):
 
 
 @pytest.mark.slow
-@pytest.mark.all_cases
 @pytest.mark.filterwarnings("ignore:deprecated import path:DeprecationWarning")
 @pytest.mark.parametrize("release", COMMITS)
 def test_every_public_name_of_a_release_resolves(release, tmp_path):
