@@ -75,7 +75,7 @@ async def test_writer_follows_rule(client, name, column, expected):
 def test_every_field_of_a_topic_has_a_column_or_is_harmless():
     """The coalescer and the frontends ignore the harmless fields, and leave a topic with an unknown one to the handler."""
     affecting_writes = set(attrs.fields_dict(Topic)) - set(plain._HARMLESS_FIELDS)
-    assert affecting_writes == set(COLUMN_OF_FIELD), 'see "A topic rule" in CONTRIBUTING.md'
+    assert affecting_writes == set(COLUMN_OF_FIELD), 'see "A topic rule" in docs/internals/extending.md'
     assert set(COLUMN_OF_FIELD.values()) <= set(COLUMNS)
 
 
