@@ -11,6 +11,7 @@ from ayder.http.handlers.consume import export as export_module
 from ayder.storage.segments import lookup, packed_keys, packing
 from tests.http.event_collector import EVENT_STREAM
 from tests.node.segment_records import SETTINGS
+from tests.support.event_streams import parse_events
 from tests.support.in_process import running
 from tests.support.packed_logs import cover
 
@@ -69,8 +70,8 @@ async def stream(client, path, event_id=b""):
 
     with trio.move_on_after(0.05):  # virtual time, which waits for the disk
         await response.stream(collect)
-    events = [dict(line.split(b": ", 1) for line in event.split(b"\n")) for event in b"".join(chunks).split(b"\n\n") if event]
-    return [(event[b"id"], json.loads(event[b"data"])) for event in events if b"data" in event and b"event" not in event]
+    events = parse_events(b"".join(chunks))
+    return [(event["id"].encode(), json.loads(event["data"])) for event in events if "data" in event and "event" not in event]
 
 
 @asynccontextmanager
