@@ -81,8 +81,9 @@ if __name__ == "__main__":
     if "--steps" in sys.argv:
         sys.argv.remove("--steps")
         timer_class = _StepTimer
+    else:
+        full_windows.install()  # for large_state.py; it affects only requests with an idempotency key
     timer = timer_class(data_directory.with_name(_FILE))
     gc.callbacks.append(timer.on_collection)
     trio.run = partial(trio.run, instruments=[timer])
-    full_windows.install()  # for large_state.py; it affects only requests with an idempotency key
     runpy.run_module("ayder", run_name="__main__")
