@@ -31,6 +31,13 @@ class Conflict(Refused):
     """The request conflicts with the current state, such as a key with another version or a topic with other settings."""
 
 
+class PartitionLost(Refused):
+    """A consumer that shares no longer owns the partition that its transaction commits. Let ``consume`` catch this.
+
+    It is not a ``Conflict``, because a handler that tries again after a conflict would never succeed.
+    """
+
+
 class NotFound(Refused):
     """The topic, partition, group or key does not exist, or no longer exists."""
 
@@ -85,6 +92,8 @@ _BY_STATUS: Mapping[int, type[Refused]] = {
 }
 
 
-def error_class(status: int) -> type[AyderError]:
-    """Return the exception class for an HTTP error status, given that no earlier attempt can have taken effect."""
+def error_class(status: int, details: Mapping[str, Any]) -> type[AyderError]:
+    """Return the exception class for an error response, given that no earlier attempt can have taken effect."""
+    if status == 409 and "member" in details:
+        return PartitionLost
     return Unavailable if status == 429 or status >= 500 else _BY_STATUS.get(status, Invalid)

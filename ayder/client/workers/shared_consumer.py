@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
 
-from ayder.client.errors import AyderError, Conflict, Invalid, Unavailable
+from ayder.client.errors import AyderError, Invalid, PartitionLost, Unavailable
 from ayder.client.reading import R
 from ayder.client.requests.plans import CallHandler, Pause, Plan, StopSignal, Wait, until_stopped
 from ayder.client.requests.session import Session
@@ -62,9 +62,8 @@ class _Turn:
 
 def is_rejection(error: BaseException) -> bool:
     """Return whether a node has refused to treat the consumer as the owner of its partitions. Nothing has happened then."""
-    is_former_owner = isinstance(error, Conflict) and error.code == "lease_lost" and "member" in error.details
     is_older_node = isinstance(error, Invalid) and error.message.endswith("member: unknown field")
-    return is_former_owner or is_older_node or isinstance(error, AssignmentRefused)
+    return is_older_node or isinstance(error, PartitionLost | AssignmentRefused)
 
 
 class SharedConsumer(Consumer[R]):

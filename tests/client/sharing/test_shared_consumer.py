@@ -5,7 +5,7 @@ import json
 import pytest
 import trio
 
-from ayder.client import Client, Invalid, Unavailable
+from ayder.client import Client, Conflict, Invalid, Unavailable
 from ayder.client.requests.plans import Reply
 from ayder.client.requests.retry_policy import Call
 from tests.client.fake_cluster import FakeCluster, answer
@@ -125,6 +125,44 @@ async def test_a_former_owners_transaction_is_rejected_and_the_consumer_rejoins(
             "ann 1",
         ]
         assert not ann.has_ended
+
+
+async def test_a_handler_that_retries_after_a_conflict_does_not_retry_after_the_loss_of_its_partition():
+    conflicts = []
+    delays = [5]
+
+    async def count(record):
+        await trio.sleep(delays.pop() if delays else 0)
+        while len(conflicts) < 3:
+            try:
+                async with ann.client.transaction() as changes:
+                    changes.commit("g", record)
+                return
+            except Conflict as error:
+                conflicts.append(error)
+
+    async with simulated() as world:
+        await world.create(partitions=1, records=1)
+        ann = world.process("ann")
+        ann.consume("t", count, share=True, handler_timeout=2)
+        await trio.sleep(10)
+        assert (delays, conflicts, ann.has_ended) == ([], [], False)
+
+
+async def test_a_transaction_commits_a_batch_in_each_of_its_partitions():
+    async def commit_and_hang(records):
+        async with ann.client.transaction() as changes:
+            changes.commit("g", *reversed(records))
+            with pytest.raises(ValueError, match="one partition"):
+                changes.commit("g", *records, expected_offset=-1)
+        await trio.sleep_forever()  # so that the consumer commits nothing itself
+
+    async with simulated() as world:
+        await world.create(partitions=2, records=3)
+        ann = world.process("ann")
+        ann.consume("t", commit_and_hang, share=True, method="consume_batches", size=6)
+        await trio.sleep(3)
+        assert sorted((await world.committed()).values()) == [3, 3]
 
 
 async def test_a_handlers_exception_commits_and_releases_the_partitions(caplog):

@@ -61,3 +61,19 @@ def test_the_events_after_a_snapshot_are_complete_although_more_are_appended(new
         recorder, "topic", type("Topic", (), {"name": recorder.topic.name, "read": staticmethod(read_and_append)})
     )
     assert [event.originator_version for event in recorder.select_events(entity, gt=3)] == [4, 5, 6, 7, 8]
+
+
+def test_a_snapshot_that_arrives_after_a_newer_one_is_no_conflict(new_recorder):
+    recorder = new_recorder("SnapshotRecorder")
+    entity = uuid4()
+    for version in (6, 3):
+        recorder.insert_events([StoredEvent(entity, version, "type", b"state")])
+    assert [event.originator_version for event in recorder.select_events(entity, desc=True, limit=1)] == [6]
+
+
+def test_notifications_leave_out_an_erased_entity(new_recorder):
+    recorder = new_recorder("EventRecorder")
+    erased, kept = uuid4(), uuid4()
+    recorder.insert_events([StoredEvent(entity, 1, "type", b"state") for entity in (erased, kept)])
+    recorder.ayder.erase(str(erased), topics=recorder.topic.name)
+    assert [event.originator_id for event in recorder.select_notifications(1, limit=1)] == [kept]
