@@ -49,31 +49,22 @@ def fill(path: Path, texts: Mapping[str, str]) -> None:
 
 
 def readme_table(headlines: Mapping[str, str]) -> str:
-    """Return the README's table. All figures in a row must come from one experiment."""
+    """Return the README's table. The measured figures in a row must come from one experiment."""
     rows = [
         (
-            "**Single writes to three nodes, with TLS, idempotency keys and 20 live consumers that commit every second**",
-            "**{consumed}**",
-            "NATS JetStream, acknowledging each message: {consumed_synced} if it syncs each write, {consumed_default} by default",
+            "**Single durable writes of 64 bytes to three nodes, at a fixed rate**",
+            "**{fixed_rate}**",
+            "The C program, which waits for neither a disk nor a follower: 49,871/s, p99 3.46 ms",
         ),
         (
-            "Median time to delivery at 1,000 such writes/s, committing every second",
-            "{delivery}",
-            "NATS JetStream, acknowledging each message: {delivery_synced} if it syncs each write, {delivery_default} by default",
+            "Single writes to three nodes, with TLS and 20 live consumers",
+            "{consumed}",
+            "NATS JetStream: {consumed_synced} if it also syncs each write, {consumed_default} by default",
         ),
-        (
-            "The same writes without consumers",
-            "{production}",
-            "NATS JetStream: {production_synced} if it syncs each write, {production_default} by default",
-        ),
-        ("The same once compression and key expiry begin", "{sustained_ratio} of the first seconds' rate", ""),
         ("Batches of 1,000 to three nodes", "{batches_3}", ""),
-        ("Latency of three nodes at 5,000 writes/s", "{at_5000}", ""),
-        ("Single writes to a rocket topic on one node", "{rocket}", "Redis Streams without persistence: {redis_in_memory}"),
-        ("Jobs, eight at once", "{jobs_8}", "BullMQ: {bullmq_8}; Dramatiq: {dramatiq_8}"),
-        ("Tasks with stored results, in eight processes", "{tasks}", "Dramatiq: {dramatiq_tasks}; Celery: {celery_tasks}"),
+        ("Jobs on one node, eight at once", "{jobs_8}", "BullMQ, with a Redis that syncs each write: {bullmq_8}"),
         ("Pause in writes when the leader's process is killed", "{failover}", ""),
-        ("A follower catches up on 8 million records", "{catch_up}", ""),
+        ("A follower catches up on 8 million records", "{catch_up}", "The C program: 40 to 50 s"),
     ]
     figures = defaultdict(lambda: "not measured", headlines)
     head = ("Experiment", "ayder", "For comparison")

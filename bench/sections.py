@@ -107,15 +107,10 @@ def beside_nats(label: str, found: Mapping[str, Sequence[float]]) -> list[tuple[
 BESIDE_NATS = ("Case", "System", "Requests/s", "÷ ayder", "p50", "p99", "Load generator's CPU")
 
 
-def rates_of(name: str, found: Mapping[str, Sequence[float]]) -> dict[str, str]:
-    systems = {name: three_nodes.AYDER, f"{name}_synced": three_nodes.NATS_SYNCED, f"{name}_default": three_nodes.NATS_DEFAULT}
-    return {key: f"{figure(found[system][0])}/s" for key, system in systems.items()}
-
-
 def production(scale: Scale) -> Section:
     with three_nodes.systems(scale.root, is_production=True) as loads:
         found = in_turns(scale.rounds(7), {system: partial(load, 64, scale.seconds(1)) for system, load in loads.items()})
-    return Section(table(BESIDE_NATS, beside_nats("Production", found)), rates_of("production", found))
+    return Section(table(BESIDE_NATS, beside_nats("Production", found)))
 
 
 def consumers(scale: Scale) -> Section:
@@ -138,9 +133,7 @@ def consumers(scale: Scale) -> Section:
     synced = (three_nodes.NATS_SYNCED, live_consumers.NATS_ACKS)
     default = (three_nodes.NATS_DEFAULT, live_consumers.NATS_ACKS)
     for suffix, key in {"": ours, "_synced": synced, "_default": default}.items():
-        _, p50, _ = deliveries[key]
         headlines[f"consumed{suffix}"] = f"{figure(highest[key][0])}/s"
-        headlines[f"delivery{suffix}"] = p50 or "not sustained"
     return Section("\n\n".join(tables), headlines)
 
 
@@ -191,7 +184,7 @@ def sustained(scale: Scale) -> Section:
     ]
     head = ("Period", "Requests/s", "÷ the first seconds", "p50", "p99", "Leader's CPU per request")
     text = f"{table(head, rows)}\n\nIn those {len(rounds)} rounds, the leader's packed segments grew by {packed_mb:.1f} MB."
-    return Section(text, {"sustained_ratio": f"{later.requests_per_s / first.requests_per_s:.2f}"})
+    return Section(text)
 
 
 def plain(scale: Scale) -> Section:
@@ -235,13 +228,13 @@ def job_rates(scale: Scale) -> Section:
                 workers["`Queue.run` of `AsyncClient`"] = jobs.queue_run(node, jobs.Options(concurrency, "async"))
             rates = drain_in_turns(scale, workers, rounds=5)
             rows += [(concurrency, name, figure(rate), f"{rate / rates['BullMQ']:.2f}") for name, rate in rates.items()]
-            names = {"jobs": "`Queue.run`", "bullmq": "BullMQ", "dramatiq": "Dramatiq"}
+            names = {"jobs": "`Queue.run`", "bullmq": "BullMQ"}
             headlines |= {f"{key}_{concurrency}": f"{figure(rates[name])}/s" for key, name in names.items()}
     return Section(table(("Concurrency", "Worker", "Jobs/s", "÷ BullMQ"), rows), headlines)
 
 
 def tasks(scale: Scale) -> Section:
-    rows, headlines = [], {}
+    rows = []
     with Node(scale.root) as node, baselines.redis(scale.root) as redis:
         for mode in ("processes", "threads"):
             systems = {"ayder's tasks": partial(jobs.tasks, node), "Dramatiq": partial(jobs.dramatiq, redis)}
@@ -255,10 +248,7 @@ def tasks(scale: Scale) -> Section:
             for name, rate in rates.items():
                 dramatiq = rates["Dramatiq with results" if name.endswith("with results") else "Dramatiq"]
                 rows.append((f"8 {mode}", name, figure(rate), f"{rate / rates['`Queue.run`']:.2f}", f"{rate / dramatiq:.2f}"))
-            if mode == "processes":
-                names = {"tasks": "ayder's tasks", "dramatiq_tasks": "Dramatiq", "celery_tasks": "Celery"}
-                headlines = {key: f"{figure(rates[f'{name} with results'])}/s" for key, name in names.items()}
-    return Section(table(("Mode", "Worker", "Jobs/s", "÷ `Queue.run`", "÷ Dramatiq"), rows), headlines)
+    return Section(table(("Mode", "Worker", "Jobs/s", "÷ `Queue.run`", "÷ Dramatiq"), rows))
 
 
 def task_overhead(scale: Scale) -> Section:
@@ -439,10 +429,7 @@ def latency(scale: Scale) -> Section:
     text = table(("Requests/s", "p50", "p99", "Leader's CPU per request", "A follower's"), rows)
     text += f"\n\n![Median and 99th percentile latency of three nodes against the request rate]({CHART.name})"
     points = {rate: point for rate, point in points.items() if is_sustained(rate, found[rate][0])}
-    headline = "not sustained"
-    if 5000 in points:
-        headline = f"median {ms(points[5000].p50_ms)}, p99 {ms(points[5000].p99_ms)}"
-    return Section(text, {"at_5000": headline}, chart.chart({'"app" requests to three nodes': list(points.values())}))
+    return Section(text, chart=chart.chart({'"app" requests to three nodes': list(points.values())}))
 
 
 def is_sustained(rate: int, reached: float) -> bool:
@@ -515,7 +502,15 @@ def target_rate(scale: Scale) -> Section:
         rows.append((label, figure(reached), ms(p50), ms(p99)))
     rows.append(("The C program's highest rate, as reported", "93,807", "", ""))
     rows += [(label, *at_fixed_rate(TARGET_RATE, *found[label])) for label in batched]
-    return Section(table(("Writes", "Records/s", "p50", "p99"), rows))
+
+    durable = "Durable, at a fixed rate"
+    headline = fixed_rate_headline(rates[durable], *found[durable][:3])
+    return Section(table(("Writes", "Records/s", "p50", "p99"), rows), {"fixed_rate": headline})
+
+
+def fixed_rate_headline(rate: int, reached: float, p50: float, p99: float) -> str:
+    rate_cell, _, p99_cell = at_fixed_rate(rate, reached, p50, p99)
+    return f"{rate_cell}/s, p99 {p99_cell}" if p99_cell else "not sustained"
 
 
 def produce_modes(scale: Scale) -> Section:
@@ -545,7 +540,7 @@ def rocket(scale: Scale) -> Section:
     generator = saturation.Generator(scale.root)
     in_cluster = rocket_on_three_nodes(scale, generator)
     alone = rocket_beside_redis(scale, generator)
-    return Section(f"{in_cluster}\n\n{alone.text}", alone.headlines)
+    return Section(f"{in_cluster}\n\n{alone}")
 
 
 def rocket_on_three_nodes(scale: Scale, generator: saturation.Generator) -> str:
@@ -572,7 +567,7 @@ def rocket_on_three_nodes(scale: Scale, generator: saturation.Generator) -> str:
     return table(("Three nodes", "Requests/s", "p50", "p99"), rows)
 
 
-def rocket_beside_redis(scale: Scale, generator: saturation.Generator) -> Section:
+def rocket_beside_redis(scale: Scale, generator: saturation.Generator) -> str:
     with Node(scale.root) as node, baselines.redis(scale.root, persists=False) as redis:
         node.create_topic("rocket", 1, storage="rocket", retention={"max_bytes": 64 << 20})
         request = raw_http.encode("/broker/topics/rocket/produce", AUTH, fixed_rate.VALUE)
@@ -585,8 +580,7 @@ def rocket_beside_redis(scale: Scale, generator: saturation.Generator) -> Sectio
         found = in_turns(scale.rounds(7), loads)
     theirs = found["Redis, without persistence"][0]
     rows = [(label, figure(rate), ms(p50), ms(p99), f"{rate / theirs:.2f}") for label, (rate, p50, p99) in found.items()]
-    headlines = {"rocket": f"{figure(found['ayder, rocket'][0])}/s", "redis_in_memory": f"{figure(theirs)}/s"}
-    return Section(table(("One node, 64 connections", "Requests/s", "p50", "p99", "÷ Redis"), rows), headlines)
+    return table(("One node, 64 connections", "Requests/s", "p50", "p99", "÷ Redis"), rows)
 
 
 def catch_up(scale: Scale) -> Section:

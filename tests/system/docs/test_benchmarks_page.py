@@ -9,7 +9,7 @@ import pytest
 from ayder.client import AyderError, Client
 from bench import page, produce, three_nodes
 from bench.node import REPOSITORY
-from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates
+from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates, fixed_rate_headline
 
 
 def regions(path):
@@ -39,6 +39,14 @@ def test_figures_are_rounded(value, digits, text):
 def test_a_rate_that_was_not_sustained_has_no_latency():
     assert at_fixed_rate(5000, 4950, 2.7, 9.3) == ("5,000", "2.7 ms", "9.3 ms")
     assert at_fixed_rate(5000, 4000, 300, 700) == ("4,000 of 5,000; not sustained", "", "")
+
+
+def test_the_readme_begins_with_the_fixed_rate_only_if_it_was_sustained():
+    def first_row(reached):
+        return page.readme_table({"fixed_rate": fixed_rate_headline(30_000, reached, 18, 44)}).splitlines()[2]
+
+    assert "| **30,000/s, p99 44 ms** |" in first_row(29_900)
+    assert "| **not sustained** |" in first_row(20_000)
 
 
 def test_a_sustained_rate_is_not_above_the_highest_on_a_machine_whose_speed_drifts():

@@ -6,18 +6,23 @@ a configuration file, so it is left to the tests of its feature.
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import signal
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import attrs
 import pytest
 
+from ayder.client import Client
 from tests.cli.legacy_server import old_program
-from tests.support.examples import output_fits, run
+from tests.support.examples import output_fits, run, script_variables
 from tests.support.server import Server
-from tests.system.docs.pages import DOCS, QUICK_START, ROOT, examples, guides, text_of
+from tests.support.waiting import wait_for
+from tests.system.docs.pages import DOCS, QUICK_START, ROOT, Example, examples, guides, text_of
 
 NOT_RUN = {
     "guides/django-and-fastapi.md": "it quotes the shop, which tests/system/shop runs with PostgreSQL",
@@ -27,7 +32,6 @@ NOT_RUN = {
 PAGES = [page for page in guides() if page not in NOT_RUN and any(examples(text_of(page)))]
 README = "../README.md"
 VARYING = {
-    "getting-started/quickstart.md": (r'"cas":\d+', '"cas":"…"'),  # the README's task stores a result first
     "guides/kv-store.md": (r'"(cas|current|revision|next_since)":\d+', r'"\1":"…"'),  # all KV keys share one counter
     "guides/schedules.md": (r"\d{4}-\d\d-\d\dT[\d:.]+Z", "…"),
 }
@@ -79,6 +83,64 @@ def test_the_readme_and_the_guides_run_in_order_on_one_node(follow: Follow) -> N
 def test_a_guide_runs_by_itself(follow: Follow, page: str) -> None:
     differences = follow(page)
     assert not differences, "\n".join(differences)
+
+
+def bash_blocks(page: str, heading: str) -> list[str]:
+    section = text_of(page).split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    return re.findall(r"^```bash\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+
+
+@pytest.mark.slow
+def test_the_three_consumers_of_the_readme_share_its_topic(tmp_path: Path) -> None:
+    start, write = bash_blocks(README, "Share a topic among three consumers")
+    output = tmp_path / "output"
+
+    with Server(tmp_path / "node") as server, output.open("a") as terminal, Client(server.start(), token="dev") as ayder:
+        ayder.topic("greetings").send("hello", key="ada")
+
+        def shares() -> list[int]:
+            members = ayder.api("GET", "/broker/groups/readers").json()["members"]
+            return sorted(len(member["partitions"].get("greetings", [])) for member in members)
+
+        def printed() -> list[tuple[str, str]]:
+            return re.findall(r"^consumer (\d): (\w+)\n", output.read_text(), re.MULTILINE)
+
+        variables = {**os.environ, **script_variables(), "AYDER_URL": server.url}
+        with subprocess.Popen(["sh", "-c", f"{start}wait"], env=variables, stdout=terminal, start_new_session=True) as shell:
+            try:
+                wait_for(printed)  # the group exists from here on
+                wait_for(lambda: shares() == [2, 3, 3])
+                run(Example(0, "sh", write), server.url, tmp_path)
+                wait_for(lambda: len(printed()) >= 9, output.read_text)
+            finally:
+                os.killpg(shell.pid, signal.SIGKILL)
+
+    assert sorted(value for _, value in printed()) == [*"12345678", "hello"]
+    assert {consumer for consumer, _ in printed()} == {"1", "2", "3"}
+
+
+@pytest.mark.slow
+def test_the_recipes_rename_a_topic_and_copy_it_to_another_cluster(tmp_path: Path) -> None:
+    (rename,) = bash_blocks("guides/recipes.md", "Rename a topic")
+    (copy,) = bash_blocks("guides/recipes.md", "Copy a topic to another cluster")
+    for name in ("a-token", "b-token"):
+        (tmp_path / name).write_text("dev")
+
+    def records(ayder: Client, topic: str) -> list[tuple[object, ...]]:
+        found = ayder.topic(topic).read()
+        return sorted((record.partition, record.key, record.value, record.headers, record.timestamp_ms) for record in found)
+
+    with Server(tmp_path / "a") as a, Server(tmp_path / "b") as b:
+        copy = copy.replace("https://a.example:1109", a.start()).replace("https://b.example:1109", b.start())
+        with Client(a.url, token="dev") as source, Client(b.url, token="dev") as target:
+            for key in ("ann", "bob", "eve"):
+                source.topic("deliveries").send(b"\xff tea", key=key, headers={"type": "order"})
+            run(Example(0, "sh", rename + copy), a.url, tmp_path)
+
+            original = records(source, "deliveries")
+            assert len(original) == 3
+            assert records(source, "drop-offs") == original
+            assert records(target, "deliveries") == original
 
 
 def test_every_guide_is_found_in_the_index() -> None:
