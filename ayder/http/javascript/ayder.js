@@ -886,6 +886,7 @@ class Member {
     }
     if (!error.temporary) throw error;
     this.#onWait({ reason: error.code, message: `its heartbeats fail: ${error.message}` });
+    this.#turn.abort(); // its long poll may be at a leader that has frozen, and would take much longer to time out
     return MEMBER_RETRY_MS;
   }
 

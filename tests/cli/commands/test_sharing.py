@@ -51,6 +51,15 @@ def test_share_follows_is_listed_and_commits_at_sigterm(cli, node, client):
     assert client.group("packing").info()["members"] == []
 
 
+def test_a_command_that_has_ended_does_not_keep_members_waiting(cli, client, monkeypatch):
+    monkeypatch.setattr("ayder.cli.commands.data.consume._COMMIT_S", HANG_S)
+    client.topic("peeked").create(1)
+    client.topic("peeked").send_batch(["first", "second"])
+    assert cli("consume", "peeked", "-g", "peeking", "-n", "1").lines == ["first"]
+    heartbeat = client.api("PUT", "/broker/groups/peeking/members/ann", body=b'{"topics":"peeked"}').json()
+    assert heartbeat["partitions"] == {"peeked": [0]}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["--share"]])
 def test_a_closed_pipe_is_reported_with_the_number_of_committed_records(node, client, words):

@@ -415,6 +415,31 @@ export async function aCommitThatWorkersPreventDoesNotEndTheConsumer() {
 
 // -- Waiting -----------------------------------------------------------------------------------------------------------------
 
+export async function aFailedHeartbeatEndsALongPollThatHangs() {
+  await create();
+  await fill(["a"]);
+  let state = "healthy";
+  const cursors = [];
+  const { promise: hasEnded, resolve: end } = deferred();
+  async function freezeOnce(url, pass, { method, headers }) {
+    if (method === "PUT" && state === "frozen") return refusal(503, "no_quorum");
+    const hasCursor = "last-event-id" in headers;
+    if (method === "GET" && state === "replaced") cursors.push(hasCursor);
+    if (!hasCursor || state !== "healthy") return pass(url.replace("=5000", "=100"));
+    state = "frozen";
+    await hasEnded;
+  }
+  const member = new Running({ via: await throughProxy(freezeOnce) });
+  await until(() => wasWarned("its heartbeats fail"));
+  state = "replaced";
+  await fill(["b"]);
+  await until(() => member.seen.length === 2);
+  await member.stop();
+  end();
+  assert.deepEqual(member.seen, ["a", "b"]);
+  assert.equal(cursors[0], false, "the member has waited for its long poll to time out");
+}
+
 export async function aMemberContinuesFromTheGroupsOffsetsIfARestoreInvalidatesItsCursor() {
   await create();
   await fill(["a"]);

@@ -40,6 +40,8 @@ def check_position(position: str) -> None:
         parse_timestamp("from", value, "time: ")
     elif _LAST.fullmatch(position):
         raise invalid("from", "last:N applies only to a read of one topic with key; tail:N counts the records of all keys")
+    elif kind == "last":
+        raise invalid("from", "last:N needs a number of records, such as last:10")
     elif position and not _RELATIVE_POSITION.fullmatch(position):
         raise invalid("from", "must be earliest, latest, tail:N or time:RFC3339")
 
