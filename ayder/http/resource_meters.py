@@ -45,7 +45,8 @@ def _idempotency_keys(context: Context) -> Iterator[Use]:
 def _memory(context: Context) -> Iterator[Use]:
     meter = context.node.memory.meter
     if used_bytes := meter.used_bytes():  # 0 if the system does not report it
-        yield Use(used_bytes, meter.limit_bytes, "bytes of memory")
+        copy_bytes = context.queues.memory.queue_bytes()  # queues keep this much free for the next checkpoint
+        yield Use(used_bytes + copy_bytes, meter.limit_bytes, "bytes of memory")
 
 
 def _waiting_clients(context: Context) -> Iterator[Use]:

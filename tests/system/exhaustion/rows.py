@@ -6,6 +6,7 @@ import random
 import re
 import socket
 
+from ayder.broker.queues.memory_guard import RECORD_BYTES
 from ayder.model.resources import Resource
 from tests.http.frontends.nodes import request
 from tests.support.small_disks import mounted
@@ -362,7 +363,10 @@ class KvKeys(KvValues):
 
 # -- memory and connections -----------------------------------------------------------------------------------------------
 class Memory(Row):
-    """Each queue holds all the delayed jobs. Memory is really used, but the limit comes from a file instead of a cgroup."""
+    """Each queue holds all the delayed jobs. Memory is really used, but the limit comes from a file instead of a cgroup.
+
+    A job is made to look five times as large, so that the copy for a checkpoint is a large part of the limit.
+    """
 
     resource = Resource.MEMORY
     code = "queue_full"
@@ -376,6 +380,7 @@ class Memory(Row):
         self._set_limit(1 << 40)
         self.startup_code = patch("ayder.runtime.platform", "memory_bytes", f"lambda: int(open({str(self._limit)!r}).read())")
         self.startup_code += patch("ayder.node.monitoring.memory_report", "LIMIT_INTERVAL_S", 0.2)
+        self.startup_code += patch("ayder.broker.queues.memory_guard", "RECORD_BYTES", 5 * RECORD_BYTES)
 
     def _set_limit(self, size_bytes):
         new = self._limit.with_suffix(".new")
@@ -388,7 +393,7 @@ class Memory(Row):
             client.api("POST", f"/broker/topics/{topic}/produce-ndjson", b"1\n" * 10_000, headers=delayed)
         self._read_all(client, "reminders/old")
         self.site.run("ayder doctor")  # its first run allocates memory
-        self._set_limit(round(self.site.ratio(self.resource) * (1 << 40) / 0.86))
+        self._set_limit(round(self.site.ratio(self.resource) * (1 << 40) / 0.72))
         wait_for(lambda: self.site.ratio(self.resource) > 0.5)
 
     def _read_all(self, client, queue):

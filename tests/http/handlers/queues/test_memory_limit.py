@@ -3,6 +3,7 @@
 import pytest
 
 from ayder.broker.queues import memory_guard
+from ayder.model.resources import Resource
 from ayder.runtime import platform
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
@@ -120,3 +121,17 @@ async def test_the_error_names_idempotency_keys_if_they_use_more():
         await send(client, DELAYED)
         leave_free(client, 0)
         assert "topics.idempotency_budget_bytes" in await refusal(client)
+
+
+@pytest.mark.parametrize("other_share", [0.05, 0.35, 0.7])
+async def test_the_figure_for_alerts_reaches_their_threshold_before_the_first_refusal(other_share):
+    async with running() as client:
+        client.node.memory.meter.limit_bytes = LIMIT
+        client.node.memory.meter.own_bytes = lambda: int(other_share * LIMIT) + waiting(client) * memory_guard.RECORD_BYTES
+        resources = client.application._context.resources
+        while True:
+            ratio = (await resources.measure())[Resource.MEMORY].ratio
+            await send(client, *[DELAYED] * 20)
+            if (await client.call("POST", f"{QUEUE}/receive")).status == 429:
+                break
+        assert 0.8 <= ratio <= 1
