@@ -66,5 +66,8 @@ class Log(Protocol):
     def not_ready(self) -> AyderError:
         """Return the error for a read that must be retried later or on another node."""
 
+    def disk_full_error(self) -> AyderError:
+        """Return the error for a write that does not fit on this node's disk. It says what to delete."""
+
     def submit(self, tag: int, body: bytes, waiter: ResultWaiter | None, /) -> None:
         """Append a command of type ``tag``, and report its result to ``waiter``. After ``AyderError``, nothing was appended."""

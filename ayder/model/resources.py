@@ -74,3 +74,13 @@ class LimitReached(AyderError):
     def __init__(self, resource: Resource, code: ErrorCode, problem: str, *, remedy: str = "", **details: Any) -> None:
         super().__init__(code, f"{problem}; {remedy or REMEDIES[resource]}", **details)
         self.resource = resource
+
+
+class DiskFull(AyderError):
+    """A request was rejected for lack of disk space.
+
+    The message must contain "the disk is full", because task workers of 0.12.0 do not know the field ``resource``.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(ErrorCode.STORAGE_FULL, message, resource=Resource.DISK.value)

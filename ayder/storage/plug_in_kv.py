@@ -53,6 +53,7 @@ class PlugInKv:
         """The number of writes, syncs and views in progress."""
         self._calls_changed = threading.Condition()
         self.shortage = ""
+        self.is_disk_full = False
 
     @property
     def _subdirectory(self) -> str:

@@ -8,7 +8,7 @@ with an empty disk is covered by three holds in turn:
 3. While the follower is catching up (``raft/follower_pace.py``), it keeps the entries that the follower lacks.
 
 A follower that receives faster than clients write never lacks more log than the size of its snapshot. A hold therefore lapses
-when it keeps twice that size plus ``storage.follower_lag_bytes``. It also lapses when it keeps more than the disk has free.
+when it keeps twice that size plus ``storage.follower_lag_bytes``. It also lapses when it keeps more than the disk can spare.
 Erasures ignore holds. Once the entries after a snapshot are gone, the snapshot is useless, and is withdrawn.
 """
 
@@ -97,7 +97,7 @@ class CatchUpWatch:
         allowance = max(self._config.storage.follower_lag_bytes, MIN_ALLOWANCE_BYTES)
         max_bytes = SNAPSHOT_FACTOR * hold.snapshot_bytes + allowance
         kept_bytes = self._covered_bytes_after(hold.after)
-        return kept_bytes <= max_bytes and kept_bytes <= self._disk.free_bytes()
+        return kept_bytes <= max_bytes and kept_bytes <= self._disk.follower_bytes()
 
     def _covered_bytes_after(self, index: LogIndex) -> int:
         covered_index = self._sealer.covered_index
@@ -124,7 +124,7 @@ class CatchUpWatch:
             return
         if manifest.index < self._store.first_index - 1:
             reason = "the entries after it have been removed"
-        elif manifest.replaced_bytes(self._store.segments()) > self._disk.free_bytes():
+        elif manifest.replaced_bytes(self._store.segments()) > self._disk.follower_bytes():
             reason = "it keeps more deleted files than the disk has free space"
         else:
             return

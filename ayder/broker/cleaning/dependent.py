@@ -28,6 +28,9 @@ class LogDependent(Protocol):
     async def export_cost_bytes(self) -> int:
         """Estimate how many bytes ``export_changes`` would write."""
 
+    async def exported_bytes(self) -> int:
+        """Return the size of all export files."""
+
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Ensure that an export file includes all changes so far, and return its log index, or 0 if the state is unused.
 

@@ -40,7 +40,7 @@ from ayder.model.commands import (
     SetTopicSchema,
     TrimPartitions,
 )
-from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.resources import REMEDIES, DiskFull, Resource
 
 
 class Purpose(enum.IntEnum):
@@ -101,6 +101,10 @@ class DiskAdmission:
     """This node's reserve. If its log store has none, workers and consumers have no share."""
     describe_usage: Callable[[], str] = str
     """Returns a sentence that says what takes the space on this node's disk."""
+    remedy: Callable[[], str] = lambda: REMEDIES[Resource.DISK]
+    """Returns what to delete."""
+    has_space_for: Callable[[int], bool] = lambda _size_bytes: True
+    """Returns whether new data of this size is expected to fit on this node's disk."""
     full_followers: tuple[str, ...] = ()
     """The other voters whose disks are full, if no majority is left without them. Otherwise it is empty."""
     _sent_bytes: int = 0
@@ -128,10 +132,14 @@ class DiskAdmission:
             return self._sent_bytes + size_bytes <= _FOLLOWER_SHARES[purpose] * self._reserve_bytes
         return purpose is Purpose.TRIM
 
-    def error(self, *, is_own_disk_full: bool) -> AyderError:
+    def expects_to_admit(self, size_bytes: int) -> bool:
+        """Return whether there seems to be space for new data of this size, both here and on a majority."""
+        return not self.full_followers and self.has_space_for(size_bytes)
+
+    def error(self, *, is_own_disk_full: bool) -> DiskFull:
         if is_own_disk_full:
-            cause = f"the disk is full; nothing was written. {self.describe_usage()}"
+            cause = f"the disk is full; nothing was written. {self.describe_usage()}".rstrip()
         else:
             cause = f"the disk is full on {' and '.join(self.full_followers)}; nothing was written."
-        remedy = "Find the largest topics with `ayder topic ls -l`, and run `ayder topic trim TOPIC --before -10`"
-        return AyderError(ErrorCode.STORAGE_FULL, f"{cause.rstrip()} {remedy}, or delete other files")
+        remedy = self.remedy()
+        return DiskFull(f"{cause} {remedy[0].upper()}{remedy[1:]}")

@@ -64,6 +64,7 @@ class _Details(LocalRead, total=False):
     epoch: Annotated[str | None, "The topic's current epoch"]
     expired: Annotated[bool, "Whether the key has expired"]
     duplicate: Duplicate
+    resource: Annotated[Literal["disk"], "With `storage_full`: the request must wait for disk space"]
 
     allow: list[str]
     codings: list[str]

@@ -25,6 +25,8 @@ WARNING_S: Final = 60.0
 _REMEASURE_S: Final = 1.0
 """Minimum time between the measurements that rejected requests cause."""
 _DISK_TIMEOUT_S: Final = 1.0
+_ADVICE_RATIO: Final = 0.5
+"""An emptier disk keeps the usual remedy, because finding out what takes its space visits every partition."""
 _FLUCTUATION: Final = {Resource.WAITING_CLIENTS: 0.05, Resource.ROCKET_MEMORY: 0.05, Resource.IDEMPOTENCY_KEYS: 0.05}
 """The fraction by which these resources fall and rise again while they stay exhausted."""
 
@@ -40,18 +42,25 @@ class _Rejection(NamedTuple):
 
 
 class ResourceMonitor:
-    """The meters of one node. ``data_dir`` is empty if its log is in memory."""
+    """The meters of one node. ``data_dir`` is empty if its log is in memory, and ``disk_remedy`` says what to delete there."""
 
-    def __init__(self, data_dir: str) -> None:
+    def __init__(self, data_dir: str, disk_remedy: Callable[[], str] = str) -> None:
         self._data_dir = data_dir
+        self._disk_remedy = disk_remedy
         self._disk_uses: list[Use] = []
         self._disk_thread = trio.CapacityLimiter(1)  # so that a disk that hangs holds only one thread
         self._meters: dict[Resource, list[Meter]] = defaultdict(list)
         self._rejections: dict[Resource, _Rejection] = {}
-        self.add_meter(Resource.DISK, lambda: self._disk_uses)
+        self.add_meter(Resource.DISK, self._disk_meter)
 
     def add_meter(self, resource: Resource, meter: Meter) -> None:
         self._meters[resource].append(meter)
+
+    def _disk_meter(self) -> list[Use]:
+        return [
+            use if use.remedy or use.ratio < _ADVICE_RATIO else use._replace(remedy=self._disk_remedy())
+            for use in self._disk_uses
+        ]
 
     async def measure(self) -> dict[Resource, Use]:
         """Return the use of each resource that can be measured. A disk that does not respond keeps its previous figure."""

@@ -214,7 +214,8 @@ class AofLogStore(AofMaintenance):
             self._watermark_needs_sync = True
             with suppress(StorageFull):
                 self._save_watermark(sync=True)
-        self._resize_reserve()
+        # The KV store is not open yet. If the reserve gave up its space for an export now, it could not take it back.
+        self._resize_reserve(may_shrink=not self._last_index)
 
     def _adopt(self, log: Recovered) -> None:
         """Continue a recovered log: open its newest segment for writing, or create the first segment."""
@@ -495,7 +496,8 @@ class AofLogStore(AofMaintenance):
 
     def _preallocation_bytes(self, files: Files) -> int:
         """Return how many bytes to preallocate at a time. While disk space is scarce this is 1, so nothing extra is taken."""
-        step = self._max_segment_bytes if self.reserve.allows_preallocation(files) else 1
+        may_await_snapshot = self._is_member and not self._last_index  # which may need all of an equally large disk
+        step = self._max_segment_bytes if self.reserve.allows_preallocation(files) and not may_await_snapshot else 1
         return min(step, self._options.preallocate_bytes)
 
     def _begin_segment(self, segment_id: int, chain_in: int, log_time_ms: int, files: Files) -> None:

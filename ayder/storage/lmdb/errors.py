@@ -39,6 +39,10 @@ _ADVICE: Final = {
 }
 
 
+class NoDiskSpace(StorageFull):
+    """The store cannot grow because its disk is full, and not because of a limit on memory or on the size of a file."""
+
+
 def translate_error(directory: str, error: Exception) -> KvDamaged | StorageFull | OSError:
     """Translate an ``lmdb.Error``, or a ``struct.error`` from decoding, into the exception to raise.
 
@@ -64,7 +68,8 @@ def is_ambiguous(error: Exception) -> bool:
 
 
 def storage_full_error(directory: str, number: int | None) -> StorageFull:
-    return StorageFull(f"{directory} cannot be written: {os.strerror(number or 0)}")
+    kind = NoDiskSpace if number in (errno.ENOSPC, errno.EDQUOT) else StorageFull
+    return kind(f"{directory} cannot be written: {os.strerror(number or 0)}")
 
 
 def translate_open_error(directory: str, error: Exception) -> KvDamaged | StorageFull | KvNotOpened:

@@ -122,11 +122,13 @@ def test_only_a_lack_of_space_drops_a_result(tasks, note, requests, caplog, code
 
 
 @pytest.mark.slow
-def test_a_result_waits_for_space_on_a_full_disk(tasks, note, requests, calls, monkeypatch):
+@pytest.mark.parametrize("known_by", ["field", "text"])  # a node of 0.12.0 sends only the text
+def test_a_result_waits_for_space_on_a_full_disk(tasks, note, requests, calls, monkeypatch, known_by):
     monkeypatch.setattr("ayder.client.tasks.reporting.SPACE_RETRY_S", 0.01)
     result = note.enqueue(1)
     full = DiskAdmission(0).error(is_own_disk_full=True)
-    requests.fail(b"/transaction", Unavailable(full.message, code=full.code.wire), times=3)
+    message, details = ("refused", full.details) if known_by == "field" else (full.message, {})
+    requests.fail(b"/transaction", Unavailable(message, code=full.code.wire, details=details), times=3)
     drain(tasks)
     assert result.state() == "succeeded"
     assert calls == [1]

@@ -208,7 +208,7 @@ AFTER_PROCEDURES: dict[str, dict[str, str]] = {
         ("mv kept.toml", "scp secrets/node-$n/https.pem", "rm secrets/", "scp both.pem", "scp $own", "rm -r old-authority"),
         _restart_and_write(),
     ),
-    "lost-disk": dict.fromkeys(("ssh node-3 systemctl start ayder\n", "ayder backup", "ayder api PUT"), _restart_and_write()),
+    "lost-disk": dict.fromkeys(("ssh node-3 systemctl start ayder\n", "ayder backup", "/majority"), _restart_and_write()),
     "membership": {
         "systemctl disable": _restart_and_write("10.0.0.4:1109", "10.0.0.2:1109", "10.0.0.3:1109"),
         "port = 8443": _restart_and_write("10.0.0.2:1109", "10.0.0.3:1109", "10.0.0.4:8443"),
