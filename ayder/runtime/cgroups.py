@@ -9,9 +9,25 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import PurePosixPath
-from typing import Final
+from typing import Final, NamedTuple
 
 _HIERARCHICAL_LIMIT: Final = re.compile(r"(?m)^hierarchical_memory_limit ([1-9][0-9]*)$")
+_PERIOD_COUNTS: Final = re.compile(r"(?m)^nr_periods ([0-9]+)\nnr_throttled ([0-9]+)$")
+
+
+class Throttling(NamedTuple):
+    """The scheduling periods in which a group with a CPU quota has run, and how many of them it spent partly stopped."""
+
+    periods: int
+    throttled: int
+
+    def share_since(self, earlier: Throttling) -> float:
+        """Return the share of the periods after ``earlier`` that were throttled."""
+        share = (self.throttled - earlier.throttled) / max(1, self.periods - earlier.periods)
+        return round(min(max(share, 0.0), 1.0), 2)  # the counts may be of different groups
+
+
+NEVER_THROTTLED: Final = Throttling(0, 0)
 
 
 def memory_limit(root: str = "") -> int | None:
@@ -44,6 +60,13 @@ def cpu_limit(root: str = "") -> float | None:
                 case [quota, period]:  # an unlimited quota is "max" or -1, which leaves only the period
                     limits.append(quota / period)
     return min(limits, default=None)
+
+
+def cpu_throttling(root: str = "") -> Throttling:
+    """Return the counts of the group that has been throttled most often. They are 0 without a CPU quota."""
+    found = (_PERIOD_COUNTS.search(_read(f"{group}/cpu.stat")) for group in _groups(root, "cpu"))
+    counts = [Throttling(int(match[1]), int(match[2])) for match in found if match]
+    return max(counts, key=lambda count: (count.throttled, count.periods), default=NEVER_THROTTLED)
 
 
 def _groups(root: str, controller: str) -> Iterator[str]:

@@ -93,3 +93,14 @@ def test_memory_is_the_smaller_of_physical_memory_and_the_limit(monkeypatch: pyt
     for limit, expected in ((None, 1_000_000), (5000, 5000), (1 << 62, 1_000_000)):
         monkeypatch.setattr(cgroups, "memory_limit", lambda limit=limit: limit)
         assert platform.memory_bytes() == expected
+
+
+@pytest.mark.parametrize(
+    ("groups", "mounts", "directory"), [("0::/a/b\n", V2, "a"), (V1_GROUPS, V1.format("/"), "cpu,cpuacct/a")]
+)
+def test_throttling_is_that_of_the_group_with_the_quota(tmp_path: Path, groups, mounts, directory) -> None:
+    stat = "usage_usec 5\nnr_periods {}\nnr_throttled {}\nthrottled_usec 9"
+    write_tree(
+        tmp_path, groups, mounts, {f"{directory}/cpu.stat": stat.format(80, 20), f"{directory}/b/cpu.stat": stat.format(0, 0)}
+    )
+    assert cgroups.cpu_throttling(str(tmp_path)) == (80, 20)

@@ -18,7 +18,7 @@ from ayder.config.loading import DEV_TOKEN, token_hash
 from ayder.config.settings import Config
 from ayder.formats.hosts import is_loopback
 from ayder.formats.x509 import common_validity
-from ayder.runtime import platform
+from ayder.runtime import cgroups, platform
 from ayder.runtime.memory import MemoryMeter
 from ayder.runtime.process import RESERVED_FILES
 from ayder.storage.filesystem.inodes import free_inodes
@@ -53,6 +53,7 @@ class Cpu(TypedDict):
     count: Annotated[int, Meta(ge=1)]
     workers: Annotated[_Count, "The number of frontend processes"]
     busiest_share: Annotated[float, "The event loop's highest share of a CPU in the last hour"]
+    throttled_share: Annotated[float, "The share of the last hour's scheduling periods in which a CPU quota stopped the node"]
 
 
 class Disk(TypedDict):
@@ -88,8 +89,16 @@ class MachineInfo(TypedDict):
     clients: Annotated[_Transport, "How clients reach the node"]
 
 
-def machine_info(config: Config, busiest_share: float = 0.0) -> MachineInfo:
-    """Describe the host. ``busiest_share`` is measured by a running node."""
+def machine_info(
+    config: Config, busiest_share: float = 0.0, throttling: cgroups.Throttling = cgroups.NEVER_THROTTLED
+) -> MachineInfo:
+    """Describe the host. A running node has measured ``busiest_share``, and the ``throttling`` of up to an hour ago."""
+    cpu = Cpu(
+        count=platform.cpu_count(),
+        workers=config.http.workers,
+        busiest_share=busiest_share,
+        throttled_share=cgroups.cpu_throttling().share_since(throttling),
+    )
     files = _limit(resource.RLIMIT_NOFILE, hard=True)
     waiting_clients = 2 * config.http.max_stream_subscribers  # event streams and long polls have an allowance each
     return {
@@ -97,7 +106,7 @@ def machine_info(config: Config, busiest_share: float = 0.0) -> MachineInfo:
         "open_files": {"limit": files, "wanted": config.http.max_connections + waiting_clients + RESERVED_FILES},
         "memory_bytes": {"limit": memory_limit(), "wanted": _wanted_memory(config)},
         "address_space_bytes": {"limit": _limit(resource.RLIMIT_AS), "wanted": config.kv.map_bytes * 5 // 4},
-        "cpu": {"count": platform.cpu_count(), "workers": config.http.workers, "busiest_share": busiest_share},
+        "cpu": cpu,
         "disk": _disk(config),
         "certificates": list(_certificates(config)),
         "dev_token": _who_may_use_dev(config),

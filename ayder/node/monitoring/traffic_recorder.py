@@ -12,6 +12,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.model.clocks import next_wake
 from ayder.node.monitoring.metrics import Metrics
 from ayder.node.monitoring.traffic_history import INTERVAL_S, MAX_INTERVALS, Totals, TrafficHistory
+from ayder.runtime import cgroups
 from ayder.storage.interface import LogStore
 
 _MIN_REQUESTS_PER_S = 500
@@ -29,18 +30,25 @@ class TrafficRecorder:
         self._metrics = metrics
         self._loop_shares: deque[float] = deque(maxlen=MAX_INTERVALS)
         self._last_sample = self._sample()
+        self._throttling: deque[cgroups.Throttling] = deque(maxlen=MAX_INTERVALS)
 
     async def run(self) -> None:
         while True:
             self.history.observe(trio.current_time(), self._totals())
             self._loop_shares.append(self._loop_share())
             self._last_sample = self._sample()
+            self._throttling.append(await trio.to_thread.run_sync(cgroups.cpu_throttling))
             await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
 
     @property
     def busiest_loop_share(self) -> float:
         """The highest share of one CPU that the event loop has spent serving requests, in any interval of the last hour."""
         return round(max((self._loop_share(), *self._loop_shares)), 2)
+
+    @property
+    def earliest_throttling(self) -> cgroups.Throttling:
+        """The counts of the CPU quota at the beginning of the history."""
+        return self._throttling[0] if self._throttling else cgroups.NEVER_THROTTLED
 
     def _sample(self) -> tuple[float, float, int]:
         """Return the monotonic time, the event loop's CPU time and the number of responses so far."""

@@ -204,6 +204,16 @@ def test_frontends_are_suggested_for_a_node_that_is_cpu_bound(share, workers, co
     assert all("Frontends help with produce requests" in result.mend for result in results)
 
 
+@pytest.mark.parametrize("sync_s", [[0.05, 0.05, 0.09], [0.001, 0.001, 0.9]], ids=["slow", "stalled"])
+@pytest.mark.parametrize(("share", "is_throttled"), [(0.6, True), (0.01, False)])
+def test_slow_syncs_under_a_cpu_quota_are_not_blamed_on_the_disk(sync_s, share, is_throttled):
+    disk, *cpu = findings({"sync_s": sync_s, "cpu": {"throttled_share": share}})
+    assert disk.state == "warning"
+    assert ("CPU quota" in disk.mend) == is_throttled
+    assert ("SSD" in disk.mend or "disk stalls" in disk.mend) != is_throttled
+    assert ["throttled the node in 60%" in finding.text for finding in cpu] == [True] * is_throttled
+
+
 def test_an_invalid_timeout_is_a_usage_error(node: str, cli: Cli) -> None:
     result = cli("doctor", "-s", node, "--timeout", "soon")
     assert result.code == 2 and "--timeout" in result.err

@@ -4,7 +4,9 @@ from types import SimpleNamespace
 
 from ayder.node.monitoring import traffic_recorder
 from ayder.node.monitoring.traffic_recorder import TrafficRecorder
+from ayder.runtime import cgroups
 from tests.support.in_process import running
+from tests.support.waiting import until
 
 
 async def test_only_cpu_time_under_request_load_counts(monkeypatch):
@@ -18,3 +20,12 @@ async def test_only_cpu_time_under_request_load_counts(monkeypatch):
         assert (await client.get("/admin/checkup"))["cpu"]["busiest_share"] == 0
         client.node.metrics.observe_request("/kv/{ns}/{key*}", 200, 0.001, 40_000)
         assert (await client.get("/admin/checkup"))["cpu"]["busiest_share"] == 0.9
+
+
+async def test_throttling_counts_from_the_beginning_of_the_history(monkeypatch):
+    counts = [cgroups.Throttling(periods=1_000_000, throttled=10)]
+    monkeypatch.setattr(cgroups, "cpu_throttling", lambda: counts[-1])
+    async with running() as client:
+        await until(lambda: client.node.traffic.earliest_throttling == counts[0])
+        counts.append(cgroups.Throttling(periods=1_000_100, throttled=70))
+        assert (await client.get("/admin/checkup"))["cpu"]["throttled_share"] == 0.6

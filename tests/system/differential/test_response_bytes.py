@@ -26,7 +26,7 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {"/admin/checkup": "running_queries waiting_queries", "GET /broker/groups/": "members"}
+ADDED = {"/admin/checkup": "running_queries waiting_queries throttled_share", "GET /broker/groups/": "members"}
 """The same for fields that the newest release does not have."""
 ADDED_WORDS = []
 """Parts of messages that the newest release does not have."""

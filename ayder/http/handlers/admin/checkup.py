@@ -36,7 +36,8 @@ def checkup(context: Context, request: Request, _parameters: tuple[bytes, ...]) 
     async def run() -> Response:
         config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
-        machine = await trio.to_thread.run_sync(machine_info, config, context.node.traffic.busiest_loop_share)
+        traffic = context.node.traffic
+        machine = await trio.to_thread.run_sync(machine_info, config, traffic.busiest_loop_share, traffic.earliest_throttling)
         health = context.node.placement.probes.health()
         members = [_member(name, peer, health[name]) for name, peer in sorted(context.node.peer_status().items())]
         level = api.FeatureLevel(
