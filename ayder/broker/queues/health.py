@@ -31,6 +31,8 @@ KINDS: Final = (FULL, STUCK, MISCONFIGURED)
 """The problems that ``/ready`` and the metrics count. The next two may be intended, so only the queue's status has them."""
 PAUSED: Final = "paused"
 RETAINING: Final = "retaining"
+NO_SPACE: Final = "waiting_for_space"
+"""Also only in the queue's status, because ``/ready`` and the metrics report the full disk itself."""
 
 _STUCK_ATTEMPTS: Final = 10
 """Deliveries after which a record with no attempt limit counts as stuck. They take 7 minutes with the default backoff."""

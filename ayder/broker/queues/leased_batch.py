@@ -62,6 +62,8 @@ class ReceiveOptions:
     """Whether the records are only moved to another topic, so that the queue's limits do not apply."""
     required_filter: QueueFilter | None = None
     """If this is set, the receive fails with condition_failed as soon as the queue does not have this filter."""
+    token: str = ""
+    """The name of the worker's token, by which the writes of its jobs are recognised on a full disk (``space_guard.py``)."""
 
 
 @attrs.define(slots=True, eq=False)

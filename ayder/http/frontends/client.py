@@ -40,6 +40,7 @@ from ayder.http.frontends import wire
 from ayder.http.frontends.channel import Channel
 from ayder.http.frontends.producer import BatchRejected, Producer
 from ayder.http.messages import Deferred, Request, Response
+from ayder.model.errors import ErrorCode
 from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsSocket
 
@@ -341,7 +342,8 @@ class Client:
                 break  # the node's response to an earlier, relayed request must be written first
             else:
                 if response.error is not None:
-                    services.channel.send(wire.ErrorSent(request.principal.name, response.status))
+                    lacked_bytes = len(request.body) if response.error.code is ErrorCode.STORAGE_FULL else None
+                    services.channel.send(wire.ErrorSent(request.principal.name, response.status, lacked_bytes))
                     response = error_response(response.error, retry_after_s=services.config.retry_after_s)
                 response.lines = request.response_lines
                 pieces += services.writer.whole(response, head_only=False, connection=b"")

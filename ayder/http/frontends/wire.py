@@ -205,6 +205,8 @@ class ErrorSent(_Message):
 
     token: str
     status: int
+    lacked_bytes: int | None = None
+    """The size of the request's body, if the error is that the disk is full."""
 
 
 class Appended(_Message):

@@ -153,6 +153,7 @@ def _verify_and_parse(context: Context, request: Request, queue_name: str, body_
     def dispatch(name: str, fields: Any) -> HandlerResult:
         body_type, operation = OPERATIONS[name]
         body = fields if type(fields) is body_type else _convert(body_type, fields, queue_name)
+        request.is_sqs_lease_operation = name == _RECEIVE or name in _WITH_HANDLES
         if not context.broker.driver.ready:
             request.is_repeatable = _is_repeatable(name, request, body)
         require_ready(context)
