@@ -1,0 +1,148 @@
+"""The runbook on processes: at full size with default settings, and across an upgrade."""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from ayder.client import Client
+from ayder.client.tasks import Tasks
+from ayder.config.settings import StorageConfig
+from tests.cli.conftest import cli  # noqa: F401 - a fixture
+from tests.support.releases import ROOT, old_code, released_source
+from tests.support.server import Server
+from tests.support.small_disks import mounted
+from tests.support.waiting import HANG_S, wait_for
+from tests.system.cluster.local import Cluster
+from tests.system.exhaustion.harness import Retrier, Site
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+
+SIZES = ("segment_bytes", "segment_blocks", "preallocate_bytes", "reserve_bytes")
+DEFAULTS = {f"storage__{name}": getattr(StorageConfig(), name) for name in SIZES} | {"logging__level": "info"}
+JOBS = 600
+APPLICATION = """
+import time
+from ayder.client.tasks import Tasks
+
+tasks = Tasks("shop")
+
+@tasks.task(name="double")
+def double(number):
+    time.sleep(0.5)
+    return 2 * number
+"""
+
+
+def start_worker(site):
+    (site.directory / "shop.py").write_text(APPLICATION)
+    command = [sys.executable, "-m", "ayder.client.tasks", "worker", "shop:tasks", "--concurrency", "4", "--threads"]
+    environment = os.environ | {"AYDER_URL": ",".join(site.urls), "AYDER_TOKEN": "dev", "PYTHONPATH": str(ROOT)}
+    with (site.directory / "worker.err").open("w") as log:
+        worker = subprocess.Popen(command, cwd=site.directory, env=environment, stderr=log)
+    site.on_exit.callback(worker.wait)
+    site.on_exit.callback(worker.kill)
+
+
+def has_caught_up(cluster, name):
+    commit_index = cluster.status_of(cluster.wait_leader()).commit_index
+    status = cluster.status_of(name)
+    return status is not None and status.ready and status.applied_index >= commit_index
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_three_disks_of_1_gb_fill_and_recover_while_clients_run_and_members_restart(tmp_path, cli):  # noqa: F811
+    disks = {name: tmp_path / "disks" / name for name in ("n1", "n2", "n3")}
+    with mounted(disks.values(), "1g"), Cluster(tmp_path, **DEFAULTS) as cluster, ExitStack() as on_exit:
+        for name, disk in disks.items():
+            cluster.nodes[name].data = disk / "data"
+        site = Site(cluster, tmp_path, cli, on_exit)
+        cluster.start()
+        client = site.client()
+        client.topic("logs").create(1)
+        value = os.urandom(500_000)
+        for number in range(200):
+            client.kv("table").put(str(number), value)
+        tasks = Tasks("shop", client=client)
+        double = tasks.task(name="double")(lambda number: 2 * number)
+        tasks.deploy()
+        results = [double.enqueue(number) for number in range(JOBS)]
+        start_worker(site)
+
+        logs = site.client(timeout=5).topic("logs")
+        with Retrier(lambda number: logs.send(value, key=str(number))) as producer:
+            wait_for(lambda: producer.rejections_in_a_row >= 3, seconds=3 * HANG_S)
+            for name in cluster.names:
+                cluster.stop(name)
+                time.sleep(8)  # the absence, during which the others' log cleaners make several passes
+                cluster.start(name)
+                wait_for(lambda name=name: has_caught_up(cluster, name), interval=0.5)
+            print(site.run("ayder queue ls --problems").out.decode(), producer.rejections[-1])
+
+            written = producer.acknowledged
+            trimmed_at = time.monotonic()
+            assert site.run("ayder topic trim logs --before -10").code == 0
+            producer.stop_at = written + 100
+            wait_for(lambda: producer.acknowledged >= written + 20, lambda: producer.rejections[-1], seconds=60)
+            print(f"after {written} records, writes resumed in {time.monotonic() - trimmed_at:.1f} s")
+            wait_for(lambda: producer.acknowledged >= producer.stop_at)
+
+        assert [result.get(timeout=HANG_S) for result in results] == [2 * number for number in range(JOBS)]
+        assert all(client.kv("table").get(str(number)).value == value for number in range(200))
+        assert {int(record.key) for record in client.topic("logs").read()} >= set(range(written, producer.acknowledged))
+        for name in cluster.names:
+            wait_for(lambda name=name: has_caught_up(cluster, name), interval=0.5)
+        output = "".join(path.read_text() for path in tmp_path.glob("n?/life-*.err"))
+        assert "the disk is full" in output
+        assert "deleted its log" not in output
+        assert "receiving a snapshot" not in output
+
+
+@pytest.mark.parametrize("free_bytes", [0, 3 << 20])
+def test_a_nearly_full_node_of_0_12_is_upgraded_and_each_release_reads_the_exports_of_the_other(tmp_path, free_bytes):
+    (tmp_path / "old").mkdir()
+    old = [sys.executable, "-c", old_code(released_source("0.12.0", tmp_path / "old"))]
+    disk = tmp_path / "disk"
+    rows = {str(number): os.urandom(100_000) for number in range(20)}
+
+    def check_rebuilt(command):
+        """Restart without the KV store's file, so that the keys come from the export."""
+        server.kill()
+        shutil.rmtree(server.data / "kv")
+        with Client(server.start(command=command), token="dev") as client:
+            assert {entry.key: entry.value for entry in client.kv("table").items()} == rows
+
+    with mounted([disk], "32m"), Server(tmp_path / "node", **DEFAULTS) as server:
+        server.data = disk / "data"
+        with Client(server.start(command=old), token="dev") as client:
+            for key, value in rows.items():
+                client.kv("table").put(key, value)
+            client.api("POST", "/admin/snapshot")
+        check_rebuilt(None)
+        check_rebuilt(old)
+
+        with Client(server.url, token="dev") as client:
+            rows["0"] = b"changed since the export"
+            client.kv("table").put("0", rows["0"])
+            client.topic("logs").create(1)
+            for _ in range(100):
+                client.topic("logs").send(os.urandom(100_000))
+        assert server.terminate() == 0
+        (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - free_bytes))
+
+        with Client(server.start(), token="dev", timeout=0.5) as client:
+            producer = Retrier(lambda _number: client.topic("logs").send(os.urandom(100_000)))
+            wait_for(lambda: producer.attempt() or producer.rejections)
+            assert producer.acknowledged * 100_000 >= free_bytes / 4
+        with Client(server.url, token="dev", timeout=HANG_S) as client:
+            client.topic("logs").delete()
+            for _ in range(30):
+                client.topic("other").send(os.urandom(100_000))
+        newest_export = max(server.data.glob("checkpoints/*.kvx"))
+        assert newest_export.stat().st_size < 3_000_000, "it has the history"
+        check_rebuilt(old)
