@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from ayder.broker.queues.fairness import Kind
-from ayder.broker.queues.shared_partition import SharedPartition
+from ayder.broker.queues.dispatch_state.fairness import Kind
+from ayder.broker.queues.dispatch_state.shared_partition import SharedPartition
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from tests.support.drawn import drawn

@@ -7,9 +7,10 @@ import trio
 
 from ayder.broker.cleaning import retention
 from ayder.broker.groups import idle_groups
-from ayder.broker.queues import shared_partition, visibility
-from ayder.broker.queues.fairness import Kind
-from ayder.broker.queues.throttle import Throttle
+from ayder.broker.queues.dispatch_state import shared_partition
+from ayder.broker.queues.dispatch_state.fairness import Kind
+from ayder.broker.queues.restrictions.throttle import Throttle
+from ayder.broker.queues.statistics import visibility
 from ayder.broker.rocket import topics as rocket_topics
 from ayder.broker.rocket.partitions import RocketPartition, RocketTopic
 from ayder.broker.state import groups
@@ -93,7 +94,7 @@ async def test_cancelled_jobs_are_counted_in_slices(calls_of, monkeypatch):
 
 async def test_the_newest_dead_jobs_are_found_in_slices(calls_of, monkeypatch):
     monkeypatch.setattr("ayder.broker.time_slices.SLICE_S", 0)
-    monkeypatch.setattr("ayder.broker.queues.dead_letter_index._STEP", 1)
+    monkeypatch.setattr("ayder.broker.queues.dead_lettering.dead_letter_index._STEP", 1)
     async with running() as client:
         await create(client)
         await client.produce("t", *[b"x"] * 6)

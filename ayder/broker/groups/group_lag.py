@@ -3,7 +3,7 @@
 A group's lag in a topic is the number of records after its committed offsets, including all records of partitions in which it
 has not committed. Its lag in time is the age of the oldest of them, so it is 0 for a group that is up to date with an idle
 topic. If the group is a queue, only its unfinished records count, and its lag in time allows for delays
-(``broker/queues/lag.py``).
+(``broker/queues/statistics/lag.py``).
 
 A node may have millions of committed offsets, too many to visit in one scrape. A metrics scrape therefore reports a limited
 number of groups individually, and one total for the rest. That total is added up over several scrapes, which together make one

@@ -2,22 +2,24 @@
 
 ``QueueCoordinator`` is the entry point. It keeps one ``Dispatcher`` per queue, which selects records from the queue's
 partitions (``SharedPartition``, or ``ExclusivePartition`` when the queue is ordered by partition) and returns them as a
-``LeasedBatch``. It obeys the queue's limits (``throttle.py``), filter (``job_filter.py``) and priorities (``priorities.py``).
-``OpBatcher`` combines the leases, acknowledgements and nacks of many workers into one log command. Other modules prefetch
-records, move them to and from dead-letter topics, and report statistics.
+``LeasedBatch``. ``OpBatcher`` combines the leases, acknowledgements and nacks of many workers into one log command.
+
+* ``selection/`` chooses records, from the indexes in ``dispatch_state/``, and ``restrictions/`` has the limits and the filter.
+* ``leasing/`` tracks workers and their leases, and ``dead_lettering/`` moves records to and from dead-letter topics.
+* ``statistics/`` reports on queues, and ``operations/`` lists, purges and redrives their jobs.
 
 A receive request takes these steps:
 
-1. The dispatcher asks ``throttle.py`` how many records the queue's limits and its hold allow.
-2. ``selector.py`` chooses the next partition, by rotation (``rotation.py``) or by priority. ``searches.py`` lets new records and
-   redeliveries take turns.
-3. ``picker.py`` finds the records in that partition, and applies the filter. A request that finds no record waits in
-   ``waiting_workers.py``.
+1. The dispatcher asks ``restrictions/throttle.py`` how many records the queue's limits and its hold allow.
+2. ``selection/selector.py`` chooses the next partition, by rotation (``selection/rotation.py``) or by priority.
+   ``selection/searches.py`` lets new records and redeliveries take turns.
+3. ``selection/picker.py`` finds the records in that partition, and applies the filter. A request that finds no record waits in
+   ``leasing/waiting_workers.py``.
 4. The dispatcher proposes the lease, and the response is sent once it has been applied. Only the leader remembers which worker
-   holds it (``recent_workers.py``).
+   holds it (``leasing/recent_workers.py``).
 
-``last_attempts.py`` dead-letters a record whose last attempt has failed. ``memory_guard.py`` keeps the waiting records of all
-queues within the leader's memory.
+``last_attempts.py`` dead-letters a record whose last attempt has failed. ``restrictions/memory_guard.py`` keeps the waiting
+records of all queues within the leader's memory.
 
 Terms used throughout the package:
 

@@ -1,8 +1,8 @@
 """Keeps the states of jobs true in queues that no worker polls.
 
 A receive request does two kinds of work on the way: it dead-letters the records whose last lease has expired, and it corrects
-outdated due times (``delay_searches.py``). The leader's ``QueueSweeper`` does the same for every queue, including paused ones,
-every few seconds and after each clock correction. On every node, it also frees what was kept for deleted queues.
+outdated due times (``selection/delay_searches.py``). The leader's ``QueueSweeper`` does the same for every queue, including
+paused ones, every few seconds and after each clock correction. On every node, it also frees what was kept for deleted queues.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.queues.picker import Exhausted
+from ayder.broker.queues.selection.picker import Exhausted
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ayder.broker.queues.leased_batch import LeasedBatch, ReceiveOptions
+from ayder.broker.queues.leasing.leased_batch import LeasedBatch, ReceiveOptions
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ayder.broker.queues.delays import accepted_headers
+from ayder.broker.queues.dispatch_state.delays import accepted_headers
 from ayder.broker.writing.priorities import requested_partition
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, Record

@@ -16,8 +16,8 @@ from functools import lru_cache
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from ayder.broker.queues import dead_letters
-from ayder.broker.queues.dead_letters import LeasedRecord
+from ayder.broker.queues.dead_lettering import dead_letters
+from ayder.broker.queues.dead_lettering.dead_letters import LeasedRecord
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.sqs.catalog import read_key

@@ -13,9 +13,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from ayder.broker.queues.dead_letter_index import Position
-from ayder.broker.queues.late_acks import LateAck
-from ayder.broker.queues.op_batcher import Outcome
+from ayder.broker.queues.dead_lettering.dead_letter_index import Position
+from ayder.broker.queues.leasing.op_batcher import Outcome
+from ayder.broker.queues.operations.late_acks import LateAck
 from ayder.broker.state.in_flight import FINISHED, NOT_LEASED, TAKEN_OVER, RecordState
 from ayder.http.errors import PendingResponse, error_response
 from ayder.http.lease_exemption import receipt_validity

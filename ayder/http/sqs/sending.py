@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from ayder.broker.queues.dead_letters import append_times
-from ayder.broker.queues.delays import DELIVER_AFTER_MS
+from ayder.broker.queues.dead_lettering.dead_letters import append_times
+from ayder.broker.queues.dispatch_state.delays import DELIVER_AFTER_MS
 from ayder.broker.state.topics import Topic
 from ayder.broker.writing.topic_rules import TopicWrite
 from ayder.http.awaiting import response_of

@@ -16,7 +16,7 @@ import attrs
 import trio
 
 from ayder.broker.cleaning.sealing import Sealer
-from ayder.broker.queues.memory_guard import RECORD_BYTES
+from ayder.broker.queues.restrictions.memory_guard import RECORD_BYTES
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from ayder.broker.cleaning import erasure
-from ayder.broker.queues import dead_letters
+from ayder.broker.queues.dead_lettering import dead_letters
 from ayder.broker.state.full_key_window import IdempotencyWindow
 from ayder.broker.writing import retries
 from ayder.broker.writing.erased_copies import Copy, without_erased

@@ -5,7 +5,7 @@ import json
 import pytest
 import trio
 
-from ayder.broker.queues.dead_letters import DeadLetterWriter
+from ayder.broker.queues.dead_lettering.dead_letters import DeadLetterWriter
 from tests.support.in_process import running
 from tests.support.sqs import Sqs, arn, redrive_policy
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ayder.broker.queues.prefetcher import Prefetcher
+from ayder.broker.queues.selection.prefetcher import Prefetcher
 from ayder.http.webhooks.delivery import Delivery
 from tests.http.webhooks.hooks import SECRET, configured, entry, receiving, secret_file
 from tests.support.in_process import running

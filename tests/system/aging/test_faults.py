@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from ayder.broker.local_state.group_activity import GroupActivity
-from ayder.broker.queues.page_source import PageSource
+from ayder.broker.queues.selection.page_source import PageSource
 from ayder.broker.sharing.members import Members
 from ayder.storage.segments.retained import count_retained
 from tests.system.aging.features.housekeeping import Housekeeping
@@ -73,7 +73,7 @@ FAULTS = [
     fault("an erased record loses its size", "ayder.model.sizes.RunSizes.until", size_after_erasure, "size|fit", Records),
     fault(
         "a receive keeps a page that was emptied",
-        "ayder.broker.queues.page_source.PageSource.page",
+        "ayder.broker.queues.selection.page_source.PageSource.page",
         page_even_if_empty,
         "500",
         Records,
@@ -118,7 +118,7 @@ FAULTS = [
     fault("groups read redriven copies", "ayder.broker.groups.group_reader.redriven_indexes", lambda *_: [], "reader read", Jobs),
     fault(
         "queues deliver erased records",
-        "ayder.broker.queues.leased_batch._is_erased",
+        "ayder.broker.queues.leasing.leased_batch._is_erased",
         lambda *_: False,
         "erased|read returned",
         Jobs,

@@ -11,8 +11,9 @@ import re
 from typing import NamedTuple
 
 from ayder.broker.cleaning import catching_up
-from ayder.broker.queues import delays, throttle
-from ayder.broker.queues.limits import MAX_WAITING
+from ayder.broker.queues.dispatch_state import delays
+from ayder.broker.queues.restrictions import throttle
+from ayder.broker.queues.restrictions.limits import MAX_WAITING
 from ayder.broker.reading import record_filter
 from ayder.broker.state import erasure, in_flight
 from ayder.broker.writing import idempotency

@@ -6,7 +6,7 @@ import random
 import re
 import socket
 
-from ayder.broker.queues.memory_guard import RECORD_BYTES
+from ayder.broker.queues.restrictions.memory_guard import RECORD_BYTES
 from ayder.model.resources import Resource
 from tests.http.frontends.nodes import request
 from tests.support.small_disks import mounted
@@ -380,7 +380,7 @@ class Memory(Row):
         self._set_limit(1 << 40)
         self.startup_code = patch("ayder.runtime.platform", "memory_bytes", f"lambda: int(open({str(self._limit)!r}).read())")
         self.startup_code += patch("ayder.node.monitoring.memory_report", "LIMIT_INTERVAL_S", 0.2)
-        self.startup_code += patch("ayder.broker.queues.memory_guard", "RECORD_BYTES", 5 * RECORD_BYTES)
+        self.startup_code += patch("ayder.broker.queues.restrictions.memory_guard", "RECORD_BYTES", 5 * RECORD_BYTES)
 
     def _set_limit(self, size_bytes):
         new = self._limit.with_suffix(".new")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ayder.broker.queues.delays import MAX_DELAY_MS
+from ayder.broker.queues.dispatch_state.delays import MAX_DELAY_MS
 from ayder.formats.csv_numbers import DECIMALS
 from ayder.http.parsing.parameter_types import Bytes, Flag, Integer, Text
 from ayder.http.parsing.shared_parameters import ACK_PARAMETERS, EPOCH, IDEMPOTENCY_HEADER, TRACE_HEADERS

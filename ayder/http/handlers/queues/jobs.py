@@ -13,10 +13,11 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from ayder.broker.queues.dead_letter_index import Position, TimedPosition
-from ayder.broker.queues.dead_letters import can_dead_letter, leased_records
-from ayder.broker.queues.failure_reasons import decrypted
-from ayder.broker.queues.job_list import (
+from ayder.broker.queues.dead_lettering.dead_letter_index import Position, TimedPosition
+from ayder.broker.queues.dead_lettering.dead_letters import can_dead_letter, leased_records
+from ayder.broker.queues.dead_lettering.failure_reasons import decrypted
+from ayder.broker.queues.leasing.leased_batch import erased_offsets
+from ayder.broker.queues.operations.job_list import (
     DEAD,
     FINISHED,
     LEASED,
@@ -27,7 +28,6 @@ from ayder.broker.queues.job_list import (
     dead_jobs,
     newest_dead_jobs,
 )
-from ayder.broker.queues.leased_batch import erased_offsets
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.access.audit import audit_request

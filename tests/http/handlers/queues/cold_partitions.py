@@ -1,7 +1,7 @@
 """Simulate a partition whose records are never in memory."""
 
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.page_source import CacheMiss, PageSource
+from ayder.broker.queues.selection.page_source import CacheMiss, PageSource
 
 
 def keep_on_disk(client, monkeypatch, number):

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from ayder.broker.queues.dispatcher import Dispatcher
-from ayder.broker.queues.op_batcher import OpBatcher
+from ayder.broker.queues.leasing.op_batcher import OpBatcher
 from ayder.broker.state.queues import QueueTable
 from ayder.http.upstream.third_party import ThirdPartyClient
 from ayder.model.queue_ops import QueueOpKind

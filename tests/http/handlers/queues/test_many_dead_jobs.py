@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from ayder.broker.queues import dead_letter_index, redrive
-from ayder.broker.queues.dead_letter_index import Position
+from ayder.broker.queues.dead_lettering import dead_letter_index
+from ayder.broker.queues.dead_lettering.dead_letter_index import Position
+from ayder.broker.queues.operations import redrive
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running

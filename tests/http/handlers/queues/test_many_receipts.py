@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from ayder.broker.queues.dead_letters import DeadLetterWriter
+from ayder.broker.queues.dead_lettering.dead_letters import DeadLetterWriter
 from ayder.broker.state import queues
 from ayder.model.queue_ops import coalesced
 from tests.support.in_process import running

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ayder.broker.queues import memory_guard
+from ayder.broker.queues.restrictions import memory_guard
 from ayder.model.resources import Resource
 from ayder.runtime import platform
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ayder.broker.queues.leased_batch import ReceiveOptions
+from ayder.broker.queues.leasing.leased_batch import ReceiveOptions
 from ayder.model.errors import AyderError
 from tests.http.handlers.queues.queue_requests import QUEUE, keyed, put, receipts, receive, values
 from tests.support.in_process import running

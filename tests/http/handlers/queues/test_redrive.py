@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from ayder.broker.partitioning.key_hash import partition_for_key
-from ayder.broker.queues import redrive
+from ayder.broker.queues.operations import redrive
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running

@@ -5,10 +5,10 @@ import contextlib
 import pytest
 import trio
 
-from ayder.broker.queues import shared_partition
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.leased_batch import ReceiveOptions
-from ayder.broker.queues.op_batcher import IGNORE_OUTCOME
+from ayder.broker.queues.dispatch_state import shared_partition
+from ayder.broker.queues.leasing.leased_batch import ReceiveOptions
+from ayder.broker.queues.leasing.op_batcher import IGNORE_OUTCOME
 from ayder.broker.state import in_flight
 from ayder.model.commands import GrowTopic, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from ayder.broker.queues import health, limits
+from ayder.broker.queues.restrictions import limits
+from ayder.broker.queues.statistics import health
 from tests.http.handlers.queues.queue_requests import QUEUE, create, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens

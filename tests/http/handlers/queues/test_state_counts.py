@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from ayder.broker.queues import job_list
+from ayder.broker.queues.operations import job_list
 from tests.http.handlers.queues.queue_requests import QUEUE, put, send
 from tests.support.in_process import running
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ayder.broker.queues import delay_searches
+from ayder.broker.queues.selection import delay_searches
 from tests.http.handlers.queues.queue_requests import QUEUE, create, keyed, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ayder.broker.queues import recent_workers
+from ayder.broker.queues.leasing import recent_workers
 from ayder.client.client import new_worker_name
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send
 from tests.support.clocks import Clocks
