@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
-from ayder.http.auth import TokenValidity
+from ayder.http.authentication.auth import TokenValidity
 from ayder.http.errors import error_response
 from ayder.http.messages import Deferred, Response, Work
 from ayder.http.middleware.revocation import Revoked

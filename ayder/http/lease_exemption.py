@@ -21,8 +21,8 @@ import attrs
 import msgspec
 
 from ayder.broker.state.queues import Queue
-from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
+from ayder.http.execution.awaiting import response_of
 from ayder.http.handlers.action_bodies import MAX_INLINE_QUEUE_BYTES, decode_in_thread
 from ayder.http.handlers.consume import members
 from ayder.http.handlers.queues.routes import MAX_RECORDS

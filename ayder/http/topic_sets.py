@@ -15,7 +15,7 @@ from ayder.broker.rocket.topics import ROCKET
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.time_slices import TimeSlice
-from ayder.http.auth import NamePattern, Principal
+from ayder.http.authentication.auth import NamePattern, Principal
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.parsing.cursors import MAX_SET_PARTITIONS, MAX_SET_TOPICS
 from ayder.http.parsing.params import invalid

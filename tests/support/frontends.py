@@ -15,7 +15,7 @@ import trio
 
 from ayder.config.loading import load_config
 from ayder.http.app import HttpApplication
-from ayder.http.auth import Authenticator
+from ayder.http.authentication.auth import Authenticator
 from ayder.http.connection.listener import HttpServer
 from ayder.http.frontends.main import run_frontend
 from ayder.http.frontends.pool import FrontendPool

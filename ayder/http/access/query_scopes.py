@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ayder.broker.state.streams import Stream
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.model.errors import AyderError
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.plan import decode_spec

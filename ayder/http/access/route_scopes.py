@@ -16,7 +16,7 @@ from typing import Any, Final
 import attrs
 import msgspec
 
-from ayder.http.auth import DESCRIBE, READ_SCHEMAS, Principal
+from ayder.http.authentication.auth import DESCRIBE, READ_SCHEMAS, Principal
 from ayder.http.context import Context
 from ayder.http.messages import HandlerResult, Request
 from ayder.http.parsing.params import Query

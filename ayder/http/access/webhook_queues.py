@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from ayder.broker.queues.dead_lettering.dead_letters import redrive_group
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.http.context import Context
 from ayder.http.router import Match
 

@@ -37,7 +37,7 @@ from ayder.broker.rocket.partitions import RocketTopic
 from ayder.broker.rocket.topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.http.app import HttpApplication
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.coalescing import records
 from ayder.http.coalescing.cohort import Cohort, PartitionWaiter, Responder, Result

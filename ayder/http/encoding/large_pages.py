@@ -24,7 +24,7 @@ import msgspec
 from ayder.broker.reading.page_memory import awaiting_encoding
 from ayder.broker.reading.record_reader import Slice
 from ayder.http.encoding.pages import BINARY, NDJSON, binary_parts, open_message_with, open_messages
-from ayder.http.threads import Threads, parse_in_thread
+from ayder.http.execution.threads import Threads, parse_in_thread
 from ayder.model.runs import KEYS
 from ayder.model.work_meter import WorkMeter
 

@@ -35,7 +35,7 @@ from typing import Any, Final
 
 from ayder.config.settings import Config
 from ayder.http.access.cache import AccessCache
-from ayder.http.auth import Authenticator
+from ayder.http.authentication.auth import Authenticator
 from ayder.http.connection.head_reader import HeadReader, RequestError
 from ayder.http.connection.head_templates import HeadTemplate, HeadTemplates, signature_of
 from ayder.http.frontends import wire

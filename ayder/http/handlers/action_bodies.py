@@ -8,12 +8,12 @@ from typing import Any, Final
 
 import msgspec
 
-from ayder.http.awaiting import response_of
 from ayder.http.context import Context
+from ayder.http.execution.awaiting import response_of
+from ayder.http.execution.threads import parse_in_thread
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import decode_json
-from ayder.http.threads import parse_in_thread
 from ayder.model.work_meter import WorkMeter
 
 MAX_INLINE_BYTES: Final = 256 << 10

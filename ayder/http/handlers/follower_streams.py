@@ -6,8 +6,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ayder.http.access.tickets import has_ticket
-from ayder.http.awaiting import response_of
 from ayder.http.context import Context
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import Request, Response, Work
 from ayder.http.middleware.forwarding import opens_event_stream
 from ayder.model.errors import AyderError

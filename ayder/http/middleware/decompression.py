@@ -4,7 +4,7 @@ A compressed request is routed to a wrapper that decompresses the body and then 
 server and endpoint, and costs nothing for requests without ``Content-Encoding``. Small bodies are decompressed inline and
 larger ones in a thread (8 MiB takes about 50 ms).
 
-Invariant: the endpoint's size limit and the memory budget (``http/body_budget.py``) apply to both the compressed and the
+Invariant: the endpoint's size limit and the memory budget (``body_budget.py``) apply to both the compressed and the
 decompressed body.
 """
 
@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import attrs
 
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
+from ayder.http.execution.threads import Threads, parse_in_thread
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.content_codings import coding_of, decompress, decompress_small
 from ayder.http.router import Body, Match, Route
-from ayder.http.threads import Threads, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
 
 _CODING: Final = b"content-encoding"

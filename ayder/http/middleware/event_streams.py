@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
-from ayder.http.auth import TokenValidity
+from ayder.http.authentication.auth import TokenValidity
 from ayder.http.fan_out.feeds import event
 from ayder.http.messages import EVENT_STREAM, NO_STORE, ChunkSender, Response
 from ayder.http.middleware.revocation import until_revoked

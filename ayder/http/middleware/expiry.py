@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from ayder.http.auth import TokenValidity
+from ayder.http.authentication.auth import TokenValidity
 
 _TICK_S: Final = 0.1
 """Expiry times are rounded up to this. A ticket lasts at most an hour, which therefore bounds the number of entries."""

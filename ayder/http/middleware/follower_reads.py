@@ -21,7 +21,7 @@ from ayder.broker.local_state.group_activity import GroupActivity
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.writing.proposer import Members
 from ayder.config.settings import Config
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import Request
 from ayder.http.middleware.forwarding import Forwarder
 from ayder.model.errors import AyderError

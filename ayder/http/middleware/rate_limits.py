@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.http.messages import Headers, Request
 from ayder.model.errors import AyderError, ErrorCode
 

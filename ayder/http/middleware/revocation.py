@@ -14,7 +14,7 @@ from functools import partial
 
 import trio
 
-from ayder.http.auth import TokenValidity
+from ayder.http.authentication.auth import TokenValidity
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime.slices import call_in_turn
 

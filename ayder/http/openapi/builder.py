@@ -19,7 +19,7 @@ import msgspec
 
 from ayder import __version__
 from ayder.http.api.errors import Error
-from ayder.http.auth import MANAGE
+from ayder.http.authentication.auth import MANAGE
 from ayder.http.errors import STATUS
 from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, reference, text
 from ayder.http.openapi.response_types import ResponseSchemas

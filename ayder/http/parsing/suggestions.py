@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from ayder.broker.state.topics import TopicCatalogue, no_such_topic
-from ayder.http.auth import DESCRIBE, Principal
+from ayder.http.authentication.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
 
 PARAMETERS: Final = frozenset(

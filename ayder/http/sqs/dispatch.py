@@ -25,6 +25,7 @@ import trio
 from ayder.http.access.audit import audit_request
 from ayder.http.context import Context, reads_are_current, require_ready
 from ayder.http.errors import error_response
+from ayder.http.execution.threads import parse_body
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import json_protocol, management, moving, query_protocol, receipts, receiving, requests, sending
@@ -33,7 +34,6 @@ from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter, re
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
 from ayder.http.sqs.signature import hash_body, verify
-from ayder.http.threads import parse_body
 from ayder.model.errors import AyderError, ErrorCode
 
 _TARGET_PREFIX: Final = "AmazonSQS."

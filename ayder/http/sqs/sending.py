@@ -19,9 +19,9 @@ from ayder.broker.queues.dead_lettering.dead_letters import append_times
 from ayder.broker.queues.dispatch_state.delays import DELIVER_AFTER_MS
 from ayder.broker.state.topics import Topic
 from ayder.broker.writing.topic_rules import TopicWrite
-from ayder.http.awaiting import response_of
 from ayder.http.context import require_ready
 from ayder.http.errors import error_response
+from ayder.http.execution.awaiting import response_of
 from ayder.http.handlers.produce.submission import choose_partition, partition_count
 from ayder.http.messages import Deferred, HandlerResult, Response, Work
 from ayder.http.parsing.records import checked_headers

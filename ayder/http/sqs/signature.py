@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from ayder.http.auth import AccessKey, Authenticator, Principal
+from ayder.http.authentication.auth import AccessKey, Authenticator, Principal
 from ayder.http.messages import Request
 from ayder.http.middleware.forwarding import client_host
 from ayder.http.sqs.errors import SqsError

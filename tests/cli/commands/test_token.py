@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ayder.config.loading import load_config
-from ayder.http.auth import Authenticator
+from ayder.http.authentication.auth import Authenticator
 from tests.cli.conftest import Cli
 
 

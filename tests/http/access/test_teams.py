@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from ayder.config.auth_settings import SCOPE, AccessKeyConfig
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.http.handlers import erase
 from ayder.http.routes import table
 from ayder.http.sqs.dispatch import OPERATIONS

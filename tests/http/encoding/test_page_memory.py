@@ -8,7 +8,7 @@ import trio.testing
 
 from ayder.broker.reading import page_memory, record_filter, record_reader, topic_reader
 from ayder.http.encoding import export_lines, large_pages
-from ayder.http.threads import Threads
+from ayder.http.execution.threads import Threads
 from tests.support.in_process import running
 from tests.support.waiting import until
 

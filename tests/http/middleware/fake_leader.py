@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 from ayder.config.loading import load_config
-from ayder.http.awaiting import response_of
 from ayder.http.errors import error_response
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import Request, Response
 from ayder.http.middleware.forwarding import Forwarder
 from ayder.http.router import Match, Route

@@ -8,8 +8,8 @@ import trio
 
 from ayder.broker.writing.proposals import Proposals
 from ayder.http.connection.server_state import ServerState
+from ayder.http.execution.threads import parse_in_thread
 from ayder.http.serve import ServedNode
-from ayder.http.threads import parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running
 from tests.support.waiting import until

@@ -14,7 +14,7 @@ import trio
 import trustme
 
 from ayder.config.loading import load_config
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import Request, Response
 from ayder.http.middleware.forwarding import Forwarder
 from ayder.http.router import Match, Route

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import Work
 from tests.support.three_nodes import name_of, three_nodes, until
 

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.http.messages import Headers, split_header_lines
 from ayder.http.middleware.rate_limits import RateLimiter
 from ayder.model.errors import AyderError, ErrorCode

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from ayder.http.errors import error_response
+from ayder.http.execution.threads import parse_if_quick
 from ayder.http.handlers.produce import ndjson
 from ayder.http.handlers.transaction_plan import TransactionBody
 from ayder.http.parsing import content_codings, large_json
-from ayder.http.threads import parse_if_quick
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import UNMETERED
 from tests.support.in_process import running

@@ -5,7 +5,7 @@ import json
 import pytest
 import trio
 
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.raft.messages import AppendReply
 from tests.http.frontends.nodes import request
 from tests.http.waiting.clients import STREAM, WAIT, node_with_crowd, over_both_protocols

@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import trio
 
-from ayder.http.body_budget import BodyBudget, Reservation
 from ayder.http.connection.listener import HttpServer
 from ayder.http.handlers import webhooks as handlers
 from ayder.http.messages import Request
+from ayder.http.middleware.body_budget import BodyBudget, Reservation
 from ayder.http.router import Match
 from ayder.model.errors import AyderError
 from tests.http.sockets import connect, read_some

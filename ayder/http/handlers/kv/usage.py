@@ -10,7 +10,7 @@ from typing import Final
 
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.api import kv as api
-from ayder.http.auth import Principal
+from ayder.http.authentication.auth import Principal
 from ayder.http.messages import Response, json_response
 from ayder.http.parsing.params import invalid
 from ayder.kv.api import KvApi

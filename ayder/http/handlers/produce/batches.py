@@ -23,8 +23,9 @@ from ayder.broker.state.topics import Topic
 from ayder.broker.writing.pending_block import AppendWaiter
 from ayder.formats.csv_rows import delimiter_of
 from ayder.formats.trace_headers import without_trace_headers
-from ayder.http.awaiting import response_of
 from ayder.http.context import require_ready
+from ayder.http.execution.awaiting import response_of
+from ayder.http.execution.threads import parse_in_thread
 from ayder.http.handlers.produce.batch_defaults import encode_lines, require_defaults_fit, with_defaults
 from ayder.http.handlers.produce.delay_warnings import delay_warning, first_delay_warning, with_warning
 from ayder.http.handlers.produce.ndjson import Lines
@@ -45,7 +46,6 @@ from ayder.http.handlers.produce.submission import (
 )
 from ayder.http.messages import Deferred, Response, Work
 from ayder.http.parsing.records import TypedRecord
-from ayder.http.threads import parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_records
 

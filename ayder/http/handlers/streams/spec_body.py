@@ -13,7 +13,7 @@ from typing import Any, Final
 import attrs
 import msgspec
 
-from ayder.http.auth import READ_SCHEMAS
+from ayder.http.authentication.auth import READ_SCHEMAS
 from ayder.http.messages import Request
 from ayder.http.parsing.field_errors import describe_field_error
 from ayder.http.parsing.params import decode_json

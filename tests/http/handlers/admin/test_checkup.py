@@ -6,7 +6,7 @@ import pytest
 
 from ayder.config.loading import load_config
 from ayder.config.settings import StartedWith
-from ayder.http.hypercorn_options import listeners
+from ayder.http.hypercorn_support.hypercorn_options import listeners
 from ayder.node.monitoring.host_info import machine_info
 from tests.support.in_process import running, scoped_tokens
 from tests.support.three_nodes import three_nodes

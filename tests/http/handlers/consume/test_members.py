@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from ayder.broker.sharing.members import LEASE_MS
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from tests.support.in_process import running, scoped_tokens
 from tests.support.three_nodes import hand_over, three_nodes
 from tests.support.waiting import settled

@@ -10,7 +10,7 @@ import trio
 from ayder.broker import time_slices
 from ayder.broker.reading.record_reader import Fetcher
 from ayder.http import topic_sets
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.http.handlers.consume.set_reader import SetReader
 from ayder.http.parsing.cursors import SetPosition, TopicKey, decode_set_cursor, set_cursor
 from ayder.model.commands import DeleteTopic

@@ -114,7 +114,7 @@ async def test_the_pages_of_usage_add_up_to_the_keys_that_a_token_may_read(seed,
                 await client.node.kv_flusher.flush()
         await client.get("/kv?usage=1&after=app", ok=400)
 
-        monkeypatch.setattr("ayder.http.auth.Principal.allows", lambda _self, _action, name=None: name != "hidden")
+        monkeypatch.setattr("ayder.http.authentication.auth.Principal.allows", lambda _self, _action, name=None: name != "hidden")
         found = Counter()
         page = {"next_after": ""}
         while page["next_after"] is not None:

@@ -7,7 +7,7 @@ import trio
 
 from ayder.broker.reading import duplicate_keys
 from ayder.broker.reading.record_reader import Fetcher
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from tests.http.coalescing.conversation import CONNECTIONS, Conversation
 from tests.http.frontends import nodes
 from tests.http.handlers.consume.filtered_streams import count_calls

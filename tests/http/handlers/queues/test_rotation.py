@@ -8,7 +8,7 @@ import pytest
 
 from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.queues.dispatcher import Dispatcher
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import Request
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of

@@ -3,7 +3,7 @@
 import pytest
 
 from ayder.config.loading import load_config
-from ayder.http.local_requests import non_local_reason, via_entry
+from ayder.http.authentication.local_requests import non_local_reason, via_entry
 from tests.support.in_process import running
 from tests.support.three_nodes import three_nodes
 

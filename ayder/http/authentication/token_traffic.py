@@ -17,7 +17,7 @@ from collections import defaultdict
 import attrs
 
 from ayder.http.api import admin as api
-from ayder.http.auth import UNRESTRICTED, Principal
+from ayder.http.authentication.auth import UNRESTRICTED, Principal
 from ayder.streams.scheduler import QueryCounts
 
 

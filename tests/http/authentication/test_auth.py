@@ -6,7 +6,7 @@ import pytest
 
 from ayder.config.loading import load_config, token_hash
 from ayder.config.settings import AuthConfig, TokenConfig
-from ayder.http.auth import Authenticator, Principal
+from ayder.http.authentication.auth import Authenticator, Principal
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running, scoped_tokens
 

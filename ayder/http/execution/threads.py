@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import attrs
 import trio
 
-from ayder.http.awaiting import response_of
+from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import HandlerResult, Request, ReservedMemory, Response, Work
 from ayder.model.errors import AyderError
 from ayder.model.work_meter import UNMETERED, WorkMeter

@@ -15,8 +15,9 @@ from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.logging import Logger
 
-from ayder.http import asgi, hypercorn_options
-from ayder.http.access_log import request_scope, response_summary
+from ayder.http import asgi
+from ayder.http.hypercorn_support import hypercorn_options
+from ayder.http.hypercorn_support.access_log import request_scope, response_summary
 from ayder.http.messages import Request, Response
 from tests.http.hypercorn_app import open_toy
 from tests.http.sockets import GET, read_all, read_some, request
@@ -343,7 +344,7 @@ async def test_inside_middleware_a_stop_completes_or_refuses_each_http2_request(
 
 
 async def test_inside_middleware_a_stop_answers_a_request_in_transit(monkeypatch):
-    monkeypatch.setattr("ayder.http.hypercorn_connections.DRAIN_QUIET_SECONDS", HANG_S)
+    monkeypatch.setattr("ayder.http.hypercorn_support.hypercorn_connections.DRAIN_QUIET_SECONDS", HANG_S)
     async with running(with_login, keep_alive_timeout=600) as worker, await worker.connect() as stream:
         await stream.send_all(GET)
         await stream.receive_some()

@@ -37,8 +37,8 @@ from typing import Final
 import attrs
 
 from ayder.config.auth_settings import SCOPE, AccessKeyConfig, AuthConfig, TokenConfig
+from ayder.http.authentication.local_requests import non_local_reason
 from ayder.http.bounded_cache import BoundedCache
-from ayder.http.local_requests import non_local_reason
 from ayder.model.errors import AyderError, ErrorCode
 
 _CACHE_ENTRIES: Final = 4096

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import trio
 
-from ayder.http.access_log import RedactingAccessLog, request_scope, response_summary
 from ayder.http.connection.server_state import ServerState
 from ayder.http.connection.transport import Hooks
+from ayder.http.hypercorn_support.access_log import RedactingAccessLog, request_scope, response_summary
 from ayder.http.messages import Request, Response
 from ayder.runtime.standard_error import standard_output
 

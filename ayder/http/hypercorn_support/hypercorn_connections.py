@@ -26,7 +26,7 @@ from ayder.http.connection.asgi_requests import UploadCounter, connection_upload
 from ayder.http.connection.http1 import DRAIN_QUIET_SECONDS
 from ayder.http.connection.http2_frames import ErrorCodes, ProtocolError
 from ayder.http.connection.response_queue import MAX_UNFLUSHED_BYTES
-from ayder.http.hypercorn_options import guard_access_log
+from ayder.http.hypercorn_support.hypercorn_options import guard_access_log
 
 
 class PlainAsgiServer(TCPServer):
