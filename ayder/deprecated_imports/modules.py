@@ -106,6 +106,7 @@ MOVED_MODULES: Final = {
     "ayder.cli.work": "ayder.cli.commands.data.work",
     "ayder.client.awaiting": "ayder.client.backends.async_backend",
     "ayder.client.awaiting_http": "ayder.client.transport.async_transport",
+    "ayder.client.batches": "ayder.client.operations.batches",
     "ayder.client.beside": "ayder.client.requests.background",
     "ayder.client.blocking": "ayder.client.backends.blocking_backend",
     "ayder.client.blocking_http": "ayder.client.transport.blocking_transport",

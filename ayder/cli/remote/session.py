@@ -21,8 +21,8 @@ from ayder.cli.remote.waiting import report_retries
 from ayder.cli.requests import Call, as_curl, json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
-from ayder.client.deletions import deletion_at
-from ayder.client.destructive import post_with_end_cursor
+from ayder.client.operations.deletions import deletion_at
+from ayder.client.operations.destructive import post_with_end_cursor
 from ayder.client.requests import retry_policy
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import RetryPolicy

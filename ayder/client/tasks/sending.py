@@ -11,8 +11,8 @@ from datetime import datetime
 from typing import TypedDict
 
 from ayder.client import tracing
-from ayder.client.batches import batch_call
 from ayder.client.errors import AyderError, Conflict, Forbidden, Unavailable
+from ayder.client.operations.batches import batch_call
 from ayder.client.records import Delay, Message, as_bytes, seconds_of
 from ayder.client.requests.plans import Plan, Reply
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_with_warning

@@ -7,8 +7,8 @@ import uuid
 import pytest
 
 from ayder.client import Client, NotFound, OutcomeUnknown
-from ayder.client.deletions import ScheduleDeletion, deletion_at
 from ayder.client.erasures import erase_call
+from ayder.client.operations.deletions import ScheduleDeletion, deletion_at
 from ayder.client.requests.plans import Reply
 from ayder.client.requests.retry_policy import SILENCE_S
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer

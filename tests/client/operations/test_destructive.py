@@ -7,8 +7,8 @@ from contextlib import nullcontext
 import pytest
 
 from ayder.client import Client, OutcomeUnknown
-from ayder.client.deletions import TopicDeletion
-from ayder.client.destructive import post_with_end_cursor
+from ayder.client.operations.deletions import TopicDeletion
+from ayder.client.operations.destructive import post_with_end_cursor
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, parameters
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server

@@ -3,7 +3,7 @@
 import pytest
 
 from ayder.client import Client
-from ayder.client.batch_sizes import BatchSizer
+from ayder.client.operations.batch_sizes import BatchSizer
 from tests.client.fake_cluster import answer
 
 MAX_BYTES = 4 << 20
