@@ -1,5 +1,7 @@
 """Batch sizes on a model of a link, on which a request takes a fixed time plus its size divided by the rate."""
 
+import math
+
 import pytest
 
 from ayder.client import Client
@@ -63,9 +65,11 @@ def test_a_trickle_of_small_batches_does_not_lower_the_limit():
 @pytest.mark.parametrize(("options", "wait_s"), [({}, 35), ({"timeout": 30}, 30), ({"timeout": 600}, 35)])
 def test_the_time_for_an_upload_extends_only_the_default_timeout(monkeypatch, options, wait_s):
     requests = []
+    now_s = 0.0
     with Client("http://a", **options) as client:
-        monkeypatch.setattr(client._session.policy, "now", lambda: 0.0)
+        monkeypatch.setattr(client._session.policy, "now", lambda: now_s)
         monkeypatch.setattr(client.backend.http, "exchange", lambda request: requests.append(request) or answer(200))
         with client.topic("t").producer() as producer:
             producer.send("x" * (2 << 20))
+    now_s = math.inf  # or the producer's thread would never reach its idle time, and would keep pytest from exiting
     assert [round(request.silence_s) for request in requests] == [wait_s]

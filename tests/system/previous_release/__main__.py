@@ -75,7 +75,7 @@ def run_suite(suite, arguments, adaptations, progress):
             shutil.copytree(ROOT / "ayder", tree / "ayder")
             shutil.copy(ROOT / "deploy" / "ayder.service", tree / "deploy")  # the template of `ayder systemd-unit`
             forward_moved_modules(tree)
-            adapt(tree, adaptations)
+        adapt(tree, [edit for edit in adaptations if suite in edit.get("suites", ["code"])])
         shutil.copy(HERE / "outcome_plugin.py", tree)
         shutil.copy(resuming.__file__, tree)
         (tree / OUTCOMES).touch()
