@@ -58,6 +58,7 @@ class SimDriver:
 
     refuse_until_ns = 0
     disk_full_at = -math.inf
+    cannot_store_entries = False
     poller = SimpleNamespace(call_at_end=None)
 
     def __init__(self, core: Consensus, node: SimNode) -> None:
