@@ -114,6 +114,14 @@ def test_an_append_is_sent_again_after_a_broken_stream():
     assert group["a"].next_append("b").entries == append.entries
 
 
+def test_a_stream_that_breaks_before_the_first_reply_does_not_restart_from_the_beginning_of_the_log():
+    """That would cost a snapshot once the log is compacted, for example when a leader hands over and then stops."""
+    group = Group(*THREE, disks={name: make_disk(1, 1, 1) for name in THREE})
+    group.elect("a", "a", "c")
+    group["a"].peer_reset("b")
+    assert group["a"].next_append("b").prev_index == 3
+
+
 # -- a full disk -------------------------------------------------------------------------------------------------------
 def test_a_failed_write_in_a_cluster_is_retried() -> None:
     core = Group(*THREE)["b"]
