@@ -152,13 +152,16 @@ class Run:
     async def restart(self, name, behind):
         cluster = self.cluster
         before = (len(cluster.snapshots[name]), cluster.log_deletions[name])
+        accepted_bytes = self.data.accepted_bytes
         await cluster.stop(name, is_orderly=self.choose.random() < 0.5)
         if len(cluster.running) - len(behind) > 1:
             await self.go_on(self.choose.choice((3, 12)))
         await cluster.start(name)
         has_caught_up = await self.go_on(30, lambda: cluster.has_caught_up(name))
         assert (len(cluster.snapshots[name]), cluster.log_deletions[name]) == before, f"{name} needed a snapshot after a restart"
-        assert has_caught_up, f"{name} does not catch up after a restart"
+        # The runbook's limit: the others had space for new data, which has used up this member's reserve.
+        is_outgrown = self.data.accepted_bytes > accepted_bytes and cluster.running[name].node.driver.cannot_store_entries
+        assert has_caught_up or is_outgrown, f"{name} does not catch up after a restart"
 
     async def replace_disk(self, name):
         """Give a member an empty disk that is as large as the leader's, and a slow link."""
