@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from ayder.broker.cleaning import log_cleaner, sealing
+from ayder.kv.persistence.exports import KvExports
 from tests.support.in_process import Client, running
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
@@ -160,3 +161,46 @@ async def test_a_backup_right_after_a_deletion_does_not_prevent_reclamation(
         await client.node.cleaner.sealer.seal_until(client.node.broker.applied_index)
         await client.post("/admin/sealed/gc", {})
         assert log_bytes(client) < 3 * RECORD_BYTES
+
+
+# -- KV exports on a full disk --------------------------------------------------------------------------------------------
+async def put_values(client, numbers):
+    for number in numbers:
+        await client.call("PUT", f"/kv/app/{number}", b"x" * RECORD_BYTES, ok=200)
+
+
+async def reclaim_on_full_disk(client, monkeypatch):
+    cleaner = client.node.cleaner
+    with monkeypatch.context() as patch:
+        patch.setattr(cleaner.disk, "_has_no_free_space", lambda: True)
+        for _ in range(3):
+            await cleaner.reclaim()
+
+
+@pytest.mark.slow
+async def test_an_export_is_written_if_the_log_on_both_sides_of_the_checkpoints_is_worth_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
+    async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
+        await put_values(client, range(10))
+        sealer = client.node.cleaner.sealer
+        sealer.want_covered(client.node.broker.applied_index)
+        await sealer.cover_wanted()
+        await put_values(client, range(5, 20))
+        await reclaim_on_full_disk(client, monkeypatch)
+        assert log_bytes(client) < RECORD_BYTES
+
+
+@pytest.mark.slow
+async def test_an_export_of_deleted_keys_is_replaced_although_the_log_is_empty(tmp_path, monkeypatch):
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
+    monkeypatch.setattr(KvExports, "has_ample_space", lambda _exports, _size_bytes: False)
+    async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
+        await put_values(client, [*range(20), *range(5)])
+        await reclaim_on_full_disk(client, monkeypatch)
+        assert log_bytes(client) < RECORD_BYTES
+
+        for number in range(10):
+            await client.call("DELETE", f"/kv/app/{number}", ok=200)
+        await reclaim_on_full_disk(client, monkeypatch)
+        (export,) = tmp_path.glob("checkpoints/*.kvx")
+        assert export.stat().st_size < 11 * RECORD_BYTES
