@@ -193,8 +193,12 @@ def read_answers(raw: bytes, requests: list[Request] | None = None) -> list[Seen
         line, *fields = head.split(b"\r\n")
         version, status, _reason = line.split(b" ", 2)
         assert version == b"HTTP/1.1"
-        headers = {name.lower(): value for name, value in (field.split(b": ", 1) for field in fields)}
-        assert len(headers) == len(fields)
+        headers: dict[bytes, bytes] = {}
+        for field in fields:
+            name, value = field.split(b": ", 1)
+            name = name.lower()
+            assert name not in headers or name == b"ayder-warning", f"a header is repeated: {head!r}"
+            headers[name] = headers[name] + b", " + value if name in headers else value
         body = b""
         if headers.get(b"transfer-encoding") == b"chunked":
             body, raw = read_chunks(raw)

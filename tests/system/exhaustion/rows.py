@@ -440,7 +440,7 @@ class WaitingClients(Row):
     def follow(self, message):
         (command,) = re.findall(r"`(ayder [^`]+)`", message)
         _, busiest, *_ = self.site.run(f"{command} -n 1 -i 100ms").lines
-        token, _, _, waiting = busiest.split()
+        token, _, _, waiting, *_ = busiest.split()
         assert token == "dev"
         assert int(waiting) >= len(self._leaked)
         self._is_leaking = False

@@ -171,11 +171,12 @@ class Sharing(Feature):
             await self.handle(consumer, self.random.choice([1, 3]))
 
     async def stop_one(self):
-        if self.running():
-            consumer = self.random.choice(self.consumers)
-            await self.commit(consumer)
-            await self.api("DELETE", f"{PATH}/members/{consumer.name}")
-            self.forget(consumer)
+        if not self.running():
+            await self.join()
+        consumer = self.random.choice(self.consumers)
+        await self.commit(consumer)
+        await self.api("DELETE", f"{PATH}/members/{consumer.name}")
+        self.forget(consumer)
 
     async def kill_one(self):
         """Its partitions must stay unread until its lease has ended, and its uncommitted records must then come again."""
