@@ -29,22 +29,23 @@ class Data:
         """How often a write has been accepted after a rejected one."""
         self.sent_to_full_disk = Counter()
         """The bytes of data that a majority has accepted while each member's own disk was full."""
-        self._was_rejected = False
+        self.was_rejected = False
+        """Whether the last write that had a known outcome was rejected."""
         self._last_size_bytes = 0
         self._count = 0
 
     async def write(self, token, method, target, body):
         reply = await self.cluster.call(token, method, target, body)
         if reply.status == 200:
-            self.recoveries += self._was_rejected
-            self._was_rejected = False
+            self.recoveries += self.was_rejected
+            self.was_rejected = False
             self.accepted_bytes += self._last_size_bytes
             for name, member in self.cluster.running.items():
                 if member.node.driver.refuse_until_ns:
                     self.sent_to_full_disk[name] += self._last_size_bytes
         elif reply.json()["error"] == "storage_full":
             self.last_rejection = reply.json()
-            self._was_rejected = True
+            self.was_rejected = True
         else:
             assert reply.status in (409, 503, 504), reply.body
         return reply

@@ -195,7 +195,8 @@ class Run:
 
         checkups = [await client.get("/admin/checkup") | {"error": None} for client in self.cluster.clients.values()]
         fixes = [finding.mend for finding in findings({"reports": checkups}) if finding.text.startswith("disk: ")]
-        assert advice in " ".join(fixes)
+        if fixes or self.data.was_rejected:  # otherwise the log cleaner has found space since the error
+            assert advice in " ".join(fixes)
 
     async def follow_runbook(self, share):
         cluster = self.cluster
