@@ -26,6 +26,7 @@ def small_pages_count_as_large(monkeypatch):
         return read()
 
     monkeypatch.setattr(record_reader, "read_in_thread", read_without_thread)  # so that blocked tasks are really waiting
+    monkeypatch.setattr("ayder.broker.time_slices.SLICE_S", 3600)  # or real time would decide where a search lets others run
     monkeypatch.setattr(page_memory, "LARGE_PAGE_BYTES", 1000)
     monkeypatch.setattr(topic_reader, "LARGE_PAGE_BYTES", 1000)
     for name in ("_MANY_HEADER_BYTES", "_MANY_RECORD_BYTES", "_MANY_BINARY_BYTES"):
