@@ -49,6 +49,17 @@ def test_a_mostly_empty_disk_is_fine_even_if_it_is_smaller_than_a_segment() -> N
     assert finding.state == "ok"
 
 
+def test_a_disk_that_rejects_writes_gets_its_remedy_even_with_some_free_space() -> None:
+    use = {"resource": "disk", "used": 85, "limit": 100, "unit": "bytes of the disk", "remedy": "delete keys"}
+
+    def fixes(**fields):
+        report = {"node_id": "a", "error": None, "resources": [use | fields], "state_hashes": {}}
+        return [finding.mend for finding in findings({"reports": [report]}) if finding.mend]
+
+    assert fixes() == []
+    assert fixes(is_full=True) == ["delete keys"]
+
+
 def test_the_p99_of_a_new_node_is_not_taken_for_its_median_sync_time() -> None:
     (finding,) = findings({"sync_s": [0.004, 0.02]})
     assert (finding.state, finding.text) == ("ok", "a disk sync takes 4.0 ms (median), at worst 20.0 ms")

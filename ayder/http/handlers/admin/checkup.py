@@ -20,7 +20,7 @@ from ayder.http.parsing.params import Query
 from ayder.http.router import Route, Scope
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.model.errors import ErrorCode
-from ayder.model.resources import REMEDIES
+from ayder.model.resources import REMEDIES, Resource
 from ayder.node.cluster.probes import PeerHealth
 from ayder.node.monitoring.host_info import machine_info
 from ayder.raft.peers.handshake import NEWEST_VERSION
@@ -65,11 +65,13 @@ def checkup(context: Context, request: Request, _parameters: tuple[bytes, ...]) 
 
 
 async def _resources(context: Context) -> list[api.ResourceUse]:
-    uses = await context.resources.measure()
-    return [
-        api.ResourceUse(resource=resource, used=use.used, limit=use.limit, unit=use.unit, remedy=use.remedy or REMEDIES[resource])
-        for resource, use in uses.items()
-    ]
+    described = []
+    for resource, use in (await context.resources.measure()).items():
+        remedy = use.remedy or REMEDIES[resource]
+        described.append(api.ResourceUse(resource=resource, used=use.used, limit=use.limit, unit=use.unit, remedy=remedy))
+        if resource is Resource.DISK and context.cleaner.disk.rejects_writes():
+            described[-1]["is_full"] = True
+    return described
 
 
 def _state_hashes(context: Context) -> dict[str, str]:
