@@ -185,7 +185,7 @@ async def test_a_member_that_loses_is_reported_and_the_leaders_log_stays_bounded
 
 @pytest.mark.soak
 async def test_nothing_is_kept_that_would_fill_the_leaders_disk(virtual_time, tmp_path, monkeypatch):
-    monkeypatch.setattr(DiskSpace, "free_bytes", lambda _: 400_000)
+    monkeypatch.setattr(DiskSpace, "follower_bytes", lambda _: 400_000)
     async with emptied_member(tmp_path, 40, writes=5, link=50_000) as scene:
         await scene.until_receiving()
         await scene.until(lambda: scene.snapshots[0] >= 2, seconds=20)
@@ -193,7 +193,7 @@ async def test_nothing_is_kept_that_would_fill_the_leaders_disk(virtual_time, tm
 
 
 async def test_a_snapshot_is_withdrawn_if_its_deleted_files_would_fill_the_disk(virtual_time, tmp_path, monkeypatch):
-    monkeypatch.setattr(DiskSpace, "free_bytes", lambda _: 400_000)
+    monkeypatch.setattr(DiskSpace, "follower_bytes", lambda _: 400_000)
     monkeypatch.setattr(catching_up.CatchUpWatch, "_is_affordable", lambda *_: True)
     async with emptied_member(tmp_path, 40, link=50_000) as scene:
         await scene.until_receiving()
