@@ -73,12 +73,12 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
         request.response_lines += b"%b%b\r\n" % (_DUPLICATE_HEADER, duplicate.encode())
 
 
-def reset_warning(context: Context, resets: Iterable[tuple[str, Topic]]) -> str:
-    """Return a warning if a consumer that does not share may undo the reset of any of these groups in its topic, or ``""``."""
-    for group, topic in resets:
-        if consumer := context.broker.group_activity.unshared.recent(group, topic.topic_id, now_ms()):
-            return (
-                f"the consumer {consumer} has read {topic.name} as group {group} within the last minute, without sharing. If it "
-                "is still running, its next commit can undo the seek; stop it, and seek again"
-            )
-    return ""
+def reset_warning(context: Context, group: str, topic: Topic) -> str:
+    """Return a warning if a consumer that does not share may undo a reset of the group in this topic, or ``""``."""
+    consumer = context.broker.group_activity.unshared.recent(group, topic.topic_id, now_ms())
+    if not consumer:
+        return ""
+    return (
+        f"the consumer {consumer} has read {topic.name} as group {group} within the last minute, without sharing. If it "
+        "is still running, its next commit can undo the seek; stop it, and seek again"
+    )
