@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from ayder.broker.cleaning import log_cleaner, sealing
 from ayder.kv.persistence.exports import KvExports
+from ayder.storage.interface import StorageFull
 from tests.support.in_process import Client, running
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
@@ -204,3 +206,23 @@ async def test_an_export_of_deleted_keys_is_replaced_although_the_log_is_empty(t
         await reclaim_on_full_disk(client, monkeypatch)
         (export,) = tmp_path.glob("checkpoints/*.kvx")
         assert export.stat().st_size < 11 * RECORD_BYTES
+
+
+@pytest.mark.slow
+async def test_a_restart_between_an_export_and_its_checkpoints_does_not_keep_the_older_export(tmp_path, monkeypatch):
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
+    async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
+        for numbers in (range(10), range(5, 20)):
+            await put_values(client, numbers)
+            await client.node.cleaner._kv.export_changes(0)
+    _, newest = sorted(tmp_path.glob("checkpoints/*.kvx"))
+
+    def has_no_space(*_arguments, **_options):
+        raise StorageFull("the two exports take the space")
+
+    monkeypatch.setattr(KvExports, "write", has_no_space)
+    async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
+        await client.call("DELETE", "/kv/app/0", ok=200)
+        monkeypatch.setattr(client.node.cleaner, "_uncovered_waste_bytes", AsyncMock(return_value=0))
+        await reclaim_on_full_disk(client, monkeypatch)
+        assert list(tmp_path.glob("checkpoints/*.kvx")) == [newest]
