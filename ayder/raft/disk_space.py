@@ -57,7 +57,7 @@ class FullDisks:
 
     _consensus: Consensus
     blocking: tuple[NodeId, ...] = ()
-    """The other voters whose disks are full, if no majority is left without them. A leader then admits no new data."""
+    """The other voters whose disks are full, if the others that run are no majority. A leader then admits no new data."""
     failed_index: LogIndex = 0
     """The last index of this node's log when a write last failed on a full disk."""
     is_stuck: bool = False
@@ -76,8 +76,10 @@ class FullDisks:
         recent = {name: min(until, now) for name, until in self._full_until.items() if now < until + _RECENTLY_FULL_S}
         self._full_until = recent | dict.fromkeys(full, math.inf)
 
+        # A voter that is down or has lost its data cannot commit anything in place of a full one, whatever space it has.
+        available = voters if consensus.leadership is None else voters.intersection(consensus.leadership.recently_heard())
         before = self.blocking
-        self.blocking = () if consensus.membership.has_quorum(voters - full) else tuple(sorted(full))
+        self.blocking = () if consensus.membership.has_quorum(available - full) else tuple(sorted(full))
         return self.blocking != before
 
     def leader_rejects_data(self) -> bool:

@@ -88,12 +88,15 @@ async def full_disks(directory, layout):
     with mounted([directory / name for name in names], "8m"):
         async with cluster_of(len(names), directory, **timers) as cluster:
             leader = cluster.leader
-            if layout == "followers":
+            if layout in ("followers", "the only running follower"):
                 resize(directory / name_of(leader), "64m")
             await check_statuses((200, 201), leader, SET_UP)
             await leader.post(f"{QUEUE}/dead-letter", await receive(leader))
             await Sqs(leader).create("sqs")
             await Sqs(leader).send("sqs", "m")
+            if layout == "the only running follower":
+                await cluster.stop(name_of(cluster.followers[0]))
+                await trio.sleep(6)  # an election timeout
             await fill(leader)
             yield cluster
 
@@ -166,7 +169,7 @@ async def cleaners_paused(cluster):
         yield
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("layout", [*LAYOUTS, "the only running follower"])
 async def test_retries_take_nothing_from_the_reserve_and_the_leader_stays(tmp_path, layout):
     async with full_disks(tmp_path, layout) as cluster:
         leader = cluster.leader

@@ -166,6 +166,8 @@ class Run:
     async def replace_disk(self, name):
         """Give a member an empty disk that is as large as the leader's, and a slow link."""
         cluster = self.cluster
+        del self.data.sent_to_full_disk[name]
+        self.enlarge_outgrown_disks()  # the others must commit without this member
         await cluster.stop(name, is_orderly=True)
         await self.check_majority()
         cluster.empty(name)
@@ -195,7 +197,9 @@ class Run:
 
         checkups = [await client.get("/admin/checkup") | {"error": None} for client in self.cluster.clients.values()]
         fixes = [finding.mend for finding in findings({"reports": checkups}) if finding.text.startswith("disk: ")]
-        if fixes or self.data.was_rejected:  # otherwise the log cleaner has found space since the error
+        if not fixes and self.data.was_rejected:  # the log cleaner may have found space since the error
+            await self.write()
+        if fixes or self.data.was_rejected:
             assert advice in " ".join(fixes)
 
     async def follow_runbook(self, share):
@@ -212,9 +216,7 @@ class Run:
             if self.keys_exceed_a_reserve():
                 await self.data.delete_keys(namespace, 1)
 
-        for name, size_bytes in self.data.sent_to_full_disk.items():
-            if size_bytes > MIB:  # the runbook's limit: this follower has spent its reserve on entries
-                cluster.enlarge(name, cluster.disk_bytes[name] + 2 * size_bytes)
+        self.enlarge_outgrown_disks()
         self.data.sent_to_full_disk.clear()
 
         wanted_bytes = self.data.accepted_bytes + 500_000
@@ -227,6 +229,13 @@ class Run:
         for name in await self.members_behind():  # the runbook's remedy for a follower whose reserve cannot hold the entries
             cluster.enlarge(name, max(cluster.disk_bytes.values()) + 4 * MIB)
         await cluster.settle()
+
+    def enlarge_outgrown_disks(self):
+        """Apply the runbook's remedy for the followers that have spent their reserves on entries."""
+        for name, size_bytes in list(self.data.sent_to_full_disk.items()):
+            if size_bytes > MIB:
+                self.cluster.enlarge(name, self.cluster.disk_bytes[name] + 2 * size_bytes)
+                del self.data.sent_to_full_disk[name]
 
     def keys_exceed_a_reserve(self):
         """Return whether some member has no space for a copy of the keys. The runbook then says to delete more of them."""
