@@ -30,7 +30,7 @@ _DELETE_FILES: Final = "delete other files"
 
 
 class Sizes(NamedTuple):
-    """What is on a disk, in bytes."""
+    """The sizes of the data on a disk, in bytes."""
 
     log: int
     kv_store: int
@@ -68,7 +68,7 @@ class DiskUsage:
     _state: StateMachine
     _store: LogStore
     _other_bytes: int = 0
-    """What was used of the file system at the last ``measure``, apart from the node's own files."""
+    """The used space of the file system at the last ``measure``, apart from the node's own files."""
     _sizes: Sizes = Sizes(0, 0, 0, 0, 0)
     _counted_at: float = -math.inf
 

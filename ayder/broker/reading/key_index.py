@@ -243,7 +243,7 @@ class KeyIndex:
         start = blocks[following - 1].end if following else 0
         return range(start, blocks[following].start if following < len(blocks) else end)
 
-    def has_room(self, *, for_packed: bool) -> bool:
+    def has_capacity(self, *, for_packed: bool) -> bool:
         """Return whether another block is likely to fit, after evicting idle partitions if the index is full."""
         while self._is_full:
             uid, oldest = next(iter(self._partitions.items()))

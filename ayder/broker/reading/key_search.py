@@ -113,7 +113,7 @@ class KeySearch:
         count = min(gap.stop, within.stop) - offset
         if is_near_end and (page := self._fetcher.from_memory(partition, offset, count, self._step_bytes)):
             follows_block = 0 < gap.start == offset
-            return self._indexed(page) if follows_block and self._index.has_room(for_packed=False) else page
+            return self._indexed(page) if follows_block and self._index.has_capacity(for_packed=False) else page
 
         if (answer := await self._indexer.plug_in_candidates(uid, offset, self._key)) is not None:
             self._fetcher.require_live(partition)
@@ -131,9 +131,9 @@ class KeySearch:
         return found
 
     async def _index_from_disk(self, partition: Partition, within: range, limit: int) -> Candidates | Page | None:
-        """Index the next records of a gap, if there is room."""
+        """Index the next records of a gap, unless the index is full."""
         uid = partition.uid
-        if within.start < partition.log_start_offset or not self._index.has_room(for_packed=True):
+        if within.start < partition.log_start_offset or not self._index.has_capacity(for_packed=True):
             return None
         gap = self._index.gap_at(uid, within.start, partition.next_offset)
         packed = await self._indexer.read_packed(uid, within.start, gap)
@@ -144,7 +144,7 @@ class KeySearch:
             self._index.add(uid, packed.block)
             return self._search(partition, within, limit)
 
-        if not self._index.has_room(for_packed=False):
+        if not self._index.has_capacity(for_packed=False):
             return None
         page = await self._scan(partition, range(within.start, min(within.stop, gap.stop, packed)))
         return self._indexed(page)
@@ -171,7 +171,7 @@ class KeySearch:
 
     def _first_match(self, page: Page, offset: int) -> range:
         """Like ``next_candidates``, for a page that was fetched from ``offset``."""
-        if page.start_offset > offset:  # whoever reads from there reports what retention has removed
+        if page.start_offset > offset:  # a read from there reports what retention has removed
             return range(offset, offset + 1)
         matcher = Matcher(self._key)
         for piece in page.slices:

@@ -83,7 +83,7 @@ class _Pool:
                 heapq.heapreplace(by_spares, (spares + 1, total + 1, name))
 
     def _place_with_owners(self, topic: range) -> list[int]:
-        """Give out the even shares of a topic, and let owners keep spare partitions. Return the other spare ones."""
+        """Assign the even shares of a topic, and let owners keep spare partitions. Return the other spare ones."""
         even_share, spares = divmod(len(topic), len(self._names))
         kept = Counter[str]()
         free = []

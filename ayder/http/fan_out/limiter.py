@@ -97,7 +97,7 @@ class StreamLimiter:
             self.long_polls -= 1
 
     @property
-    def has_room_for_long_poll(self) -> bool:
+    def has_capacity_for_long_poll(self) -> bool:
         """Whether one more long poll may wait, even if its own connection has not been counted yet."""
         return self.long_polls < self._limit and self.long_poll_refusal() is None
 

@@ -51,15 +51,15 @@ def test_a_full_index_evicts_only_idle_partitions_and_unpacked_records_for_packe
     index = KeyIndex(lambda: now)
     for uid in (1, 2, 3):
         index.add(uid, block_of(0))
-    assert (index.uids(), index.has_room(for_packed=False), index.has_room(for_packed=True)) == ([1, 2], False, True)
+    assert (index.uids(), index.has_capacity(for_packed=False), index.has_capacity(for_packed=True)) == ([1, 2], False, True)
 
     for uid in (3, 4, 5):
         index.add(uid, block_of(0, PACKED))
-    assert (index.uids(), index.has_room(for_packed=True)) == ([3, 4], False)
+    assert (index.uids(), index.has_capacity(for_packed=True)) == ([3, 4], False)
 
     now = 600
     index.search(3, range(1), Hashes.of([b"a"]), 1, 1)
-    assert (index.has_room(for_packed=False), index.uids()) == (True, [3])
+    assert (index.has_capacity(for_packed=False), index.uids()) == (True, [3])
 
 
 def test_blocks_are_dropped_once_all_their_records_are_deleted():

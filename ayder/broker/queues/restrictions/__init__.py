@@ -1,4 +1,4 @@
-"""What keeps a queue from delivering a record: its rate and concurrency, its filter, and the node's memory and disk space.
+"""The restrictions on a queue's deliveries: its rate and concurrency, its filter, and the node's memory and disk space.
 
 ``throttle.py`` enforces the limits that a user sets, and ``limits.py`` those that apply to every queue.
 """

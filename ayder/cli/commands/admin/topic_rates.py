@@ -24,7 +24,7 @@ class TopicSample(NamedTuple):
     in_metrics: _Counters
     """The counters in ``/metrics`` by topic, including ``_other``."""
     listed: _Counters | None
-    """Those of the topics that ``_other`` includes and the token may see, or ``None`` if they could not be listed."""
+    """The topics that ``_other`` includes and the token may see, or ``None`` if they could not be listed."""
     names_all: bool
     """Whether every topic is in one of the two by its name."""
 

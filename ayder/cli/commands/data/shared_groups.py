@@ -1,6 +1,6 @@
 """The check before ``ayder group rm``, for groups that have queues in several topics.
 
-All task applications have the group ``workers``, and all SQS queues the group ``sqs``. Whoever deletes such a group to get rid of
+All task applications have the group ``workers``, and all SQS queues the group ``sqs``. A user who deletes such a group to remove
 one queue also deletes the others, whose workers then repeat every finished job that is still stored.
 """
 

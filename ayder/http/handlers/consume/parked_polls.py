@@ -45,7 +45,7 @@ def may_park(context: Context, request: Request, options: ReadOptions) -> bool:
     longest_parked_ms = _MAX_PARKED_MS + context.config.raft.heartbeat_interval_ms
     if min(options.wait_ms, context.config.http.max_long_poll_ms) <= 2 * longest_parked_ms:
         return False
-    return not wants_stream(request.header(b"accept") or b"") and context.stream_limiter.has_room_for_long_poll
+    return not wants_stream(request.header(b"accept") or b"") and context.stream_limiter.has_capacity_for_long_poll
 
 
 def topic_to_await(context: Context, name: str, options: ReadOptions) -> Topic | None:
