@@ -199,7 +199,11 @@ class SnapshotReceiver:
             raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
 
         # An earlier transfer may have left some of the data on disk.
-        sizes_on_disk = await trio.to_thread.run_sync(self._incoming.begin, manifest)
+        try:
+            sizes_on_disk = await trio.to_thread.run_sync(self._incoming.begin, manifest)
+        except StorageFull:  # not even the manifest fits; the next offer finds the space that is freed here
+            await self._require_space(self._offer, manifest, missing_bytes=manifest.size_bytes)
+            raise
         bytes_on_disk = sum(sizes_on_disk)
         await self._require_space(self._offer, manifest, missing_bytes=manifest.size_bytes - bytes_on_disk)
         logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": bytes_on_disk})

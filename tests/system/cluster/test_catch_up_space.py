@@ -2,6 +2,7 @@
 
 import base64
 import random
+import shutil
 
 import pytest
 
@@ -22,13 +23,17 @@ def produce(cluster, values):
         assert cluster.call("POST", "/broker/topics/t/produce?partition=0", value).status == 200
 
 
-def start_and_stop_n3(cluster, disk):
-    """Fill the disk of n3 to 60 %, and stop that node while the last records are written."""
+def start_with_a_small_disk(cluster, disk):
     resize(disk, "16m")
     cluster.nodes["n3"].data = disk / "data"
     cluster.start()
     cluster.wait_founded()
     cluster.make_leader("n1", 30)
+
+
+def start_and_stop_n3(cluster, disk):
+    """Fill the disk of n3 to 60 %, and stop that node while the last records are written."""
+    start_with_a_small_disk(cluster, disk)
     produce(cluster, VALUES[:-MISSED])
     last_index = cluster.wait_agreed().applied_index
     cluster.stop("n3")
@@ -36,13 +41,15 @@ def start_and_stop_n3(cluster, disk):
     return last_index
 
 
-def discard_entries_until(cluster, index):
+def discard_entries_until(cluster, index, names=()):
+    names = names or cluster.running
+
     def is_discarded():
         cluster.call("POST", "/broker/topics/filler/produce", b"x")
-        for name in cluster.running:
+        for name in names:
             for path in ("/admin/snapshot", "/admin/compact"):
                 cluster.client(name).request("POST", path)
-        return all(cluster.client(name).metric("ayder_log_first_index") > index + 1 for name in cluster.running)
+        return all(cluster.client(name).metric("ayder_log_first_index") > index + 1 for name in names)
 
     wait_for(is_discarded, "the log was not packed")
 
@@ -69,6 +76,18 @@ def test_it_deletes_its_log_for_a_snapshot_once_the_others_are_a_majority(tmp_pa
         cluster.start("n2")
         assert_all_have_the_values(cluster)
         assert cluster.nodes["n3"].stderr.count("deleted its log") == 1
+
+
+def test_it_deletes_its_log_although_not_even_the_manifest_fits(tmp_path, small_disk):
+    with Cluster(tmp_path, **SETTINGS, storage__follower_lag_bytes=1) as cluster:
+        start_with_a_small_disk(cluster, small_disk)
+        produce(cluster, VALUES * 3)  # more than fits on the disk of n3 and in the window of appends
+        assert cluster.call("DELETE", "/broker/topics/t").status == 200
+        wait_for(lambda: shutil.disk_usage(small_disk).free == 0, "the disk of n3 is not full")
+        discard_entries_until(cluster, 3 * len(VALUES), names=("n1", "n2"))
+        wait_for(lambda: "deleted its log" in cluster.nodes["n3"].stderr, "n3 has kept its log")
+        cluster.wait_founded()
+        cluster.wait_agreed()
 
 
 @pytest.mark.soak
