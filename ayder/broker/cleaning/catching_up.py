@@ -118,7 +118,7 @@ class CatchUpWatch:
                 self._sample_followers(streams)
 
     def _check_snapshot(self, sender: SnapshotSender) -> None:
-        """Withdraw the pinned snapshot if no follower could continue from it, or if its files take too much space."""
+        """Withdraw the pinned snapshot if no follower could continue from it, or if the disk cannot spare its files."""
         manifest = sender.manifest
         if manifest is None or sender.is_preparing:  # the one that is being prepared will replace it
             return
@@ -126,10 +126,16 @@ class CatchUpWatch:
             reason = "the entries after it have been removed"
         elif manifest.replaced_bytes(self._store.segments()) > self._disk.follower_bytes():
             reason = "it keeps more deleted files than the disk has free space"
+        elif self._disk.lacks_space() and self._is_snapshot_unneeded():
+            reason = "the disk is full, and no follower needs it any more"
         else:
             return
         logger.info("withdrawing a snapshot, because %s", reason, extra={"index": manifest.index})
         sender.withdraw()
+
+    def _is_snapshot_unneeded(self) -> bool:
+        lead = self._driver.consensus.leadership  # a former leader cannot tell
+        return lead is not None and not any(self._needs_snapshot(lead, name) for name in lead.progress)
 
     def _log_bytes(self) -> int:
         return sum(info.size_bytes for info in self._store.segments())

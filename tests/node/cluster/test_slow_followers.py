@@ -204,6 +204,16 @@ async def test_a_snapshot_is_withdrawn_if_its_deleted_files_would_fill_the_disk(
         await scene.until(lambda: not any(path.exists() for path in large_files), seconds=20)
 
 
+async def test_a_full_disk_keeps_a_snapshot_only_while_a_member_needs_it(virtual_time, tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot_sender, "PIN_IDLE_S", 600.0)
+    async with emptied_member(tmp_path, 40) as scene:
+        await scene.until_receiving()
+        monkeypatch.setattr(scene.leader.cleaner.disk, "lacks_space", lambda: True)
+        await scene.until_ready()
+        await scene.until(lambda: scene.leader.driver.snapshots.sender.manifest is None, seconds=5)
+        assert scene.snapshots == (1, 1)
+
+
 @pytest.mark.parametrize("phase", ["snapshot", in_soak("entries")])
 async def test_a_member_that_is_catching_up_does_not_delay_an_erasure(virtual_time, tmp_path, phase):
     async with emptied_member(tmp_path, 40, writes=0.5 * (phase == "entries"), link=50_000) as scene:
