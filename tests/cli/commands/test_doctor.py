@@ -130,6 +130,16 @@ def test_the_advice_for_a_member_that_is_behind_depends_on_the_reason(reason: st
     assert found.mend.startswith(advice)
 
 
+@pytest.mark.parametrize("state", ["behind", "unreachable", "repairing"])
+def test_no_deletion_is_advised_for_a_full_member_that_it_would_not_reach(state):
+    disk = {"resource": "disk", "used": 100, "limit": 100, "unit": "bytes", "remedy": "trim", "is_full": True}
+    report = {"node_id": "b", "error": None, "resources": [disk], "state_hashes": {}}
+    member = {"node_id": "b", "state": state, "lag_entries": None}
+    found = [one for one in findings({"nodes": [member], "reports": [report]}) if one.subject in ("copies", "resources")]
+    assert [one.subject for one in found] == ["copies", "resources"]
+    assert all(one.mend.startswith("enlarge the disk of b, or empty") for one in found)
+
+
 @pytest.mark.slow
 def test_checking_a_running_node(node: str, cli: Cli) -> None:
     result = cli("doctor")
