@@ -13,6 +13,7 @@ from ayder.node.offline.point_in_time import restore_from_archive
 from tests.support.in_process import Client
 from tests.support.lives import node_on_disk
 from tests.support.three_nodes import Cluster
+from tests.support.waiting import until
 
 
 def archiving(path: Path, **more: object) -> Any:
@@ -28,6 +29,12 @@ async def archived(client: Client) -> None:
     with trio.fail_after(120):
         while archive._log.cursor is None or archive._log.cursor.snapshot is None or archive.lag_entries:
             await trio.sleep(0.01)
+
+
+async def checked(client: Client) -> None:
+    """Wait until the archive has been checked for lost objects since its newest snapshot."""
+    archive = client.node.archive
+    await until(lambda: not archive._checker.busy and not archive._checker.is_due(archive._log.cursor))
 
 
 def restored(source: Path, directory: Path, until_ms: int | None = None, *, new_cluster: bool = False, **settings: str) -> Path:
