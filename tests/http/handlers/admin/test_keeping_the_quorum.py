@@ -41,10 +41,13 @@ async def ask(cluster, path, **body):
     """Send a request to the leader, check that the cluster accepts a write afterwards, and return the response."""
     await until(lambda: leads(cluster))
     reply = await cluster.leader.call("POST", path, body)
+    await write_eventually(cluster)
+    return reply
+
+
+async def write_eventually(cluster):
     with trio.fail_after(20):
-        while True:
-            if leads(cluster) and (await cluster.leader.call("PUT", "/kv/a/b", b"1")).status == 200:
-                return reply
+        while not leads(cluster) or (await cluster.leader.call("PUT", "/kv/a/b", b"1")).status != 200:
             await trio.sleep(0.05)
 
 
@@ -289,7 +292,9 @@ async def test_a_member_that_is_down_can_be_removed_while_another_writes_into_it
         with disk_on_reserve(full.node):
             await cluster.stop(await eligible(down))
             await trio.sleep(5)
-            assert (await ask(cluster, "/ha/membership/remove", node_id=name_of(down))).status == 200
+            await cluster.leader.call("POST", "/ha/membership/remove", {"node_id": name_of(down)}, ok=200)
+            await cluster.leader.call("DELETE", "/kv/a/b", ok=200)
+        await write_eventually(cluster)
 
 
 @pytest.mark.slow
