@@ -4,6 +4,8 @@
 * Of a test marked ``slow`` or ``chaos``, ``make test-slow`` runs a fifth. The others get the mark ``extra``, and ``make soak``
   runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file. The mark ``all_cases`` exempts
   a test, or one of its cases, from this.
+* The slow tests in ``costly_tests.txt`` count as the cases of a single test, so that not every one of them runs at each commit.
+  They use more than about two seconds of CPU time each, which ``--cpu-times`` shows.
 
 Both shares are rounded up. A sample is drawn at random, because every tenth row of a table could have the same value in one
 column, but the cases for the newest release come first.
@@ -17,11 +19,14 @@ import os
 import random
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
 import ayder
 from tests.support.releases import NEWEST, ROOT
+
+COSTLY = frozenset(Path(__file__).with_name("costly_tests.txt").read_text().split())
 
 
 def pytest_configure(config):
@@ -49,7 +54,7 @@ def pytest_collection_modifyitems(items):
     in_ci = [item for item in items if not _has_any(item, "soak", "extra")]
     slow = [item for item in in_ci if _has_any(item, "slow", "chaos") and not _has_any(item, "smoke", "all_cases")]
     sampled = [item for item in in_ci if _has_any(item, "sampled") and not _has_any(item, "slow")]
-    for case in _outside_the_sample(slow, one_in=5, seed=os.environ["TEST_SAMPLE"]):
+    for case in _outside_the_sample(slow, one_in=5, seed=os.environ["TEST_SAMPLE"], pooled=COSTLY):
         case.add_marker(pytest.mark.extra)
     for case in _outside_the_sample(sampled, one_in=10):
         case.add_marker(pytest.mark.slow)
@@ -59,13 +64,14 @@ def _has_any(item, *marks):
     return any(map(item.get_closest_marker, marks))
 
 
-def _outside_the_sample(items, *, one_in, seed=""):
+def _outside_the_sample(items, *, one_in, seed="", pooled=()):
     tables = {}
     for item in items:
-        tables.setdefault((item.parent, item.originalname), []).append(item)
+        is_pooled = f"{item.parent.nodeid}::{item.originalname}" in pooled
+        tables.setdefault((None, "costly") if is_pooled else (item.parent, item.originalname), []).append(item)
 
     for (_, name), cases in tables.items():
-        cases.sort(key=lambda case: case.name)
+        cases.sort(key=lambda case: (case.name, case.parent.nodeid))
         random.Random(seed + name).shuffle(cases)
         cases.sort(key=lambda case: NEWEST not in case.name)
         yield from cases[math.ceil(len(cases) / one_in) :]

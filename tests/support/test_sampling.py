@@ -1,16 +1,22 @@
 """The division of a test's cases among the tiers."""
 
+from typing import NamedTuple
+
 import pytest
 
 import ayder
 from tests.support import sampling
-from tests.support.releases import NEWEST
+from tests.support.releases import NEWEST, ROOT
+
+
+class Module(NamedTuple):
+    nodeid: str
 
 
 class Case:
     """The part of a pytest item that the plug-in uses."""
 
-    parent = "module"
+    parent = Module("module")
     originalname = "test_table"
 
     def __init__(self, number, *marks):
@@ -59,6 +65,21 @@ def test_ci_runs_a_fifth_of_the_slow_cases_but_at_least_one(mark, size, expected
 @pytest.mark.parametrize("marks", [["sampled"], ["slow", "smoke"], ["slow", "all_cases"]])
 def test_ci_runs_every_case_of_a_fast_or_exempt_test(marks):
     assert len(cases_in_ci([Case(number, *marks) for number in range(50)])) == 50
+
+
+def test_ci_runs_a_fifth_of_the_costly_tests_and_all_others(monkeypatch):
+    tests = [Case(number, "slow") for number in range(30)]
+    for number, test in enumerate(tests):
+        test.name = test.originalname = f"test_{number}"
+    monkeypatch.setattr(sampling, "COSTLY", {f"module::{test.name}" for test in tests[:20]})
+    chosen = cases_in_ci(tests)
+    assert len(chosen) == 4 + 10
+    assert chosen >= {test.name for test in tests[20:]}
+
+
+def test_every_costly_test_exists():
+    listed = [name.split("::") for name in sampling.COSTLY]
+    assert [(path, name) for path, *_, name in listed if f"def {name}(" not in (ROOT / path).read_text()] == []
 
 
 def test_the_seed_changes_only_the_slow_sample(monkeypatch):

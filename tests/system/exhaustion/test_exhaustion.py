@@ -23,7 +23,6 @@ def test_every_resource_has_a_row_here_and_in_the_manual():
 
 
 @pytest.mark.slow
-@pytest.mark.all_cases
 @pytest.mark.parametrize("row_class", ROWS)
 def test_a_limit_has_a_warning_and_a_way_out(row_class, tmp_path, cli):  # noqa: F811
     with ExitStack() as on_exit, Cluster(tmp_path, logging__level="info", **row_class.settings) as cluster:
