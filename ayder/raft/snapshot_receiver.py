@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import attrs
@@ -199,11 +200,7 @@ class SnapshotReceiver:
             raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
 
         # An earlier transfer may have left some of the data on disk.
-        try:
-            sizes_on_disk = await trio.to_thread.run_sync(self._incoming.begin, manifest)
-        except StorageFull:  # not even the manifest fits; the next offer finds the space that is freed here
-            await self._require_space(self._offer, manifest, missing_bytes=manifest.size_bytes)
-            raise
+        sizes_on_disk = await self._begin(self._offer, manifest)
         bytes_on_disk = sum(sizes_on_disk)
         await self._require_space(self._offer, manifest, missing_bytes=manifest.size_bytes - bytes_on_disk)
         logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": bytes_on_disk})
@@ -216,6 +213,13 @@ class SnapshotReceiver:
                 await trio.to_thread.run_sync(self._incoming.discard)
             raise error
         await self._pass_to_consensus(encoded_manifest)
+
+    async def _begin(self, offer: InstallSnapshot, manifest: Manifest) -> list[int]:
+        """Save the manifest, and return how much of each part is on disk. Free space first if not even the manifest fits."""
+        with suppress(StorageFull):
+            return await trio.to_thread.run_sync(self._incoming.begin, manifest)
+        await self._require_space(offer, manifest, missing_bytes=manifest.size_bytes)
+        return await trio.to_thread.run_sync(self._incoming.begin, manifest)
 
     async def _require_space(self, offer: InstallSnapshot, manifest: Manifest, missing_bytes: int) -> None:
         """Free disk space if the snapshot needs it. Raises ``StorageFull`` if not even its files would fit."""
