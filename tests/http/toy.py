@@ -197,8 +197,8 @@ def read_answers(raw: bytes, requests: list[Request] | None = None) -> list[Seen
         for field in fields:
             name, value = field.split(b": ", 1)
             name = name.lower()
-            assert name not in headers or name == b"ayder-warning", f"a header is repeated: {head!r}"
-            headers[name] = headers[name] + b", " + value if name in headers else value
+            assert name not in headers, f"a header is repeated: {head!r}"
+            headers[name] = value
         body = b""
         if headers.get(b"transfer-encoding") == b"chunked":
             body, raw = read_chunks(raw)

@@ -22,5 +22,5 @@ def warn_of_stringified_object(request: Request) -> str:
     """If the body is one such object or an array of them, add an ``Ayder-Warning`` to the response, and return its text."""
     if not _ONE_OR_AN_ARRAY.fullmatch(request.body, 0, _EXAMINED_BYTES):
         return ""
-    request.response_lines += b"ayder-warning: %b\r\n" % _WARNING.encode()
+    request.warn(_WARNING.encode())
     return _WARNING

@@ -20,11 +20,10 @@ from itertools import islice
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from ayder.http.messages import JSON, Response
+from ayder.http.messages import JSON, WARNING, Response
 from ayder.http.parsing.parameter_types import Header, Parameter
 from ayder.http.parsing.shared_parameters import EVERYWHERE
 
-_HEADER: Final = b"ayder-warning"
 _HINTS: Final = {b"expected_offset": b" (only a transaction can check it; see Optimistic append in ayder docs transactions)"}
 """Advice that is appended to the warning about an unknown parameter, by that parameter's name."""
 _ANY_VALUE: Final = "[^&]*+"
@@ -51,7 +50,7 @@ class KnownParameters:
 
     def add_warning(self, query: bytes, response: Response) -> None:
         """Report the ignored parts of a query string in its response."""
-        has_warning = any(name == _HEADER for name, _ in response.headers)
+        has_warning = any(name == WARNING for name, _ in response.headers)
         if has_warning:  # for example, this node forwarded the request, and the leader has already warned
             return
 
@@ -70,14 +69,14 @@ class KnownParameters:
 
         if name_warnings or value_warnings:
             header_value = b"; ".join(value_warnings + name_warnings)
-            response.headers += ((_HEADER, header_value),)
+            response.headers += ((WARNING, header_value),)
         if value_warnings:
             _add_warning_field(response, b"; ".join(value_warnings))
 
 
 def warn_of_ignored_body(body: bytes, response: Response) -> None:
     """Report a body that was sent to an endpoint that takes none. An empty JSON object does not count as a body."""
-    warning = (_HEADER, b"this endpoint ignores the request body")
+    warning = (WARNING, b"this endpoint ignores the request body")
     has_succeeded = response.status < 300
     if has_succeeded and body.strip() != b"{}" and warning not in response.headers:
         response.headers += (warning,)

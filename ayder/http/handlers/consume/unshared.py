@@ -22,7 +22,7 @@ from ayder.model.records import NAME, TOPIC_NAME
 CONSUMER: Final = Header("Ayder-Consumer", "Names a consumer that does not share, as in `NAME;group=GROUP`")
 _KEY: Final = CONSUMER.name.lower().encode()
 _VALUE: Final = re.compile(rf"({NAME});group=({TOPIC_NAME})(?:;partitions=([0-9]{{1,4}}(?:,[0-9]{{1,4}}){{0,1023}}))?(;last)?")
-_MALFORMED_WARNING: Final = b"ayder-warning: Ayder-Consumer was ignored, because it is not NAME;group=GROUP\r\n"
+_MALFORMED_WARNING: Final = b"Ayder-Consumer was ignored, because it is not NAME;group=GROUP"
 _DUPLICATE_HEADER: Final = b"ayder-other-consumer: "
 _MAX_VALUE_BYTES: Final = 8192
 
@@ -54,8 +54,7 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
         return
     consumer = _parse(value[:_MAX_VALUE_BYTES])
     if consumer is None:
-        if _MALFORMED_WARNING not in request.response_lines:
-            request.response_lines += _MALFORMED_WARNING
+        request.warn(_MALFORMED_WARNING)
         return
 
     activity = context.broker.group_activity
