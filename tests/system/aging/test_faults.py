@@ -58,8 +58,8 @@ def release_as_nack(records, first, count, until_ms=0):
         records.release(offset, until_ms)
 
 
-def lead_without_old_topics(members, term, _next_topic_id, now_ms):
-    _lead(members, term, 0, now_ms)
+def lead_without_old_topics(members, term, applied_index, _next_topic_id, now_ms):
+    _lead(members, term, applied_index, 0, now_ms)
 
 
 def fault(name, target, replacement, symptom, *features):
