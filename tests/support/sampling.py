@@ -5,7 +5,7 @@
   runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file. The mark ``all_cases`` exempts
   a test, or one of its cases, from this.
 * The slow tests in ``costly_tests.txt`` count as the cases of a single test, so that not every one of them runs at each commit.
-  They use more than about two seconds of CPU time each, which ``--cpu-times`` shows.
+  They use more than about a second of CPU time each, which ``--cpu-times`` shows.
 
 Both shares are rounded up. A sample is drawn at random, because every tenth row of a table could have the same value in one
 column, but the cases for the newest release come first.
