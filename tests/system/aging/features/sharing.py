@@ -28,6 +28,8 @@ class Consumer:
     """For each partition, the offset after the records that it has handled but not committed."""
     void: set = field(default_factory=set)
     """The partitions that were reset after it got them."""
+    may_be_void: set = field(default_factory=set)
+    """The partitions that had no commit when the group was deleted. The leader voids them if it knows their owner."""
     may_undo_reset: bool = False
     """Whether the leader has changed since such a reset. Guarantee G-11 has an exception for that."""
 
@@ -94,6 +96,7 @@ class Sharing(Feature):
                 if offer["next_ms"]:
                     assert consumer.may_undo_reset or not consumer.void, f"{consumer} keeps its position after a reset"
                     consumer.void.clear()
+                    consumer.may_be_void.clear()
                     return
             elif consumer.handled:
                 await self.commit(consumer)
@@ -128,7 +131,7 @@ class Sharing(Feature):
             while (is_accepted := await self.try_commit(consumer.member, partition, next_offset)) is None:
                 await self.heartbeat(consumer)
             if partition not in consumer.void:
-                assert is_accepted, f"the commit of {consumer} was refused"
+                assert is_accepted or partition in consumer.may_be_void, f"the commit of {consumer} was refused"
             elif not consumer.may_undo_reset:
                 assert not is_accepted, f"{consumer} has undone a reset"
             if is_accepted:
@@ -201,11 +204,14 @@ class Sharing(Feature):
         to = self.random.choice(["earliest", "latest"])
         await self.api("POST", f"{PATH}/reset", {"topic": TOPIC, "partition": partition, "to": to})
         self.committed[partition] = self.ends[partition] if to == "latest" else 0
-        self.note_reset({partition})
+        if self.ends[partition]:  # in an empty partition, no consumer has a position to lose
+            self.note_reset({partition})
 
     async def remove_group(self):
         await self.api("DELETE", PATH)
         self.note_reset(set(self.committed))
+        for consumer in self.consumers:
+            consumer.may_be_void |= consumer.partitions - self.committed.keys()
         self.committed.clear()
 
     def note_reset(self, partitions):
