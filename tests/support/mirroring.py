@@ -87,9 +87,10 @@ class Deployment:
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=HANG_S)
 
     @contextlib.contextmanager
-    def mirroring(self, table):
+    def mirroring(self, table, max_copies=mirror.MAX_COPIES_IN_A_ROW):
         """Run the program, and kill it when the block ends."""
-        with subprocess.Popen([sys.executable, MIRROR, table], env=self.environment) as process:
+        script = f"import mirror; mirror.MAX_COPIES_IN_A_ROW = {max_copies}; mirror.main()"
+        with subprocess.Popen([sys.executable, "-Bc", script, table], cwd=MIRROR.parent, env=self.environment) as process:
             try:
                 yield
                 assert process.poll() is None

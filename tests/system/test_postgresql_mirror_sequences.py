@@ -137,8 +137,10 @@ def test_events_while_the_mirror_runs(deployment, seed):
     sequence = Sequence(deployment, seed)
     # A replaced node has another port, and the mirror could have dropped its publication when a migration names it.
     events = [event for event, statement in MIGRATIONS.items() if "PUBLICATION" not in statement]
-    with deployment.mirroring("customers"):
+    events += ["deleted topic", "recreated topic"]
+    # The rows can be equal before a copy has ended, so every event may interrupt the copy that the previous one caused.
+    with deployment.mirroring("customers", max_copies=2 * len(events)):
         deployment.wait_until_equal("the first copy")
-        for event in sequence.shuffled([*events, "deleted topic", "recreated topic"]):
+        for event in sequence.shuffled(events):
             sequence.perform(event)
             deployment.wait_until_equal(event)

@@ -46,6 +46,7 @@ async def measure(kind, count, protocol):
     async with node_with_crowd(protocol=protocol) as (node, crowd):
         await write(node.client, kind.for_nobody)  # fills the caches
         await crowd.add(*map(kind.request, range(count)))
+        await node.client.node.kv_flusher.flush()  # otherwise the pace of the set-up decides whether one falls in the idle minute
         await trio.sleep_until(math.ceil(trio.current_time()) + 1.01)  # the same periodic tasks then run for any count
         assert not any(b"HTTP/1.1 " in data and b"HTTP/1.1 200" not in data for data in crowd.received())
         found = {}
