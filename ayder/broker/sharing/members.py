@@ -285,10 +285,11 @@ class Members:
         if state is not None and uid in state.owners:
             state.members[state.owners[uid]].void.add(uid)
 
-    def note_removal(self, group: str, applied_index: int) -> None:
-        """Treat the deletion of a group as a reset of all its partitions, including those in which it has no commit."""
-        for uid in self._groups.get(group, _Group()).owners:
-            self.note_reset(group, uid, applied_index)
+    def note_removal(self, group: str) -> None:
+        """Make the positions of a deleted group's owners void, also in the partitions that have no commit to reset."""
+        state = self._groups.get(group, _Group())
+        for uid, name in state.owners.items():
+            state.members[name].void.add(uid)
 
     # -- monitoring and rate limits -------------------------------------------------------------------------------
     def is_owner(self, group: str, name: str, token: str) -> bool:

@@ -465,6 +465,23 @@ async def test_a_reset_holds_if_the_leader_changes_before_the_owner_has_heard_of
 
 
 @pytest.mark.slow
+@pytest.mark.all_cases
+@pytest.mark.parametrize("reset", [*RESETS.values(), ("DELETE", "/broker/groups/g")], ids=[*RESETS, "deletion"])
+async def test_no_later_leader_voids_an_assignment_that_came_just_after_a_reset(reset):
+    async with one_member_in_a_cluster() as (cluster, ann):
+        first_leader = cluster.leader
+        await first_leader.call(*reset, ok=200)
+        await ann.settle()
+        assert await ann.settle() == {"t": [0, 1]}
+
+        for successor in (None, first_leader):
+            ann.client = await hand_over(cluster, successor)
+            await ann.beat()
+            assert await ann.beat() == {"t": [0, 1]}
+            assert not await ann.is_ignored(0)
+
+
+@pytest.mark.slow
 async def test_a_member_that_has_seen_more_of_the_log_than_a_restored_leader_must_join_again():
     async with one_member_in_a_cluster() as (cluster, ann):
         term, _, number = ann.last["sequence"].split(".")
