@@ -43,9 +43,10 @@ def _idempotency_keys(context: Context) -> Iterator[Use]:
 
 
 def _memory(context: Context) -> Iterator[Use]:
+    """The queues' part is from the last ``MemoryReport.describe``, which a scrape and a checkup call first."""
     meter = context.node.memory.meter
     if used_bytes := meter.used_bytes():  # 0 if the system does not report it
-        copy_bytes = context.queues.memory.queue_bytes()  # queues keep this much free for the next checkpoint
+        copy_bytes = context.node.memory.queue_bytes  # queues keep this much free for the next checkpoint
         yield Use(used_bytes + copy_bytes, meter.limit_bytes, "bytes of memory")
 
 

@@ -45,6 +45,8 @@ class MemoryReport:
     _read_limit_bytes: int = attrs.field(init=False, default=attrs.Factory(lambda self: self.meter.limit_bytes, takes_self=True))
     """The limit that the system reported last."""
     _high_bytes: int | None = attrs.field(default=None, init=False)
+    queue_bytes: int = attrs.field(default=0, init=False)
+    """The memory of all queues at the last ``describe``. Counting it can take too long for one step of the event loop."""
 
     async def follow_limits(self) -> None:
         """Read the limits periodically, because a container or a systemd unit can be resized while the node runs."""
@@ -68,7 +70,7 @@ class MemoryReport:
 
     async def describe(self) -> MemoryUse:
         uses = self._uses_without_queues()
-        uses["queues"] = await self._all_queue_bytes()
+        uses["queues"] = self.queue_bytes = await self._all_queue_bytes()
         uses["frontends"] = self.meter.counted_frontend_bytes()
         used_bytes = self.meter.used_bytes()
         uses["other"] = max(0, used_bytes - sum(uses.values()))

@@ -380,7 +380,8 @@ class Memory(Row):
         self._set_limit(1 << 40)
         self.startup_code = patch("ayder.runtime.platform", "memory_bytes", f"lambda: int(open({str(self._limit)!r}).read())")
         self.startup_code += patch("ayder.node.monitoring.memory_report", "LIMIT_INTERVAL_S", 0.2)
-        self.startup_code += patch("ayder.broker.queues.restrictions.memory_guard", "RECORD_BYTES", 5 * RECORD_BYTES)
+        for module in ("ayder.broker.queues.restrictions.memory_guard", "ayder.node.monitoring.memory_report"):
+            self.startup_code += patch(module, "RECORD_BYTES", 5 * RECORD_BYTES)
 
     def _set_limit(self, size_bytes):
         new = self._limit.with_suffix(".new")

@@ -72,7 +72,7 @@ class QueueMemoryGuard:
         self._measure_if_due()
         return [] if self._records_left else [self._problem]
 
-    def queue_bytes(self) -> int:
+    def _queue_bytes(self) -> int:
         """Return the memory of all queues' unfinished records. A checkpoint needs as much again."""
         queues = self._state.queues.by_id.values()
         return RECORD_BYTES * sum(records.size for queue in queues for records in queue.in_flight.values())
@@ -88,7 +88,7 @@ class QueueMemoryGuard:
         if self._meter.free_bytes() >= self._meter.limit_bytes // 2 + margin_bytes:
             return  # even a copy of everything would fit, so the queues need not be counted
 
-        queue_bytes = self.queue_bytes()
+        queue_bytes = self._queue_bytes()
         needed_bytes = queue_bytes + margin_bytes
         if self._meter.free_bytes() >= needed_bytes:
             return

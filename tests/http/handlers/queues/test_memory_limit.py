@@ -3,7 +3,6 @@
 import pytest
 
 from ayder.broker.queues.restrictions import memory_guard
-from ayder.model.resources import Resource
 from ayder.runtime import platform
 from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
@@ -128,9 +127,9 @@ async def test_the_figure_for_alerts_reaches_their_threshold_before_the_first_re
     async with running() as client:
         client.node.memory.meter.limit_bytes = LIMIT
         client.node.memory.meter.own_bytes = lambda: int(other_share * LIMIT) + waiting(client) * memory_guard.RECORD_BYTES
-        resources = client.application._context.resources
         while True:
-            ratio = (await resources.measure())[Resource.MEMORY].ratio
+            metrics = (await client.call("GET", "/metrics", ok=200)).body.decode()
+            ratio = float(metrics.partition('ayder_limit_use_ratio{resource="memory"} ')[2].split()[0])
             await send(client, *[DELAYED] * 20)
             if (await client.call("POST", f"{QUEUE}/receive")).status == 429:
                 break
