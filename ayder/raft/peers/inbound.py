@@ -236,6 +236,8 @@ class InboundPeers:
 
         if not self._is_member(hello.sender):
             return None
+        if hello.newest < self._oldest_version:  # ``require_version`` ends only the connections that are registered
+            raise ProtocolError(f"this node began to require protocol version {self._oldest_version} during the handshake")
         self._register(connection)
         return connection
 
