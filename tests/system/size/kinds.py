@@ -198,9 +198,15 @@ class RecentRecords(PackedRecords):
 
     in_ci, in_soak = 20_000, 1_000_000
     exceptions: ClassVar = {"erasure_elsewhere": COUNTS}  # the topics share their segments
+    settings: ClassVar = {"storage__pack": False}  # or erasures and cleaning would pack them before they are read
 
     async def fill(self):
         await self.fill_unpacked()
+
+    @linear
+    async def erasure(self):
+        await super().erasure()
+        assert not await self.api.metric("ayder_log_packed_bytes")
 
 
 class Topics(Kind):
