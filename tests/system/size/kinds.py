@@ -365,7 +365,7 @@ class GroupMembers(Kind):
 
 
 class UnsharedConsumers(Kind):
-    """Each group has fifty. Like members, they are only in the leader's memory."""
+    """Each group has fifty. Like members, they are only in the leader's memory, which at full size keeps only the newest."""
 
     in_ci, in_soak = 2000, 500_000
     constants: ClassVar = {"ayder.broker.sharing.unshared.RECENT_MS": DAY_MS}
@@ -375,8 +375,8 @@ class UnsharedConsumers(Kind):
             await self.api.create_topic(f"events{number}")
 
     async def read(self, number):
-        """Name a consumer in each of the ten topics."""
-        header = f"c{number};group=g{number // 50}"
+        """Name a consumer in each of the ten topics. Group ``g0`` has the last ones."""
+        header = f"c{number};group=g{(self.count // 10 - 1 - number) // 50}"
         await self.api.send("GET", "/broker/records?topics=events*", b"", {b"ayder-consumer": header.encode()})
 
     async def check(self):
@@ -389,7 +389,7 @@ class UnsharedConsumers(Kind):
 
     @fixed
     async def read_again(self):
-        await self.read(0)
+        await self.read(self.count // 10 - 1)
 
     @linear
     async def sweep(self):
