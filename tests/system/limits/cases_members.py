@@ -43,6 +43,7 @@ def join_two_topics(api, partitions):
 @case(f"PUT {MEMBER}", heavy=True, topics=OneOf(1, 64), others=OneOf(0, 100), are_alike=OneOf(True, False))
 def heartbeat_that_divides_everything(api, topics, others, are_alike):
     """The member holds all partitions, and has just been joined by others. Unless they are alike, each reads other topics."""
+    api.clean_up()  # with the topics of the earlier probes, there would be more than ``MAX_TOPICS``
     prefix = api.name()
     names = [f"{prefix}-{number}-".ljust(NAME, "_") for number in range(topics)]
     for name in names:
