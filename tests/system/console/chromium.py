@@ -176,12 +176,13 @@ class Browser:
         """Click the first visible matching element that contains the text, once nothing covers its centre.
 
         One script both finds and clicks the element, because the layout could shift before a mouse event arrived.
+        If a link wraps, the centre of its first line counts, because that of the whole link may lie between two lines.
         """
         self.until(
             f"(() => {{ const one = [...document.querySelectorAll({json.dumps(selector)})]"
             f".find((one) => one.checkVisibility() && one.innerText.includes({json.dumps(text)}));"
             " if (!one || one.disabled) return false; one.scrollIntoView({block: 'center'});"
-            " const box = one.getBoundingClientRect();"
+            " const [box] = one.getClientRects();"
             " const top = document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2);"
             " if (!one.contains(top)) return false; one.click(); return true; })()"
         )
