@@ -198,3 +198,29 @@ async def test_no_space_for_an_export_does_not_stop_the_node(tmp_path: Path, mon
         before = kv_contents(client)
         assert await cleaner.collect() == 0 and len(exports(tmp_path)) == 1, "there is room again"
         assert kv_contents(client) == before and keys_of(client).store.keys == before.facts[1]
+
+
+@pytest.mark.parametrize("has_older_export", [False, True])
+async def test_the_log_is_retained_for_an_export_that_is_removed_just_before_it_is_opened(
+    tmp_path, monkeypatch, has_older_export
+):
+    """An erasure or a newer export may remove the file that the log cleaner has just found."""
+    async with node_on_disk(tmp_path) as client:
+        flusher = client.node.kv_flusher
+        await write_randomly(client, 1, 5)
+        older = await flusher.export(None) if has_older_export else 0
+        await write_randomly(client, 2, 5)
+        removed = await flusher.export(None)
+        await fill_and_trim(client, 5)
+        await sealed(client)
+        open_export = KvExports.open
+
+        def remove_and_open(self, index):
+            self.remove(removed)
+            return open_export(self, index)
+
+        monkeypatch.setattr(KvExports, "open", remove_and_open)
+        monkeypatch.setattr(flusher, "_export_threshold_bytes", lambda: 1 << 60)
+        segments = client.node.broker.store.segments()
+        free = await flusher.release(segments, removed)
+        assert free == [segment for segment in segments if segment.end_index <= older] != list(segments)
