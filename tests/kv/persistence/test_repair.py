@@ -16,6 +16,7 @@ import trio
 
 from ayder.kv.commands import KvStored
 from ayder.kv.persistence import repair, repair_loop
+from ayder.kv.persistence.exports import KvExports, export_name
 from ayder.kv.persistence.recovery import prepare_kv
 from ayder.storage.interface import StorageFull
 from tests.support.in_process import Client
@@ -267,6 +268,34 @@ async def test_log_cleaning_during_a_repair_is_not_treated_as_data_loss(tmp_path
         assert (await read(client, b"0300"))[0] == 503
         await whole_again(client)
         assert repair.prepare_kv is prepare_kv and given_up == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_blocking", [False, True])
+@pytest.mark.parametrize(("owner", "step"), [(KvExports, "verifies"), (repair, "prepare_kv")], ids=["verifying", "loading"])
+async def test_a_repair_chooses_another_export_if_one_is_removed(tmp_path, monkeypatch, owner, step, is_blocking):
+    """An erasure or an operator may remove the file that the repair has just found."""
+    async with node_on_disk(tmp_path) as client:
+        await write_randomly(client, 1, 5)
+        await client.node.kv_flusher.export(None)
+        await filled(client)
+        removed = tmp_path / "checkpoints" / export_name(await client.node.kv_flusher.export(None))
+        before = kv_contents(client)
+        original_step = getattr(owner, step)
+
+        def remove_first(*arguments, **options):
+            removed.unlink(missing_ok=True)
+            return original_step(*arguments, **options)
+
+        monkeypatch.setattr(owner, step, remove_first)
+        zeros(tmp_path)
+        if is_blocking:
+            assert (await put(client, b"0300", b"no", expected=1 << 40)).details["current"] > 0
+        else:
+            assert (await read(client, b"0300"))[0] == 503
+        await whole_again(client)
+        assert not removed.exists()
+        assert kv_contents(client).listed == before.listed
 
 
 @pytest.mark.slow
