@@ -10,7 +10,7 @@ side. The model knows nothing of ids or marks. It only notes which jobs succeed,
 * Once nothing fails, a redrive succeeds or is refused, and forced ones complete the order.
 
 In a second form, the clock also skips weeks, after a deployment has raised ``expires``. Steps may then also run again if the
-order was dead during a skip, and the check before a redrive names it.
+order was dead during a skip, and the check before a redrive names it. A wait is a step too, so it may then get another outcome.
 """
 
 import re
@@ -34,6 +34,8 @@ PARTS = 5
 KINDS = ["plain", "unread", "fallback", "alert", "refund", "sleep", "event", "race"]
 SAFE_CHANGES = ["keyword", "default", "versioned step"]
 UNSAFE_CHANGES = ["new step", "argument", "other task", "nested"]
+REPEATS_A_WAIT = 410
+"""A seed with which a wait's outcome expires, and the wait then ends differently."""
 
 
 class Release:
@@ -258,6 +260,7 @@ class LongOrderWorld(OrderWorld):
         if list(find_expired(store, list_jobs(store, "default", "dead"))):
             assert self.was_dead_during_a_skip, "a live run has lost results"
             self.is_forced = True
+            self.waits.clear()
         return super().redrive()
 
 
@@ -268,7 +271,7 @@ def node_that_skips(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(3), *map(in_soak, range(3, 100))])
+@pytest.mark.parametrize("seed", [*range(3), REPEATS_A_WAIT, *map(in_soak, range(3, 100))])
 def test_the_model_with_skipped_weeks(node_that_skips, monkeypatch, caplog, seed):
     node_that_skips.share_clock(monkeypatch)
     run_model(node_that_skips, monkeypatch, partial(LongOrderWorld, seed=seed, log=caplog, node=node_that_skips), steps=900)
