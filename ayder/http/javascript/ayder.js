@@ -51,6 +51,8 @@ const MAX_OTHER_CONSUMERS = 64;
 const RECEIVE_WAIT_MS = 1000;
 /** The time that a stopping consumer or worker allows for its last request, or for handlers that it has aborted. */
 const CLEANUP_MS = 5000;
+/** The time limits of that last request. It must move on from a silent node sooner than usual, or it would have no retry. */
+const LAST_REQUEST = { timeoutMs: CLEANUP_MS, firstSilenceMs: CLEANUP_MS / 2 };
 /** The time that a handler gets to end after its timeout, so that it does not run alongside the job's retry. */
 const HANDLER_CLEANUP_MS = 2000;
 /** Each call in flight needs a connection, and by default a node accepts 100 from all the programs of a remote machine. */
@@ -404,7 +406,7 @@ class Consumer {
 
   /** Commit before the consumer ends. A failure is only reported. */
   async commitLast() {
-    const committing = this.commit({ timeoutMs: CLEANUP_MS });
+    const committing = this.commit(LAST_REQUEST);
     await committing.catch((error) => this.policy.warn(`some records may be read again: ${error.message}`));
   }
 
@@ -1023,7 +1025,7 @@ class Worker {
       stopListening();
       clearTimeout(graceTimer);
       clearInterval(extending);
-      if (this.#ownsPartitions) await this.#report("release", { worker: this.#name }, CLEANUP_MS);
+      if (this.#ownsPartitions) await this.#report("release", { worker: this.#name }, LAST_REQUEST);
     }
   }
 
@@ -1085,7 +1087,7 @@ class Worker {
       // A node before 0.10.0 ignores the parameter, and running its jobs would break their order.
       const mayBreakOrder = this.#ownsPartitions && headers["ayder-warning"]?.includes("one_per_partition");
       if (messages.length > 0 && (this.#stop.signal.aborted || mayBreakOrder)) {
-        await this.#report("release", { receipts: messages.map((message) => message.receipt) }, CLEANUP_MS);
+        await this.#report("release", { receipts: messages.map((message) => message.receipt) }, LAST_REQUEST);
         if (mayBreakOrder) throw new AyderError("not_supported", "order by partition needs ayder 0.10.0", { temporary: true });
         return 0;
       }
@@ -1094,7 +1096,7 @@ class Worker {
       return started;
     } catch (error) {
       if (!call.body || error.code !== "rate_limited") throw error;
-      await this.#report("ack", { receipts: call.body.ack }, undefined, error.outcome === "unknown");
+      await this.#report("ack", { receipts: call.body.ack }, {}, error.outcome === "unknown");
       return 0;
     } finally {
       this.#free(slots - started);
@@ -1194,9 +1196,9 @@ class Worker {
   }
 
   /** Send an outcome, and return whether the node handled it. If not, the jobs are redelivered when their leases expire. */
-  async #report(action, body, timeoutMs = undefined, wasSentBefore = false) {
+  async #report(action, body, timeLimits = {}, wasSentBefore = false) {
     const result = (fields, { wasRepeated }) => this.#warnOfLost(action, fields, wasRepeated || wasSentBefore);
-    const call = { body, timeoutMs, result, tolerates: "lease_lost", isUrgent: true };
+    const call = { body, result, tolerates: "lease_lost", isUrgent: true, ...timeLimits };
     try {
       await this.policy.send("POST", `${this.path}/${action}`, call);
       return true;

@@ -29,6 +29,21 @@ def test_jobs_start_once_and_in_order(cell, order):
     assert cell.messages == ""
 
 
+@row(only="/release", in_ci=("silence",))
+def test_a_stopping_worker_repeats_the_release_of_its_partitions(cell):
+    cell.fill("partition", ["0"])
+    cell.js(LEASE + "await bus.work(name, name, () => stop.abort(), { leaseMs, signal });")
+    assert cell.messages == ""
+
+
+@row(only="/commit", in_ci=("silence",))
+def test_a_stopping_consumer_repeats_its_last_commit(cell):
+    cell.fill(values=["0"])
+    cell.js("await bus.consume(name, name, () => stop.abort(), { signal });")
+    assert cell.messages == ""
+    assert cell.unread() == []
+
+
 @row(only="/nack|/dead-letter")
 def test_failures_are_reported_once_and_are_not_lost_leases(cell):
     cell.fill("key", ["0"], dead_letter=cell.name + ".dead")

@@ -1,6 +1,7 @@
 """The rows of producers, consumers, KV and transactions, in Python and the CLI."""
 
 import asyncio
+import sys
 
 import pytest
 
@@ -77,6 +78,24 @@ def test_consume_commits_exactly_the_handled_records(cell, suffix, is_async):
         cell.in_asyncio(consume) if is_async else consume(cell.client)
     assert cell.started == VALUES
     assert cell.unread() == ["3"]
+
+
+@row(only="/commit", in_ci=("silence",))
+def test_a_stopping_consumer_repeats_its_last_commit(cell):
+    source = """
+import os, signal, sys
+from ayder.client import Client
+
+def stop(record):
+    os.kill(os.getpid(), signal.SIGTERM)
+
+signal.signal(signal.SIGTERM, lambda *_: None)
+Client().group(sys.argv[1]).consume(sys.argv[1], stop, commit_interval=600)
+"""
+    cell.fill(values=["0"])
+    cell.run(sys.executable, "-c", source, cell.name)
+    assert cell.messages == ""
+    assert cell.unread() == []
 
 
 @pytest.mark.parametrize("is_async", [False, in_soak(True)])
