@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.releases import old_code, released_source
-from tests.support.waiting import HANG_S
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.sharing import SharedGroup
 from tests.system.upgrades.rolling import replace
@@ -37,18 +37,23 @@ def test_members_pass_over_an_old_follower_and_wait_through_a_rollback(tmp_path)
             # The old leader gets reads from members whose leases are still running, and transactions that name a member.
             for member in writing:
                 member.pause_before_a_transaction()
+            earlier = group.entries()
+            owners = {entry.partition: entry.pid for entry in earlier}
             cluster.make_leader("n1", HANG_S)
-            first_unassigned = group.end()
             for member in writing:
                 member.resume()
                 member.wait_for_message("member: unknown field")
             for member in members:
                 member.wait_for_message("needs release 0.13.0")
-            replace_each(cluster, ("n2", "n3"), old)
+            replace_each(cluster, ("n2",), old)
+            first_unassigned = group.end()  # until n2 stopped, a long poll that it had admitted could still return a page
+            replace_each(cluster, ("n3",), old)
             for member in members:
                 member.wait_for_message("lease has ended")
-            assert group.end() > first_unassigned
-            assert [entry for entry in group.entries() if entry.offset >= first_unassigned] == []
+            wait_for(lambda: group.end() > first_unassigned)
+            later = group.entries()[len(earlier) :]
+            assert [entry for entry in later if entry.pid != owners[entry.partition]] == []
+            assert [entry for entry in later if entry.offset >= first_unassigned] == []
 
             replace_each(cluster, cluster.names, "")
             group.wait_until_shared_by(*members)
