@@ -241,7 +241,8 @@ class Jobs(Feature):
             blocking = getattr(client, "wrapped", None)
             handler = (lambda job: is_last(job) and blocking.close()) if blocking else handle
             await client.queue(TOPIC, queue.group).run(handler, **options)
-        assert not problems and left >= 0
+        assert not problems, problems
+        assert left >= 0
         await self.assert_no_owners(queue)
 
     async def assert_no_owners(self, queue):
