@@ -198,6 +198,7 @@ def _assemble(node: SimNode) -> assembly.Node:
         saved = load_clock(broker.config.storage.data_dir, disk.switch)
         parts = assembly._assemble(broker, data, start, saved, _StrictSupervisor(node))
         assembly._connect_components(parts, {})
+        parts.clocks.save_first_reading()
     parts.kv_flusher._writer = Writer()  # type: ignore[assignment]
     parts.streams._poked = Event()  # its factory is bound to the real Trio
     return parts
