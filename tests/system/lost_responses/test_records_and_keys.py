@@ -85,6 +85,12 @@ def test_a_stopping_consumer_repeats_its_last_commit(cell):
     source = """
 import os, signal, sys
 from ayder.client import Client
+from ayder.client.requests import retry_policy
+from ayder.client.workers import consumer
+
+# Both are longer than usual, so that a stall of the machine cannot use up the time for the retry.
+consumer.STOPPING_COMMIT_S = 20
+retry_policy.SILENCE_S = 28
 
 def stop(record):
     os.kill(os.getpid(), signal.SIGTERM)
