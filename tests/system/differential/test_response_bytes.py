@@ -26,11 +26,11 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {"/admin/checkup": "running_queries waiting_queries throttled_share", "GET /broker/groups/": "members"}
+ADDED = {}
 """The same for fields that the newest release does not have."""
 ADDED_WORDS = []
 """Parts of messages that the newest release does not have."""
-NEW_REQUESTS = [r'/groups/shared|group=shared|"member":']
+NEW_REQUESTS = []
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
 
 

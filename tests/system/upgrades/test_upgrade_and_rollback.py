@@ -27,7 +27,15 @@ def replace_release(cluster, load, code, *, sender, worker):
 
 @pytest.mark.parametrize(
     ("release", "level"),
-    [in_soak("0.7.0", 6), in_soak("0.8.0", 6), in_soak("0.9.0", 7), in_soak("0.10.0", 7), in_soak("0.11.0", 7), ("0.12.0", 7)],
+    [
+        in_soak("0.7.0", 6),
+        in_soak("0.8.0", 6),
+        in_soak("0.9.0", 7),
+        in_soak("0.10.0", 7),
+        in_soak("0.11.0", 7),
+        in_soak("0.12.0", 7),
+        ("0.13.0", 7),
+    ],
 )
 def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, level, tmp_path):
     (tmp_path / "old").mkdir()
