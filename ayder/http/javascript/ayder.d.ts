@@ -109,6 +109,8 @@ export interface StoredRecord extends Content {
   key: string;
   keyBytes: Uint8Array;
   headers: Record<string, string>;
+  /** Whether the record has the header `ayder-tombstone`, and so deletes its key. */
+  readonly isTombstone: boolean;
 }
 
 export interface ReadOptions extends CallOptions {

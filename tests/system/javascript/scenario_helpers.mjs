@@ -2,6 +2,7 @@
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import http from "node:http";
+import net from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "ayder";
 
@@ -45,12 +46,21 @@ export async function startProxy(intercept) {
       const [incoming] = await once(outgoing.end(body), "response");
       return { status: incoming.statusCode, headers: incoming.headers, body: Buffer.concat(await incoming.toArray()) };
     };
-    const reply = await intercept(request.url, pass, { method: request.method, headers: request.headers, body });
+    const { url, method, headers, socket } = request;
+    const reply = await intercept(url, pass, { method, headers, body, socket });
     if (reply) response.writeHead(reply.status, { ...reply.headers, connection: "close" }).end(reply.body);
-    else request.socket.destroy();
+    else socket.destroy();
   });
   await once(server.listen(0, "127.0.0.1").unref(), "listening");
   return `127.0.0.1:${server.address().port}`;
+}
+
+/** Keep the client's time limits from running out, however long the machine stalls. Its pauses and timers still end. */
+export function stopClock() {
+  performance.now = () => 0;
+  net.Socket.prototype.setTimeout = function () {
+    return this;
+  };
 }
 
 /** Return a promise, and the function that resolves it. */

@@ -5,7 +5,7 @@ import http from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { PermanentError, connect } from "ayder";
 import { PATIENT, api, client, create, deferred, fill, onWarning, range, signal, stop } from "./scenario_helpers.mjs";
-import { take, throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
+import { stopClock, take, throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
 
 const LONG_LEASE_MS = 600_000;
 const queue = `/broker/queue/${topic}/g`;
@@ -14,6 +14,12 @@ const jobs = async () => (await api("GET", `${queue}/jobs`)).jobs.map((job) => [
 
 async function stored(name = topic) {
   return (await api("GET", `/broker/topics/${name}/records?encoding=b64&limit=1000`)).messages;
+}
+
+async function listen(respond) {
+  const server = http.createServer(respond);
+  await once(server.listen(0, "127.0.0.1").unref(), "listening");
+  return `127.0.0.1:${server.address().port}`;
 }
 
 function acknowledgeInTransaction(job, via = client, ...operations) {
@@ -184,6 +190,30 @@ export async function aValueThatBecomesAnEmptyObjectGetsOneWarning() {
   assert.equal((await client.kv(topic).get("k")).text(), "{}");
 }
 
+export async function nullWithAKeyGetsOneWarningBecauseItDeletesNothing() {
+  const writes = [
+    (via, value, fields) => via.publish(topic, value, fields),
+    (via, value, fields) => via.publishBatch(topic, [{ value, ...fields }]),
+  ];
+  await create();
+  for (const write of writes) {
+    for (const key of ["k", new Uint8Array([255])]) {
+      const fresh = connect({ ...PATIENT, onWarning });
+      await write(fresh, null, {});
+      await write(fresh, "null", { key });
+      await write(fresh, null, { key, headers: { "Ayder-Tombstone": "" } });
+      assert.deepEqual(warnings, []);
+      await write(fresh, null, { key });
+      await write(fresh, null, { key });
+      assert.match(warnings.pop(), /null is stored/);
+      assert.deepEqual(warnings, []);
+    }
+  }
+  const records = await take(5, topic);
+  assert.deepEqual(records.map((record) => record.text()), Array(5).fill("null"));
+  assert.deepEqual(records.map((record) => record.isTombstone), [false, false, true, false, false]);
+}
+
 export async function aHeadersObjectWorksAsHeaders() {
   await create();
   const headers = new Headers({ type: "sale" });
@@ -283,11 +313,6 @@ export async function aRateLimitDelaysNoAcknowledgement() {
 }
 
 export async function aRefusedLongPollSendsNoOtherCallToASilentNode() {
-  const listen = async (respond) => {
-    const server = http.createServer(respond);
-    await once(server.listen(0, "127.0.0.1").unref(), "listening");
-    return `127.0.0.1:${server.address().port}`;
-  };
   const full = await listen(({ url }, response) => {
     response.writeHead(url.includes("wait_ms") ? 503 : 200, { connection: "close" }).end('{"error":"overloaded"}');
   });
@@ -299,6 +324,33 @@ export async function aRefusedLongPollSendsNoOtherCallToASilentNode() {
   assert.equal(unanswered, 1);
   stop.abort();
   await polling;
+}
+
+export async function refusalsSendNoOtherCallToANodeThatWasSilent() {
+  stopClock();
+  for (const [status, error] of [[503, "member_unknown"], [503, "no_quorum"], [504, "timeout"], [500, "internal"]]) {
+    const atSilentNode = [];
+    let refusals = 0;
+    let isSilent = false;
+    const silent = await listen(({ url, socket }) => (isSilent ? atSilentNode.push(url) : socket.destroy()));
+    const refuse = ({ url }, response) => {
+      const isRefused = url.startsWith("/commit");
+      if (isRefused) refusals += 1;
+      response.writeHead(isRefused ? status : 200, { connection: "close", "retry-after": "0" }).end(JSON.stringify({ error }));
+    };
+    const all = connect({ ...PATIENT, urls: [silent, await listen(refuse), await listen(refuse)] });
+    await all.request("GET", "/heartbeat");
+    isSilent = true;
+
+    const end = new AbortController();
+    const committing = assert.rejects(all.request("GET", "/commit", { signal: end.signal }), { code: "aborted" });
+    await until(() => atSilentNode.length > 0 || refusals > 2);
+    const beating = all.request("GET", "/heartbeat", { signal: end.signal });
+    await Promise.race([beating, until(() => end.signal.aborted || atSilentNode.length > 1)]);
+    end.abort();
+    assert.deepEqual(atSilentNode, error === "member_unknown" ? [] : ["/commit?forward=1"]);
+    await committing;
+  }
 }
 
 export async function leasesAndLongPollsDoNotWaitBehindABurst() {
@@ -728,6 +780,31 @@ export async function aRefusedCommitEndsAConsumerWithAnInterval() {
   });
   const handle = (record) => record.json() === 0 && fill([1]);
   await assert.rejects(refusing.consume(topic, "g", handle, { commitIntervalMs: 10 }), { code: "forbidden" });
+}
+
+export async function aSlowLastCommitGoesOnBesideItsRetry() {
+  stopClock();
+  await fill([0]);
+  const { promise: isRetried, resolve: noteRetry } = deferred();
+  let commits = 0;
+  let isFirstOpen;
+  async function respondOnlyToTheFirst(url, pass, { socket }) {
+    if (!url.includes("/commit")) return pass();
+    if (++commits > 1) {
+      noteRetry();
+      return deferred().promise;
+    }
+    await isRetried;
+    isFirstOpen = !socket.destroyed;
+    return pass();
+  }
+  const slow = await throughProxy(respondOnlyToTheFirst);
+  const consuming = slow.consume(topic, "g", () => stop.abort(), { signal });
+  await until(() => isFirstOpen !== undefined);
+  assert.ok(isFirstOpen);
+  await consuming;
+  assert.deepEqual(warnings, []);
+  assert.equal(await unread(), "");
 }
 
 export async function aDeletedTopicDoesNotPreventTheLastCommit() {

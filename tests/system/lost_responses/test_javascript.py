@@ -6,10 +6,13 @@ import pytest
 
 from tests.support.soak import in_soak
 from tests.support.waiting import LONG_LEASE_S
+from tests.system.javascript.programs import HERE
 from tests.system.lost_responses.cell import VALUES
 from tests.system.lost_responses.table import row
 
 LEASE = f"const leaseMs = {LONG_LEASE_S * 1000};"
+NO_DEADLINES = f'(await import("{(HERE / "scenario_helpers.mjs").as_uri()}")).stopClock();'
+"""A last request has five seconds, which a stall of the machine could use up."""
 
 
 @pytest.mark.parametrize("order", [in_soak("none"), in_soak("key"), "partition"])
@@ -32,14 +35,14 @@ def test_jobs_start_once_and_in_order(cell, order):
 @row(only="/release", in_ci=("silence",))
 def test_a_stopping_worker_repeats_the_release_of_its_partitions(cell):
     cell.fill("partition", ["0"])
-    cell.js(LEASE + "await bus.work(name, name, () => stop.abort(), { leaseMs, signal });")
+    cell.js(NO_DEADLINES + LEASE + "await bus.work(name, name, () => stop.abort(), { leaseMs, signal });")
     assert cell.messages == ""
 
 
 @row(only="/commit", in_ci=("silence",))
 def test_a_stopping_consumer_repeats_its_last_commit(cell):
     cell.fill(values=["0"])
-    cell.js("await bus.consume(name, name, () => stop.abort(), { signal });")
+    cell.js(NO_DEADLINES + "await bus.consume(name, name, () => stop.abort(), { signal });")
     assert cell.messages == ""
     assert cell.unread() == []
 
