@@ -29,15 +29,15 @@ def key_in(fields, name="key"):
     return None if fields[name] is None else fields[name].encode()
 
 
-def listing_path(after, limit):
+def listing_path(after, limit, namespace="latest"):
     position = f"&after_b64={quote(b64encode(after), safe='')}" if after else ""
-    return f"/kv/latest?values=1&limit={limit}{position}"
+    return f"/kv/{namespace}?values=1&limit={limit}{position}"
 
 
-async def rows(client):
+async def rows(client, namespace="latest"):
     found, after = {}, b""
     while after is not None:
-        page = await client.get(listing_path(after, 1000))
+        page = await client.get(listing_path(after, 1000, namespace))
         found |= {key_in(item): b64decode(item["value"]) for item in page["items"]}
         after = key_in(page, "next_after")
     return found

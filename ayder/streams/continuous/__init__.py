@@ -1,10 +1,10 @@
 """Continuous queries, which run on the leader and write their results to topics and KV tables exactly once.
 
 ``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator: ``copying_query``,
-``grouping_query``, ``join`` or ``latest``. It then commits the output rows, the operator's changed state and the source offsets
-atomically, as one *step* (``steps``). Read ``runner.py`` first.
+``grouping_query``, ``join``, ``latest`` or ``upserting_query``. It then commits the output rows, the operator's changed state and
+the source offsets atomically, as one *step* (``steps``). Read ``runner.py`` first.
 
-The operator ``latest`` keeps each key's latest record. ``broker/cleaning/table_positions.py`` tells retention how far it has
+The last two operators keep each key's latest record. ``broker/cleaning/table_positions.py`` tells retention how far they have
 read.
 
 * ``watermark`` advances a query's watermark, also for idle partitions.

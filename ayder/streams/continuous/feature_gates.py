@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.model.commands import LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7
+from ayder.model.commands import LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8
+from ayder.streams.continuous.spec import is_upserting, read_stream
 from ayder.streams.rules import FIRST, Rules
 
 STREAMS_LEVEL: Final = 2
@@ -40,6 +41,7 @@ def features_by_level(definition: dict[str, Any]) -> dict[int, set[str]]:
         LEVEL_5: features_of_level_5,
         LEVEL_6: features_of_level_6,
         LEVEL_7: features_of_level_7,
+        LEVEL_8: features_of_level_8,
     }
     by_level = {}
     for level, find_features in finders.items():
@@ -93,6 +95,12 @@ def features_of_level_7(definition: dict[str, Any]) -> Iterator[str]:
     for measure in definition.get("aggregate", {}).get("measures", ()):
         if measure["op"] == "list":
             yield "list"
+
+
+def features_of_level_8(definition: dict[str, Any]) -> Iterator[str]:
+    """Yield the features in a valid specification that need level 8 (release 0.14.0)."""
+    if definition.get("into", {}).get("by_record_key") and is_upserting(read_stream(definition)):
+        yield "by_record_key with a filter, a transform or a topic"
 
 
 def _rules_needing(level: int, definition: dict[str, Any]) -> Iterator[str]:

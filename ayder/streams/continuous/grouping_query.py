@@ -69,7 +69,7 @@ class GroupingQuery(QueryOperator):
     def __init__(self, spec: StreamQuery, codec: Codec, limits: StateLimits | None = None) -> None:
         super().__init__(spec, codec)
         window = spec.window
-        self.takes_tombstones = spec.skip_tombstones
+        self.takes_headers = spec.skip_tombstones
         self._limits = limits or StateLimits()
         self._unnest = elements_of(spec.aggregate, window, spec.rules)
         """Copies a record once for each element of the array ``aggregate.each``. ``None`` if the query names no array."""

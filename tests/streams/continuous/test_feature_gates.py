@@ -91,3 +91,28 @@ async def test_features_unknown_to_release_0_8_0_need_level_7(monkeypatch, word,
         assert ((await client.get("/streams/table"))["rules"], client.node.broker.state.level) == (7, 6)
         await put(client, "s", body)
         assert ((await client.get("/streams/s"))["rules"], client.node.broker.state.level) == (8, 7)
+
+
+BY_KEY = {"kv": "out", "by_record_key": True}
+
+
+@pytest.mark.parametrize(
+    ("word", "part"),
+    [
+        ("by_record_key", {"filter": OLD["filter"], "into": BY_KEY}),
+        ("by_record_key", {"transform": {"left_fields": ["a"]}, "into": BY_KEY}),
+        ("by_record_key", {"into": {"topic": "out", "by_record_key": True}}),
+    ],
+)
+async def test_features_unknown_to_release_0_13_0_need_level_8(monkeypatch, word, part):
+    body, levels = {"source": OLD["source"]} | part, {"n2": 7}
+    async with running(**BELOW_LEVEL_3) as client:
+        await produce(client, "t", {"a": 1})
+        monkeypatch.setattr(client.node.levels, "_member_levels", lambda: levels)
+        assert f"using {word}" in (await put(client, "s", body, ok=400))["message"]
+        await put(client, "table", {"source": OLD["source"], "filter": [], "transform": {}, "into": BY_KEY, "rules": 8})
+        levels["n2"] = 8
+        await put(client, "s", body, query="?dry_run=1")
+        assert client.node.broker.state.level == 7
+        await put(client, "s", body)
+        assert ((await client.get("/streams/s"))["rules"], client.node.broker.state.level) == (8, 8)

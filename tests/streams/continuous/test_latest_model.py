@@ -1,9 +1,11 @@
 """A table of each key's latest record equals a dict folded over the acknowledged records and erasures.
 
 A copy that is built by listing and watching during the writes must equal it too. The model knows nothing of partitions or steps.
+The same holds for a query that filters and selects, and for a table that is built from that query's output topic.
 """
 
 import contextlib
+import json
 import random
 from base64 import b64decode, b64encode
 
@@ -20,6 +22,12 @@ from tests.support.three_nodes import change_leader, three_nodes
 COMMON_KEYS = [b"ann", b"ann|bob", b"\xff\x00", b"k" * 380, b"k" * 381, b""]
 RARE_KEYS = [b"user-%d" % number for number in range(600)]
 """More than fit in one step."""
+FILTERED = {
+    "source": {"topic": "t"},
+    "filter": {"field": "region", "op": "eq", "value": "eu"},
+    "transform": {"left_fields": ["n"]},
+    "into": TABLE["into"] | {"topic": "eu"},
+}
 
 
 class Reader:
@@ -69,18 +77,28 @@ class Run:
     def client(self):
         return self.cluster.leader
 
+    async def start(self):
+        await put(self.client, "q", TABLE)
+
+    def new_value(self):
+        return self.random.choice([None, b"", self.random.randbytes(9), self.random.randbytes(90)])
+
+    def apply(self, key, value):
+        if value is None:
+            self.model.pop(key, None)
+        else:
+            self.model[key] = value
+
     async def write(self):
         """Write a batch, either to the keys' own partitions or all to one."""
         place = self.random.choice([{}, {}, {"partition": self.random.randrange(self.partitions)}])
         keys = self.random.choices(COMMON_KEYS, k=4) + self.random.choices(RARE_KEYS, k=self.random.choice([0, 5, 400]))
-        written = [(key, self.random.choice([None, b"", self.random.randbytes(9), self.random.randbytes(90)])) for key in keys]
+        written = [(key, self.new_value()) for key in keys]
         lines = [record(key, value, timestamp_ms=self.random.randrange(1 << 40), **place) for key, value in written]
         await send(self.client, *lines)
         for key, value in written:
-            if value is None:
-                self.model.pop(key, None)
-            elif 0 < len(key) <= 380:
-                self.model[key] = value
+            if 0 < len(key) <= 380:
+                self.apply(key, value)
         await trio.sleep(self.random.choice([0.002, 0.002, 0.15]))  # log time has a resolution of a millisecond
 
     async def erase(self):
@@ -129,16 +147,40 @@ class Run:
             assert reader.copy == self.model
 
 
+class FilteredRun(Run):
+    async def start(self):
+        await put(self.client, "q", FILTERED)
+        await put(self.client, "copy", {"source": {"topic": "eu"}, "into": {"kv": "copy", "by_record_key": True}})
+
+    def new_value(self):
+        value = {"region": self.random.choice(["eu", "eu", "us"]), "n": self.random.randrange(1000)}
+        return self.random.choice([None, b"{", *[json.dumps(value).encode()] * 4])
+
+    def apply(self, key, value):
+        if value == b"{":
+            return
+        fields = {} if value is None else json.loads(value)
+        super().apply(key, b'{"n":%d}' % fields["n"] if fields.get("region") == "eu" else None)
+
+    async def check(self):
+        await super().check()
+        with contextlib.suppress(trio.TooSlowError), trio.fail_after(5):
+            while await rows(self.client, "copy") != self.model:
+                await trio.sleep(0.1)
+        assert await rows(self.client, "copy") == self.model
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("run_class", [Run, FilteredRun])
 @short_and_long("seeds", range(1), range(1, 30))
-async def test_the_table_and_its_copies_equal_the_model(seeds, tmp_path):
+async def test_the_table_and_its_copies_equal_the_model(seeds, run_class, tmp_path):
     for seed in seeds:
         settings = {"storage__preallocate_bytes": 0, "storage__reserve_bytes": 0, "kv__map_bytes": 64 << 20}
         async with three_nodes(tmp_path / str(seed), **settings) as cluster:
-            run = Run(cluster, seed)
+            run = run_class(cluster, seed)
             await create(run.client, partitions=run.partitions)
             await run.write()
-            await put(run.client, "q", TABLE)
+            await run.start()
 
             others = [run.erase, run.redrive, run.add_partition, run.pause, run.add_reader, run.check]
             steps = [*[run.write] * 24, *others * 3, run.crash_leader, run.crash_leader, run.transfer_leadership]
