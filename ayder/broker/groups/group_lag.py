@@ -95,7 +95,7 @@ class GroupLag:
 
     def unprocessed(self, group: str, partition: Partition, committed_offset: int) -> int:
         """Return the group's lag in one partition. A queue finishes records out of order, so only its unfinished ones count."""
-        queue = self._state.queues.by_name.get((topic_of(partition.uid), group))
+        queue = self._state.queues.for_workers(topic_of(partition.uid), group)
         if queue is None:
             return self._skipped_copies.lag(group, partition, committed_offset)
         records = queue.in_flight[partition.uid]
@@ -105,7 +105,7 @@ class GroupLag:
         """Return the group's lag in these partitions, which for a memory-only topic must be ``RocketPartition`` objects."""
         groups = self._rocket.groups if topic.storage == ROCKET else self._state.groups
         offsets = groups.committed.get(group, {})
-        lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in self._state.queues.by_name)
+        lag = Lag(partitions=len(partitions), is_queue=self._state.queues.for_workers(topic.topic_id, group) is not None)
         for partition in partitions:
             committed = offsets.get(partition.uid, AT_START)
             records = self.unprocessed(group, partition, committed)

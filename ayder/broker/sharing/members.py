@@ -13,6 +13,9 @@ Invariant: a partition has at most one *owner*, the member that holds it or was 
 changes nothing, and gets the same response. A member must not adopt an offer after it has sent a further heartbeat, whose lost
 response may have withdrawn the offer.
 
+**A release.** A member may always report that it holds nothing. It is offered its share again under a new stamp, so that a
+handler which it has abandoned can no longer commit.
+
 **A new leader** knows no members. For one lease it is *recovering*, and lets members keep what they hold, but gives them nothing
 else of the topics that existed before. A heartbeat with an earlier leader's sequence may have been delayed for any time. It
 therefore only gets a new sequence, and the member is admitted when it repeats that.
@@ -24,7 +27,7 @@ the partition before it gets it again. Every node notes the resets that it appli
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterator
 from typing import Final, NamedTuple
 
 import attrs
@@ -39,6 +42,7 @@ LEASE_MS: Final = 10_000
 _MARGIN_MS: Final = 100
 """How much longer than a lease the leader waits, because a member's clock may run slower than its own."""
 _MAX_RESETS: Final = 10_000
+_MAX_TIMED_OUT_GROUPS: Final = 10_000
 _PROVISIONAL: Final = 0
 """Replaces the applied index in the sequence that a new leader gives to a member before it admits it."""
 
@@ -124,6 +128,8 @@ class Members:
         self._responses = 0
         self._resets = OrderedDict[tuple[str, int], int]()
         """By group and partition, the applied index just before the most recent resets."""
+        self._timeouts = OrderedDict[str, int]()
+        """By group, how many of the members that left last did so because their handler had timed out."""
 
     def lead(self, term: int, applied_index: int, next_topic_id: int, now_ms: int) -> None:
         """Forget all members, because this node has become the leader of ``term``."""
@@ -131,6 +137,7 @@ class Members:
         self._groups.clear()
         self._by_age.clear()
         self._per_token.clear()
+        self._timeouts.clear()
         self._recovered_at_ms = now_ms + LEASE_MS + _MARGIN_MS
         self._inherited_index = applied_index
         self._first_new_topic_id = next_topic_id
@@ -152,17 +159,17 @@ class Members:
             member = self._admit(beat)
 
         if member.last_sequence is None or member.last_sequence < beat.sequence:
-            if beat.holds not in (member.held, member.offer.assignment):
+            if beat.holds not in (member.held, member.offer.assignment, NOTHING):
                 raise _lease_lost(beat.name)
             self._update(member, beat, self._stamp(applied_index), withheld)
         member.seen_ms = max(member.seen_ms, beat.arrived_ms)
         self._by_age.move_to_end((beat.group, beat.name))
         return member.offer
 
-    def leave(self, group: str, name: str, token: str) -> None:
+    def leave(self, group: str, name: str, token: str, *, has_timed_out: bool = False) -> None:
         """Release a member's partitions. Raises ``AyderError`` (forbidden)."""
         if (member := self._find(group, name, token)) is not None:
-            self._remove(group, member)
+            self._remove(group, member, has_timed_out=has_timed_out)
 
     def _stamp(self, applied_index: int) -> Stamp:
         self._responses += 1
@@ -247,7 +254,13 @@ class Members:
         """Free the memory of silent members. It spares any that a heartbeat which has already arrived may still find alive."""
         self._expire(now_ms - LEASE_MS)
 
-    def _remove(self, group_name: str, member: Member) -> None:
+    def _remove(self, group_name: str, member: Member, *, has_timed_out: bool = False) -> None:
+        earlier_timeouts = self._timeouts.pop(group_name, 0)
+        if has_timed_out:
+            self._timeouts[group_name] = earlier_timeouts + 1
+            if len(self._timeouts) > _MAX_TIMED_OUT_GROUPS:
+                self._timeouts.popitem(last=False)
+
         group = self._groups[group_name]
         group.release(member, member.partitions)
         group.shares = None
@@ -287,6 +300,7 @@ class Members:
 
     def note_removal(self, group: str) -> None:
         """Make the positions of a deleted group's owners void, also in the partitions that have no commit to reset."""
+        self._timeouts.pop(group, None)
         state = self._groups.get(group, _Group())
         for uid, name in state.owners.items():
             state.members[name].void.add(uid)
@@ -306,6 +320,18 @@ class Members:
         for name, member in sorted(state.members.items()):
             if not member.has_expired(now_ms):
                 yield member, [uid for uid in member.partitions if state.owners.get(uid) == name]
+
+    def count_reading(self, group: str, topic_ids: Container[int], now_ms: int) -> int:
+        """Return the number of a group's live members that read any of these topics, even if they own no partition."""
+        state = self._groups.get(group)
+        if state is None:
+            return 0
+        live = [member for member in state.members.values() if not member.has_expired(now_ms)]
+        return sum(any(topic_id in topic_ids for topic_id, _ in member.topics) for member in live)
+
+    def ended_by_timeouts(self, group: str) -> int:
+        """Return how many members in a row have left because their handler timed out, or 0 if the group still has any."""
+        return 0 if group in self._groups else self._timeouts.get(group, 0)
 
     def most_of_one_token(self, now_ms: int) -> int:
         live = Counter([member.token for member in self._by_age.values() if not member.has_expired(now_ms)])

@@ -121,6 +121,14 @@ class Queue:
         """The maximum number of unexpired leases, or 0 if there is no limit."""
         return 0 if self.limits is None else self.limits.concurrency
 
+    @property
+    def is_for_consumers(self) -> bool:
+        """Whether the queue has no workers, and only keeps track of the dead letters of its group's consumers.
+
+        Those count attempts themselves. A queue for workers always has ``max_attempts`` if it has a dead-letter topic.
+        """
+        return bool(self.settings.dead_letter) and not self.settings.max_attempts
+
 
 @attrs.define(slots=True, eq=False)
 class QueueTable:
@@ -141,6 +149,11 @@ class QueueTable:
     def deleted_count(self) -> int:
         """The number of queues that have ever been deleted."""
         return self.next_id - 1 - len(self.by_id)
+
+    def for_workers(self, topic_id: int, group: str) -> Queue | None:
+        """Return the group's queue on a topic, unless the group reads that topic by offsets."""
+        queue = self.by_name.get((topic_id, group))
+        return None if queue is None or queue.is_for_consumers else queue
 
     # -- settings -------------------------------------------------------------------------------------------------
     def put(self, command: PutQueue, groups: ConsumerGroups, catalogue: TopicCatalogue) -> QueueChanged | AyderError:

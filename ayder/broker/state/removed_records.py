@@ -4,6 +4,9 @@ If a group's next offset is 10 and the log now starts at 25, the group has misse
 replicated state. Once the group commits beyond 25, the gap is no longer visible there, so this module adds it to a running total.
 The totals are kept only in this node's memory and start from 0 with the process, like other counters. Records that were gone
 before a group began to read, or before it was reset to their offsets, are not counted.
+
+A group with a dead-letter topic has a queue, and a queue commits the records that retention deletes. This module also remembers
+such a group's own commit, so that its consumers are still told of the gap.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ class RemovedRecords:
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str, int], _Count] = {}
+        self._own_commits: dict[tuple[str, int], int] = {}
 
     def start(self, group: str, partition: Partition) -> None:
         """Count from the current log start, for a group that begins to read."""
@@ -50,6 +54,7 @@ class RemovedRecords:
 
     def committed(self, group: str, partition: Partition, previous: int | None, offset: int) -> None:
         """Note that the committed offset has moved from ``previous`` to ``offset``. A reset to the start clears the count."""
+        self._own_commits.pop((group, partition.uid), None)
         if offset == AT_START:
             self.forget(group, partition.uid)
             return
@@ -62,11 +67,23 @@ class RemovedRecords:
         else:
             self.forget(group, partition.uid)
 
+    def moved_by_queue(self, group: str, partition: Partition, previous: int) -> None:
+        """Note that the group's queue moves its committed offset from ``previous`` to just before the log start."""
+        own_commit = self.own_commit(group, partition.uid, previous)
+        self.committed(group, partition, previous, partition.log_start_offset - 1)
+        if len(self._own_commits) < _MAX_ENTRIES:
+            self._own_commits[group, partition.uid] = own_commit
+
+    def own_commit(self, group: str, uid: int, committed: int) -> int:
+        """Return the offset that the group's consumers last committed. It differs from ``committed`` only by deleted records."""
+        return self._own_commits.get((group, uid), committed)
+
     def forget(self, group: str, uid: int) -> None:
         self._counts.pop((group, uid), None)
 
     def forget_deleted(self, exists: Callable[[str, int], bool]) -> None:
         self._counts = {key: count for key, count in self._counts.items() if exists(*key)}
+        self._own_commits = {key: offset for key, offset in self._own_commits.items() if exists(*key)}
 
     def _store(self, group: str, partition: Partition, removed: int) -> None:
         if len(self._counts) < _MAX_ENTRIES or (group, partition.uid) in self._counts:

@@ -34,6 +34,8 @@ BODIES = {
     "POST /broker/transaction": {"operations": [{"put": {"namespace": "n", "key": "k", "value": "v"}}, {"commit": COMMIT}]},
     "POST /broker/groups/{group}/reset": {"topic": "t", "to": "earliest"},
     "PUT /broker/groups/{group}/members/{member}": {"topics": "t"},
+    "POST /broker/groups/{group}/start": {"topics": "t"},
+    "PUT /broker/groups/{group}/topics/{topic}": {"dead_letter": "dead"},
     "PUT /broker/queue/{topic}/{group}": {"dead_letter": "dead"},
     "POST /broker/queue/{topic}/{group}/discard": {"all": True},
     "POST /broker/query": {"source": {"topic": "t"}},

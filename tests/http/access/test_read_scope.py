@@ -57,6 +57,9 @@ async def test_an_anonymous_worker_cannot_touch_the_queue_of_a_webhook(tmp_path)
         await nobody.post("/broker/groups/g/reset", {"topic": "t", "to": "latest"}, ok=401)
         await nobody.call("DELETE", "/broker/groups/g", ok=401)
         await nobody.call("PUT", "/broker/groups/g/members/m", {"topics": "t"}, ok=401)
+        await nobody.post("/broker/groups/g/start", {"topics": "t", "default_from": "latest"}, ok=401)
+        await nobody.call("PUT", "/broker/groups/g/topics/t", {"dead_letter": "dead"}, ok=401)
+        await nobody.call("DELETE", "/broker/groups/g/topics/t", ok=401)
         for operation in ({"commit": COMMIT}, {"ack": {"topic": "t", "group": "g", "receipts": ["x"]}}):
             await nobody.post("/broker/transaction", {"operations": [operation]}, ok=401)
         assert (await client.get("/broker/queue/t/g"))["webhook"]["last_error"]

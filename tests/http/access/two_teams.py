@@ -26,6 +26,7 @@ NAMES = {
 SCHEMA_IDS = {"red": "1", "blue": "2"}
 QUEUE = "/broker/queue/{topic}/{group}"
 MEMBER = "/broker/groups/{group}/members/{member}"
+GROUP_TOPIC = "/broker/groups/{group}/topics/{topic}"
 
 
 def scopes_of(team):
@@ -124,6 +125,9 @@ REQUESTS = {
         ("/broker/groups/TEAM-readers/members/TEAM-m", {"topics": "red-t"}),
     ],
     f"DELETE {MEMBER}": [("/broker/groups/TEAM-readers/members/TEAM-m", None)],
+    "POST /broker/groups/{group}/start": [{"topics": "TEAM-t"}, ("/broker/groups/red-new/start", {"topics": "red-out,TEAM-t"})],
+    f"PUT {GROUP_TOPIC}": [{"dead_letter": "red-dead"}, ("/broker/groups/red-g/topics/red-t", {"dead_letter": "TEAM-dead"})],
+    f"DELETE {GROUP_TOPIC}": [None],
     "POST /broker/transaction": [
         transaction("produce", topic="TEAM-out", value="v"),
         transaction("produce", topic="red-out", value_from={"topic": "TEAM-t", "partition": 0, "offset": 0}),
@@ -131,6 +135,7 @@ REQUESTS = {
         transaction("delete", namespace="TEAM-n", key="x"),
         transaction("commit", **COMMIT),
         transaction("commit", **AS_MEMBER),
+        transaction("commit", **COMMIT | {"group": "TEAM-g"}, dead_letter={"attempts": 1, "reason": "r"}),
         transaction("ack", topic="TEAM-t", group="TEAM-g", **RECEIPTS),
         transaction("nack", topic="TEAM-t", group="TEAM-g", **RECEIPTS),
         transaction("check", topic="TEAM-t", last_erasure=0),

@@ -189,12 +189,17 @@ POST /broker/commit {"topic":"jobs","group":"shared","partition":0,"offset":0,"m
 POST /broker/transaction {"operations":[{"commit":{"topic":"jobs","group":"shared","partition":0,"offset":0,"member":"m@1.1.1"}}]}
 GET /broker/groups/shared
 DELETE /broker/groups/shared/members/m
+POST /broker/groups/retrying/start {"topics":"jobs"}
+PUT /broker/groups/retrying/topics/jobs {"dead_letter":"jobs.failed"}
+POST /broker/transaction {"operations":[{"commit":{"topic":"jobs","group":"retrying","partition":0,"offset":0,FAILURE}}]}
+DELETE /broker/groups/retrying/topics/jobs
 """
 _ABBREVIATIONS = {
     "JOIN": '"left":{"topic":"t","partition":0},"right":{"topic":"t","partitions":"all"},'
     '"on":{"left_key":"n","right_key":"n"},"join":{"type":"full"}',
     "OPERATIONS": '{"produce":{"topic":"t","value":"9","partition":0}},{"put":{"namespace":"n","key":"k","value":"v"}},'
     '{"delete":{"namespace":"n","key":"gone"}},{"commit":{"topic":"t","group":"g","partition":0,"offset":2}}',
+    "FAILURE": '"dead_letter":{"attempts":5,"reason":"ValueError"}',
     r"\n": "\n",
 }
 _CONFIG = """

@@ -30,7 +30,7 @@ ADDED = {}
 """The same for fields that the newest release does not have."""
 ADDED_WORDS = []
 """Parts of messages that the newest release does not have."""
-NEW_REQUESTS = []
+NEW_REQUESTS = [r"\bretrying\b"]
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.system.limits.generator import NAME, PRODUCE_BODY, OneOf, Range, Request, case
 
 MEMBER = "/broker/groups/{group}/members/{member}"
+GROUP_TOPIC = "/broker/groups/{group}/topics/{topic}"
 NAMES = Range(NAME, 8)
 SET_PARTITIONS = 1024
 """The most partitions that one member can read."""
@@ -64,6 +65,39 @@ def leave(api, group, member, partitions):
     member_name = api.name(min(member, NAME))
     api.ok("PUT", MEMBER.format(group=group_name, member=member_name), {"topics": api.shared_topic(partitions)})
     return Request(MEMBER.format(group=group_name.ljust(group, "_"), member=member_name.ljust(member, "_")))
+
+
+@case("POST /broker/groups/{group}/start", group=NAMES, partitions=OneOf(1, SET_PARTITIONS))
+def start(api, group, partitions):
+    def verify(response):
+        assert response["committed"]
+
+    body = {"topics": api.shared_topic(partitions, records=1), "default_from": "latest"}
+    return Request(f"/broker/groups/{api.name(group)}/start", body, verify=verify)
+
+
+@case(f"PUT {GROUP_TOPIC}", group=NAMES, dead_letter=NAMES, partitions=OneOf(1, SET_PARTITIONS))
+def set_dead_letter(api, group, dead_letter, partitions):
+    path = GROUP_TOPIC.format(group=api.name(group), topic=api.shared_topic(partitions))
+    return Request(path, {"dead_letter": api.name(dead_letter)})
+
+
+@case(f"DELETE {GROUP_TOPIC}", partitions=OneOf(1, SET_PARTITIONS))
+def remove_topic(api, partitions):
+    group = api.name(NAME)
+    topic = api.shared_topic(partitions, records=1)
+    api.ok("POST", f"/broker/groups/{group}/start", {"topics": topic, "default_from": "latest"})
+    return Request(GROUP_TOPIC.format(group=group, topic=topic))
+
+
+@case("POST /broker/transaction", body_limit=PRODUCE_BODY, reason=Range(1024, 8, minimum=1))
+def commit_with_dead_letter(api, reason):
+    group = api.name(NAME)
+    topic = api.shared_topic(records=1)
+    api.ok("PUT", GROUP_TOPIC.format(group=group, topic=topic), {"dead_letter": api.topic(1)})
+    failure = {"attempts": 1, "reason": "é" * reason}
+    commit = {"topic": topic, "group": group, "partition": 0, "offset": 0, "dead_letter": failure}
+    return Request("/broker/transaction", {"operations": [{"commit": commit}]})
 
 
 @case("POST /broker/commit", member=OneOf(8, NAME), is_set=OneOf(False, True))

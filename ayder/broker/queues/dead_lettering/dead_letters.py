@@ -164,14 +164,18 @@ def redrive_group(group: str) -> str:
 
 def consuming_queues(queues: QueueTable, dead: Topic) -> list[Queue]:
     """Return the queues that have workers on a dead-letter topic. A dead letter that one of them finishes is deleted."""
-    return [queue for queue in queues.of_topic.get(dead.topic_id, ()) if not is_redrive_queue(queue)]
+    of_topic = queues.of_topic.get(dead.topic_id, ())
+    return [queue for queue in of_topic if not (is_redrive_queue(queue) or queue.is_for_consumers)]
 
 
 def can_dead_letter(queue: Queue, catalogue: TopicCatalogue, settings: TopicsConfig) -> bool:
-    """Return whether the queue limits attempts, and its dead-letter topic is durable or can be created again."""
-    if not queue.settings.max_attempts:
-        return False
-    target = catalogue.by_name.get(queue.settings.dead_letter)
+    """Return whether the queue limits attempts, and has somewhere to put a record after its last."""
+    return bool(queue.settings.max_attempts) and can_hold_dead_letters(queue.settings.dead_letter, catalogue, settings)
+
+
+def can_hold_dead_letters(name: str, catalogue: TopicCatalogue, settings: TopicsConfig) -> bool:
+    """Return whether the topic with this name is durable, or can be created."""
+    target = catalogue.by_name.get(name)
     if target is None:
         return settings.auto_create and len(catalogue.by_name) < settings.max_topics
     return target.storage != ROCKET
@@ -286,7 +290,7 @@ class DeadLetterWriter:
         records = []
         time_slice = TimeSlice()
         receiver = self._state.queues.by_name.get((target.topic_id, group))
-        by_key = receiver is not None and receiver.settings.order == BY_KEY
+        by_key = receiver is not None and (receiver.settings.order == BY_KEY or receiver.is_for_consumers)
         dead = self._state.catalogue.by_id.get(queue.topic_id)
         for letter in chosen:
             headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from ayder.broker.queues.dead_lettering.dead_letters import can_dead_letter, is_redrive_queue
+from ayder.broker.queues.dead_lettering.dead_letters import can_dead_letter, can_hold_dead_letters, is_redrive_queue
 from ayder.broker.queues.restrictions import limits
 from ayder.broker.queues.statistics.stats import QueueStats
 from ayder.broker.state.in_flight import RowGroup
@@ -75,11 +75,13 @@ def _stuck(queue: Queue) -> Iterator[Problem]:
 def _misconfigured(
     queue: Queue, topic: Topic, catalogue: TopicCatalogue, settings: TopicsConfig, now_ms: int
 ) -> Iterator[Problem]:
-    if queue.settings.dead_letter and not can_dead_letter(queue, catalogue, settings):
+    name = queue.settings.dead_letter
+    if name and not can_hold_dead_letters(name, catalogue, settings):
+        effect = "a failing record stops its partition" if queue.is_for_consumers else "max_attempts has no effect"
         yield Problem(
             MISCONFIGURED,
-            f"max_attempts has no effect, because the dead-letter topic {queue.settings.dead_letter!r} is a rocket topic, or was "
-            "deleted and cannot be created automatically; create it as a sealed topic",
+            f"{effect}, because the dead-letter topic {name!r} is a rocket topic, or was deleted and cannot be created "
+            "automatically; create it as a sealed topic",
         )
     for uid, records in queue.in_flight.items():
         if not records.row_groups:

@@ -172,7 +172,7 @@ class QueueLag:
                 continue
             part = _PartitionLag(queue, uid, records, partition.next_offset, records.floor)
             parts.append(part)
-            if is_redrive_queue(queue):  # an internal queue without workers, so it has no lag
+            if is_redrive_queue(queue) or queue.is_for_consumers:  # no record waits for a worker
                 continue
             now_ms = self._driver.clock_ms()
             if queue.settings.order == BY_PARTITION and records.row_groups:

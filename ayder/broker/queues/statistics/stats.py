@@ -67,7 +67,7 @@ async def queue_stats(state: StateMachine, lag: QueueLag, queues: Sequence[Queue
             in_flight=leased,
             delayed=size - leased,
             dead=queue.dead,
-            removed=queue.removed,
+            removed=0 if queue.is_for_consumers else queue.removed,  # the group reports those
             oldest_ms=ages.oldest_ms,
             paused=queue.is_paused,
             lag_ms=ages.lag_ms,

@@ -24,6 +24,7 @@ _KEY: Final = CONSUMER.name.lower().encode()
 _VALUE: Final = re.compile(rf"({NAME});group=({TOPIC_NAME})(?:;partitions=([0-9]{{1,4}}(?:,[0-9]{{1,4}}){{0,1023}}))?(;last)?")
 _MALFORMED_WARNING: Final = b"Ayder-Consumer was ignored, because it is not NAME;group=GROUP"
 _DUPLICATE_HEADER: Final = b"ayder-other-consumer: "
+_PAUSED_HEADER: Final = b"ayder-paused-members: "
 _MAX_VALUE_BYTES: Final = 8192
 
 
@@ -45,7 +46,7 @@ def _parse(value: bytes) -> _Consumer | None:
 
 
 def note_consumer(context: Context, request: Request, topic_names: Iterable[str]) -> None:
-    """Note the consumer that a request names, if any, and tell it of another that reads the same partitions.
+    """Note the consumer that a request names, if any, and tell it of a duplicate, and of the members that it pauses.
 
     Call this when the request arrives. The end of a long poll does not show that its client is still running.
     """
@@ -59,10 +60,12 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
 
     activity = context.broker.group_activity
     duplicate = ""
+    topic_ids = set[int]()
     for topic_name in topic_names:
         topic = context.broker.state.catalogue.by_name.get(topic_name)
         if topic is None or not request.principal.allows("consume", topic_name):  # a token that only reads changes nothing
             continue
+        topic_ids.add(topic.topic_id)
         activity.read(consumer.group)
         other = activity.unshared.note_request(
             consumer.group, topic.topic_id, consumer.name, consumer.partitions, now_ms(), is_last=consumer.is_last
@@ -70,6 +73,10 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
         duplicate = duplicate or other
     if duplicate and _DUPLICATE_HEADER not in request.response_lines:
         request.response_lines += b"%b%b\r\n" % (_DUPLICATE_HEADER, duplicate.encode())
+
+    paused = 0 if consumer.is_last else activity.members.count_reading(consumer.group, topic_ids, now_ms())
+    if paused and _PAUSED_HEADER not in request.response_lines:
+        request.response_lines += b"%b%d\r\n" % (_PAUSED_HEADER, paused)
 
 
 def reset_warning(context: Context, group: str, topic: Topic) -> str:

@@ -7,93 +7,13 @@ import trio
 
 from ayder.broker.sharing.members import LEASE_MS
 from ayder.http.execution.awaiting import response_of
+from tests.http.handlers.consume.members import Member, committed, create, keep_beating, one_member, split
 from tests.support.in_process import running, scoped_tokens
 from tests.support.three_nodes import hand_over, three_nodes
 from tests.support.waiting import settled
 
 LEASE_S = LEASE_MS / 1000
 SLOW_TIMERS = {"raft__tick_ms": 250, "raft__heartbeat_interval_ms": 500, "raft__election_timeout_ms": 2500}
-
-
-class Member:
-    """Adopts an offer only when it is told to."""
-
-    def __init__(self, client, name, topics="t"):
-        self.client = client
-        self.path = f"/broker/groups/g/members/{name}"
-        self.topics = topics
-        self.last = {"sequence": ""}
-        self.held = {"assignment": "none"}
-
-    @property
-    def body(self):
-        return {"topics": self.topics, "sequence": self.last["sequence"], "holds": self.held["assignment"]}
-
-    async def beat(self):
-        self.last = (await self.client.call("PUT", self.path, self.body, ok=200)).json()
-        return self.last["partitions"]
-
-    async def settle(self):
-        """Adopt an offer, and report that."""
-        await self.beat()
-        self.held = self.last
-        return await self.beat()
-
-    async def error(self):
-        reply = await self.client.call("PUT", self.path, self.body)
-        return reply.status, reply.json().get("error")
-
-    async def leave(self):
-        await self.client.call("DELETE", self.path, ok=200)
-
-    def commit_of(self, partition, offset=0, topic="t"):
-        return {"topic": topic, "group": "g", "partition": partition, "offset": offset, "member": self.held["member"]}
-
-    async def is_ignored(self, partition, offset=0, topic="t"):
-        return (await self.client.post("/broker/commit", self.commit_of(partition, offset, topic)))["ignored"]
-
-    def transaction(self, partition, key=""):
-        operations = [{"produce": {"topic": "out", "value": "x"}}, {"commit": self.commit_of(partition)}]
-        return {"operations": operations, "idempotency_key": key}
-
-    async def read(self, query=""):
-        return await self.client.get(f"/broker/records?topics={self.topics}&group=g&assignment={self.held['assignment']}{query}")
-
-
-async def create(client, *topics):
-    for topic in topics:
-        await client.post("/broker/topics", {"name": topic, "partitions": 2})
-        for partition in (0, 1):
-            await client.produce(topic, b"a", b"b", b"c", partition=partition)
-    await client.post("/broker/topics", {"name": "out", "partitions": 1})
-
-
-@asynccontextmanager
-async def one_member(toml="", **settings):
-    async with running(toml, **settings) as client:
-        await create(client, "t")
-        ann = Member(client, "ann")
-        assert await ann.settle() == {"t": [0, 1]}
-        yield client, ann
-
-
-async def split(ann):
-    bob = Member(ann.client, "bob")
-    await bob.beat()
-    assert await ann.settle() == {"t": [0]}
-    assert await bob.settle() == {"t": [1]}
-    return bob
-
-
-async def committed(client):
-    return [partition["committed_offset"] for partition in (await client.get("/broker/groups/g"))["partitions"]]
-
-
-async def keep_beating(seconds, *members):
-    for _ in range(int(seconds)):
-        await trio.sleep(1)
-        for member in members:
-            await member.beat()
 
 
 # -- moving partitions ------------------------------------------------------------------------------------------------
@@ -153,6 +73,45 @@ async def test_a_poll_gets_only_the_records_of_its_assignment():
             nursery.start_soon(produce)
             page = await ann.read(f"&wait_ms=5000&cursor={page['next_cursor']}")
         assert [(message["partition"], message["offset"]) for message in page["messages"]] == [(0, 3)]
+
+
+async def test_a_paused_partition_is_not_read_and_keeps_its_place_in_the_cursor():
+    async with one_member() as (_, ann):
+        first = await ann.read("&paused=t/0,deleted/0")
+        assert {record["partition"] for record in first["messages"]} == {1}
+        assert (await ann.read(f"&paused=t/0,t/1&cursor={first['next_cursor']}"))["count"] == 0
+        rest = await ann.read(f"&cursor={first['next_cursor']}")
+        assert [(record["partition"], record["offset"]) for record in rest["messages"]] == [(0, 0), (0, 1), (0, 2)]
+
+
+@pytest.mark.parametrize("query", ["assignment=none&paused=t", "assignment=none&paused=t/x", "paused=t/0"])
+async def test_an_invalid_pause_is_rejected(query):
+    async with one_member() as (client, _):
+        assert (await client.get(f"/broker/records?topics=t&group=g&{query}", ok=400))["parameter"] == "paused"
+
+
+# -- handlers that hang -----------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("is_response_lost", [False, True])
+async def test_a_member_that_releases_everything_gets_it_back_and_its_earlier_commits_are_rejected(is_response_lost):
+    async with one_member() as (client, ann):
+        await split(ann)
+        abandoned = ann.transaction(0)
+        if is_response_lost:
+            await client.call("PUT", ann.path, ann.body, ok=200)
+
+        ann.held = {"assignment": "none"}
+        await ann.beat()
+        assert await ann.settle() == {"t": [0]}
+        assert (await client.post("/broker/transaction", abandoned, ok=409))["error"] == "lease_lost"
+        await client.post("/broker/transaction", ann.transaction(0))
+
+
+@pytest.mark.parametrize(("reasons", "count"), [("TT", 2), ("-T", 1), ("T-", None), ("T", None), ("--", None)])
+async def test_a_description_counts_the_last_members_if_they_left_on_timeouts(reasons, count):
+    async with one_member() as (client, ann):
+        for member, reason in zip([ann, await split(ann)], reasons, strict=False):
+            await client.call("DELETE", member.path + ("?reason=handler_timeout" if reason == "T" else ""), ok=200)
+        assert (await client.get("/broker/groups/g")).get("timed_out_members") == count
 
 
 # -- commits and transactions -----------------------------------------------------------------------------------------
@@ -285,6 +244,22 @@ async def test_members_do_not_wait_for_a_consumer_that_has_made_its_last_commit(
         await client.call("GET", READS[0], headers=named("old"), ok=200)
         await client.call("POST", "/broker/commit", {**ann.commit_of(0), "member": None}, headers=named("old", "last"), ok=200)
         assert await ann.beat() == {"t": [0, 1]}
+
+
+async def test_a_consumer_that_does_not_share_is_told_how_many_members_it_pauses_and_ends_the_pause():
+    async def paused_by(topics, header):
+        target = f"/broker/records?topics={topics}&from=latest&limit=1"
+        reply = await client.call("GET", target, headers={b"ayder-consumer": header}, ok=200)
+        return reply.headers.get(b"ayder-paused-members")
+
+    async with one_member() as (client, ann):
+        await split(ann)
+        assert await paused_by("out", b"cli;group=g") is None
+        assert await paused_by("t", b"cli;group=other") is None
+        assert await paused_by("t*", b"cli;group=g") == b"2"
+        assert await ann.settle() == {}
+        assert await paused_by("t*", b"cli;group=g;last") is None
+        assert await ann.settle() == {"t": [0]}
 
 
 async def test_members_wait_while_workers_use_the_groups_queue():
