@@ -96,7 +96,7 @@ class Backups:
                     try:
                         index, size, kv_index = await self._take(snapshots)
                     except CorruptLog:  # a new checkpoint and export can be written, but only after a further entry
-                        await self._cleaner.sealer.append_entry()
+                        await self._cleaner.noop_entries.append()
                         index, size, kv_index = await self._take(snapshots)
         except CorruptLog as damage:
             raise AyderError(ErrorCode.STORAGE_DAMAGED, f"no snapshot was taken: {damage}") from damage

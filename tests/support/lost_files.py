@@ -34,7 +34,7 @@ async def age(client):
     await put(client, b"large", b"large" * 2000, retry_key=b"once")
     await client.post("/admin/snapshot")
     for _ in range(3):  # moves both checkpoints past the export
-        await client.node.cleaner.sealer.append_entry()
+        await client.node.cleaner.noop_entries.append()
         await client.post("/admin/snapshot")
     await client.post("/admin/compact")
     assert client.node.broker.store.first_index > 40

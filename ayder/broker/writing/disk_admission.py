@@ -105,6 +105,8 @@ class DiskAdmission:
     """Returns what to delete."""
     has_space_for: Callable[[int], bool] = lambda _size_bytes: True
     """Returns whether new data of this size is expected to fit on this node's disk."""
+    ask_for_space: Callable[[], None] = lambda: None
+    """Tells the log cleaner that a write waits for space, although smaller ones may fit."""
     full_followers: tuple[str, ...] = ()
     """The other voters whose disks are full, if no majority is left without them. Otherwise it is empty."""
     _sent_bytes: int = 0

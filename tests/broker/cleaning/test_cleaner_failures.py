@@ -60,7 +60,7 @@ async def test_collection_skips_a_failing_segment_and_retries_it_without_another
         fail_for(monkeypatch, method, failing, KeyError("a bug"))
         await client.ask("DELETE", "/broker/topics/t")
         await client.post("/admin/sealed/gc", {})
-        await client.node.cleaner.sealer.append_entry()
+        await client.node.cleaner.noop_entries.append()
         await client.post("/admin/snapshot")
         await until(lambda: len(with_secret(tmp_path)) == 1)
         assert client.node.supervisor.failing() == {"log_collection": "KeyError"}

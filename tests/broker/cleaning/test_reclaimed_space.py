@@ -141,7 +141,7 @@ async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_recla
         cleaner, seal_until = leader.node.cleaner, leader.node.cleaner.sealer.seal_until
 
         async def append_then_seal(target: int) -> None:
-            assert await cleaner.sealer.append_entry()
+            assert await cleaner.noop_entries.append()
             await seal_until(target)
 
         await fill(leader)

@@ -31,7 +31,7 @@ async def write_for_an_hour(client):
 
 async def observed(client):
     """Return (retained records, status of the key, delivered records) at the current log time."""
-    await client.node.cleaner.sealer.append_entry()
+    await client.node.cleaner.noop_entries.append()
     await client.node.cleaner.retention.enforce()
     key = await client.ask("GET", "/kv/app/lock")
     return len(await stamps(client)), key.status, (await client.post("/broker/queue/q/g/receive"))["count"]

@@ -46,7 +46,7 @@ SEGMENTS = {
 ELECTION_TIMEOUT_MS = 1000
 LONG_ELECTION_TIMEOUT_MS = 3000
 """Longer than a busy machine pauses a process."""
-NO_IDLE_ENTRIES = "import ayder.broker.cleaning.log_cleaner as cleaner\ncleaner._ENTRIES_FOR_FOLLOWERS = 0\n"
+NO_IDLE_ENTRIES = "import ayder.broker.cleaning.noop_entries as noop_entries\nnoop_entries._ROUNDS_AFTER_DELETION = 0\n"
 """Start-up code for tests that compare log positions. An idle leader's log cleaner otherwise appends an entry every 4 s."""
 
 

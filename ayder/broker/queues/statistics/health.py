@@ -20,6 +20,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.time_slices import TimeSlice
 from ayder.config.settings import TopicsConfig
+from ayder.model.failures import DoubtfulFailure
 from ayder.model.records import partition_of
 from ayder.raft.driver import Driver
 from ayder.supervision import Supervisor
@@ -49,6 +50,7 @@ class Problem(NamedTuple):
 
     kind: str
     message: str
+    doubtful_failure: DoubtfulFailure | None = None
 
 
 def _full(queue: Queue, max_in_flight: int) -> Iterator[Problem]:

@@ -35,6 +35,7 @@ from ayder.http.api import queues as api
 from ayder.http.api.errors import Refusal
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.encoding.large_pages import join_messages
+from ayder.http.handlers.queues.failure_cause import FAILURE_CAUSE, failure_of
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import (
     CONSUME,
@@ -50,6 +51,7 @@ from ayder.http.parsing.parameter_types import Flag, Limit, Text
 from ayder.http.parsing.params import Query, decode_struct, invalid, require_no_fields
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.failures import OTHER, Failure
 from ayder.model.job_refusals import explain_refusal
 from ayder.model.queue_ops import QueueOpKind
 from ayder.model.records import partition_uid
@@ -207,7 +209,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
     ranges = ranges_of(list(dict.fromkeys(body.receipts or ())), queue)
 
     async def run() -> Response:
-        result = await context.queues.dead_letter(queue, topic, ranges, body.reason)
+        result = await context.queues.dead_letter(queue, topic, ranges, failure_of(request, body.reason))
         refused = rejected_receipts(result)
         if not result.dead:
             raise lease_lost_error(refused)
@@ -225,7 +227,7 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
             ranges.append((position.partition, position.offset, 1, lease))
         else:
             reasons[position] = _NOT_LEASED
-    result = await context.queues.dead_letter(queue, topic, ranges, reason or "dead-lettered by an operator")
+    result = await context.queues.dead_letter(queue, topic, ranges, Failure(reason or "dead-lettered by an operator", OTHER))
     reasons.update({Position(partition, offset): why for partition, _, offset, why in result.rejected})
     refused = [Refusal(**entry) for entry in rejected_jobs(reasons, len(positions))]
     return json_response(api.DeadLettered(ok=True, dead=result.dead, refused=refused))
@@ -402,6 +404,7 @@ ROUTES = (
         audit=Audit.BY_HANDLER,
         settles_leases=True,
         request=DeadLetterBody,
+        parameters=(FAILURE_CAUSE,),
         response=api.DeadLettered,
         errors=(*JOB_ERRORS, ErrorCode.LEASE_LOST, ErrorCode.STORAGE_DAMAGED),
     ),
