@@ -16,6 +16,7 @@ import attrs
 
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS, KEYS, Run
 
 MAX_KEY_PREFIX_BYTES: Final = 1024
@@ -60,6 +61,8 @@ class Matcher:
     key: bytes = b""
     key_prefix: bytes = b""
     header: HeaderCondition | None = None
+    partitions: frozenset[int] | None = None
+    """The only partitions in which to look for ``key``, or ``None`` for all."""
 
     def __bool__(self) -> bool:
         return bool(self.key or self.key_prefix or self.header)
@@ -85,7 +88,8 @@ class Matcher:
 
     def _with_key(self, run: Run, first: int, last: int) -> Sequence[int]:
         if self.key:
-            return run.indexes_of_key(self.key, first, last)
+            is_searched = self.partitions is None or partition_of(run.uid) in self.partitions
+            return run.indexes_of_key(self.key, first, last) if is_searched else ()
         prefix = self.key_prefix
         if not prefix:
             return range(first, last)

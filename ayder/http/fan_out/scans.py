@@ -62,7 +62,7 @@ class Scan(Generic[S]):
         """Return the matching records, in the order in which an unfiltered subscriber gets them."""
         self._searches += bool(matcher.key)
         candidates = self._candidates(matcher)
-        if self._uses_index(matcher) and matcher.header is None:
+        if self._uses_index(matcher) and matcher.header is None and matcher.partitions is None:
             return candidates
         record_filter = RecordFilter(matcher)
         return [match for piece in candidates for match in record_filter.select(piece)]

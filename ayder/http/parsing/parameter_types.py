@@ -27,6 +27,10 @@ class Parameter:
     """If not empty, any other value gets a warning. For a parameter whose invalid values have always been ignored."""
     needs: str = attrs.field(default="", kw_only=True)
     """The flag without which this parameter is ignored, and gets a warning."""
+    warn_if_repeated: bool = attrs.field(default=False, kw_only=True)
+    """Whether a second occurrence gets a warning. Only the first one of any parameter is used."""
+    only_for_pages: bool = attrs.field(default=False, kw_only=True)
+    """Whether an event stream ignores this parameter, and gets a warning."""
 
 
 @attrs.frozen

@@ -7,6 +7,8 @@ header instead:
 * A parameter without its companion. A ``Parameter`` that has an effect only together with another one names that in ``needs``.
 * An unknown value of a parameter that lists its valid values in ``warn_unless``. This is also reported in the ``warning`` field
   of a JSON response. (For a parameter without such a list, the handler rejects an invalid value.)
+* A repeated parameter that has ``warn_if_repeated``. This is reported in the ``warning`` field too.
+* A parameter that has ``only_for_pages``, in the request for an event stream.
 * A body, if the endpoint takes none.
 
 For example, the query ``limt=5`` gets the warning ``limt is not a parameter of this endpoint``.
@@ -20,7 +22,7 @@ from itertools import islice
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from ayder.http.messages import JSON, WARNING, Response
+from ayder.http.messages import EVENT_STREAM, JSON, WARNING, Response
 from ayder.http.parsing.parameter_types import Header, Parameter
 from ayder.http.parsing.shared_parameters import EVERYWHERE
 
@@ -56,6 +58,7 @@ class KnownParameters:
 
         name_warnings = []  # reported only in the header
         value_warnings = []  # reported in the header and in the body
+        seen = []
         for name, value in _first_pairs(query):
             parameter = self._by_name.get(name)
             if parameter is None:
@@ -63,9 +66,14 @@ class KnownParameters:
                 name_warnings.append(b"%b is not a parameter of this endpoint%b" % (_quoted(name), hint))
             elif _lacks_needed_parameter(parameter, query):
                 name_warnings.append(b"%b was ignored; it needs %b=1" % (name, parameter.needs.encode()))
+            elif parameter.only_for_pages and response.content_type == EVENT_STREAM:
+                name_warnings.append(b"%b is not a parameter of an event stream" % name)
+            elif parameter.warn_if_repeated and seen.count(name) == 1:
+                value_warnings.append(b"%b is repeated, and only its first value is used" % name)
             elif _ignores_value(parameter, value):
                 choices = " or ".join(parameter.warn_unless).encode()
                 value_warnings.append(b"%b=%b was ignored; use %b" % (name, _quoted(value), choices))
+            seen.append(name)
 
         if name_warnings or value_warnings:
             header_value = b"; ".join(value_warnings + name_warnings)
@@ -91,11 +99,12 @@ def _ordinary_query_pattern(parameters: dict[bytes, Parameter]) -> re.Pattern[by
     pair_patterns = []
     for name, parameter in parameters.items():
         # ``timing`` asks for a ``Server-Timing`` header. A parameter with ``needs`` gets a warning if its companion is missing.
-        may_add_header = name == b"timing" or parameter.needs
+        may_add_header = name == b"timing" or parameter.needs or parameter.only_for_pages
         if may_add_header:
             continue
         value_pattern = "|".join(parameter.warn_unless or [_ANY_VALUE])
-        pair_patterns.append(b"%b=(?:%b)" % (name, value_pattern.encode()))
+        not_repeated = b"(?!.*&%b=)" % name if parameter.warn_if_repeated else b""
+        pair_patterns.append(b"%b=(?:%b)%b" % (name, value_pattern.encode(), not_repeated))
 
     any_pair = b"|".join(pair_patterns)
     return re.compile(b"(?:(?:%b)(?:&|$))*+" % any_pair)

@@ -7,18 +7,27 @@ import msgspec
 from ayder.broker.reading.record_filter import RecordFilter
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import wants_local
-from ayder.http.handlers.consume.filters import FILTER_PARAMETERS, filter_parameters
+from ayder.http.handlers.consume.filters import (
+    BOUND_PARAMETERS,
+    FILTER_PARAMETERS,
+    NO_BOUNDS,
+    Bounds,
+    bound_parameters,
+    filter_parameters,
+)
 from ayder.http.handlers.consume.tail import LAST_EVENT_ID
+from ayder.http.messages import Request
 from ayder.http.parsing.parameter_types import Integer, Limit, Text
-from ayder.http.parsing.params import Query, invalid
+from ayder.http.parsing.params import Query, invalid, parse_query, wants_stream
 from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, START_EVENT, TOPIC_ID
-from ayder.model.matching import Matcher
+from ayder.model.matching import NO_CONDITIONS, Matcher
 
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
 DEFAULT_PAGE_BYTES = 1 << 20
 MAX_PAGE_BYTES = 16 << 20
 _CACHE_ENTRIES = 1024
+_BOUND_NAMES = frozenset(parameter.name.encode() for parameter in BOUND_PARAMETERS)
 
 OFFSET = Integer("offset", "First offset to read; -1 means the log start", least=-1)
 _FROM = Text(
@@ -40,6 +49,7 @@ READ_PARAMETERS = (
     EPOCH,
     TOPIC_ID,
     *FILTER_PARAMETERS,
+    *BOUND_PARAMETERS,
     START_EVENT,
     LAST_EVENT_ID,
 )
@@ -60,7 +70,10 @@ class ReadOptions(msgspec.Struct, frozen=True):
     epoch: str
     topic_id: str = ""
     matcher: Matcher | None = None
-    """The filter, if the request has one."""
+    """The filter, if the request has one. With bounds it is never ``None``, but may have no conditions."""
+    names_bounds: bool = False
+    """Whether the query has ``since``, ``until`` or ``end_offset``. They are parsed only for a page."""
+    bounds: Bounds = NO_BOUNDS
     start_event: bool = False
     has_offset: bool = False
     """Whether the request has an ``offset`` parameter. If that is -1, the read is the same as with ``from=earliest``."""
@@ -68,19 +81,34 @@ class ReadOptions(msgspec.Struct, frozen=True):
     """Whether this long poll has already waited while parked, so that the limit of long polls must not reject it."""
 
     @property
-    def records(self) -> RecordFilter | None:
-        return None if self.matcher is None else RecordFilter(self.matcher)
+    def records(self) -> RecordFilter:
+        return RecordFilter(self.matcher or NO_CONDITIONS, self.bounds.since_ms, self.bounds.until_ms)
+
+    @property
+    def is_bounded(self) -> bool:
+        return self.names_bounds and self.bounds != NO_BOUNDS
 
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
 """Parsed options, by raw query string."""
 
 
-def read_options(raw: bytes) -> ReadOptions:
-    """Parse the read options from a query string. Raise ``AyderError`` (invalid_request) if one is invalid."""
-    options = _cached_options.get(raw)
-    if options is not None:
+def read_options(request: Request) -> ReadOptions:
+    """Parse the read options of a request. Raise ``AyderError`` (invalid_request) if one is invalid."""
+    options = _cached_options.get(request.query) or _parse(request.query)
+    if options.names_bounds and not wants_stream(request.header(b"accept") or b""):
+        return _with_bounds(options, bound_parameters(Query(request.query)))
+    return options
+
+
+def _with_bounds(options: ReadOptions, bounds: Bounds) -> ReadOptions:
+    if bounds == NO_BOUNDS:
         return options
+    wait_ms = options.wait_ms if bounds.end_offset is None else 0  # all records before ``end_offset`` exist already
+    return msgspec.structs.replace(options, matcher=options.matcher or NO_CONDITIONS, bounds=bounds, wait_ms=wait_ms)
+
+
+def _parse(raw: bytes) -> ReadOptions:
     query = Query(raw)
     offset = OFFSET.read(query)
     options = ReadOptions(
@@ -94,6 +122,7 @@ def read_options(raw: bytes) -> ReadOptions:
         epoch=EPOCH.read(query),
         topic_id=TOPIC_ID.read(query),
         matcher=filter_parameters(raw) or None,
+        names_bounds=not _BOUND_NAMES.isdisjoint(parse_query(raw)),
         start_event=START_EVENT.read(query),
         has_offset=offset is not None,
     )

@@ -15,6 +15,7 @@ from ayder.broker.state.partition import Partition
 from ayder.http.context import Context
 from ayder.http.parsing.params import invalid, parse_timestamp
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import partition_of
 
 _RELATIVE_POSITION = re.compile(r"earliest|latest|tail:[0-9]{1,18}")
 _LAST = re.compile(r"last:([0-9]{1,18})")
@@ -60,6 +61,16 @@ async def offset_at(
     if offset is None:
         offset = await context.fetcher.offset_at_time(partition, parse_timestamp("from", position.partition(":")[2], "time: "))
     return offset
+
+
+def require_stored(partition: Partition, offset: int) -> None:
+    """Raise ``AyderError`` (offset_beyond_end) if ``offset`` is after the partition's end."""
+    number = partition_of(partition.uid)
+    if offset > partition.next_offset:
+        raise AyderError(
+            ErrorCode.OFFSET_BEYOND_END, f"offset {offset} is beyond the end of partition {number}",
+            partition=number, offset=offset, high_watermark=partition.next_offset,
+        )  # fmt: skip
 
 
 def require_retained(partition: Partition, offset: int, details: Mapping[str, object] | None = None) -> None:
