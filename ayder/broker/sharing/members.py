@@ -329,6 +329,13 @@ class Members:
         live = [member for member in state.members.values() if not member.has_expired(now_ms)]
         return sum(any(topic_id in topic_ids for topic_id, _ in member.topics) for member in live)
 
+    def count_unowned(self, group: str, uids: Collection[int], now_ms: int) -> int:
+        """Return how many of these partitions have no live owner in a group."""
+        state = self._groups.get(group)
+        if state is None:
+            return len(uids)
+        return sum(uid not in state.owners or state.members[state.owners[uid]].has_expired(now_ms) for uid in uids)
+
     def ended_by_timeouts(self, group: str) -> int:
         """Return how many members in a row have left because their handler timed out, or 0 if the group still has any."""
         return 0 if group in self._groups else self._timeouts.get(group, 0)

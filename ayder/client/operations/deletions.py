@@ -11,13 +11,13 @@ Only a topic has an ID, which the node checks too. Any other resource looks unch
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from ayder.client.errors import AyderError, Conflict, NotFound, OutcomeUnknown, Refused, Unavailable
+from ayder.client.errors import AyderError, Conflict, Invalid, NotFound, OutcomeUnknown, Refused, Unavailable
 from ayder.client.requests.plans import Plan, Reply
 from ayder.client.requests.retry_policy import Call, RetryPolicy
 from ayder.client.requests.session import path_segment
@@ -25,6 +25,7 @@ from ayder.client.requests.session import path_segment
 _UNREADABLE_CODES = ("internal", "storage_damaged")
 """A resource whose status fails with one of these can still be deleted, which may be the remedy."""
 _MAY_BE_RECREATED = "may_be_recreated"
+_ANY_NAME = "*"
 _QUEUE_SETTINGS = ("order", "max_attempts", "dead_letter", "backoff_ms", "limits", "filter", "paused")
 
 
@@ -54,10 +55,15 @@ class Deletion:
     def __init__(self, policy: RetryPolicy, *names: str) -> None:
         self._policy = policy
         self._names = dict(zip(self.name_fields, names, strict=True))
-        self._path = "/".join([self.collection, *map(path_segment, names)])
+        self._path = "/".join([self.collection, *map(path_segment, self.segments_of(names))])
         self._before: _State | None = None
         """The state before the first attempt; ``None`` if it could not be read."""
         self._was_repeated = False
+
+    @classmethod
+    def segments_of(cls, names: Sequence[str]) -> list[str]:
+        """Return the segments of the path after ``collection``."""
+        return list(names)
 
     def run(self) -> Plan[dict[str, Any]]:
         """Delete the resource, and return the response's fields. If that was lost, they are only ``deleted`` and the names."""
@@ -123,8 +129,7 @@ class Deletion:
 
     def _commits(self, deadline: float) -> Plan[list[dict[str, Any]]]:
         group = yield from self._get(f"/broker/groups/{path_segment(self._names['group'])}", deadline)
-        committed = [each for each in group.get("partitions", ()) if each["committed_offset"] is not None]
-        return [_only(each, "topic", "partition", "committed_offset", "committed_at_ms") for each in committed]
+        return _commits_in(group)
 
 
 class TopicDeletion(Deletion):
@@ -176,6 +181,36 @@ class GroupDeletion(Deletion):
             query["after"] = page["next_after"]
 
 
+class GroupTopicDeletion(Deletion):
+    """The deletion of a group's offsets and queue in one topic."""
+
+    collection = "/broker/groups"
+    name_fields = ("group", "topic")
+    absent_codes = ("group_not_found",)
+
+    @classmethod
+    def segments_of(cls, names: Sequence[str]) -> list[str]:
+        group, topic = names
+        return [group, "topics", topic]
+
+    def _request(self) -> Call[dict[str, Any]]:
+        return replace(super()._request(), is_new_route=True)
+
+    def _read(self, deadline: float) -> Plan[_State]:
+        topic = self._names["topic"]
+        name = path_segment(self._names["group"])
+        group: dict[str, Any] = {}
+        queue: dict[str, Any] = {}
+        with suppress(NotFound):
+            group = yield from self._get(f"/broker/groups/{name}", deadline)
+        with suppress(NotFound, Invalid):  # a rocket topic has no queues
+            queue = yield from self._get(f"/broker/queue/{path_segment(topic)}/{name}?limit=1", deadline)
+        if not queue and all(each["topic"] != topic for each in group.get("topics", ())):
+            return _ABSENT
+        own_commits = [commit for commit in _commits_in(group) if commit["topic"] == topic]
+        return _State([_only(queue, *_QUEUE_SETTINGS), own_commits])
+
+
 class QueueDeletion(Deletion):
     collection = "/broker/queue"
     name_fields = ("topic", "group")
@@ -225,10 +260,16 @@ class StreamDeletion(Deletion):
 def deletion_at(policy: RetryPolicy, *segments: str) -> Deletion:
     """Return the deletion of the resource whose path has these segments, which are not percent-encoded."""
     for kind in Deletion.__subclasses__():
-        count = len(kind.name_fields)
-        if kind.collection == "/" + "/".join(segments[:-count]):
-            return kind(policy, *segments[-count:])
+        pattern = [*kind.collection.split("/")[1:], *kind.segments_of([_ANY_NAME] * len(kind.name_fields))]
+        pairs = list(zip(pattern, segments, strict=False))
+        if len(pattern) == len(segments) and all(wanted in (_ANY_NAME, segment) for wanted, segment in pairs):
+            return kind(policy, *[segment for wanted, segment in pairs if wanted == _ANY_NAME])
     raise LookupError(f"no kind of resource has the path {segments}")
+
+
+def _commits_in(group: Mapping[str, Any]) -> list[dict[str, Any]]:
+    committed = [each for each in group.get("partitions", ()) if each["committed_offset"] is not None]
+    return [_only(each, "topic", "partition", "committed_offset", "committed_at_ms") for each in committed]
 
 
 def _fields(reply: Reply) -> dict[str, Any]:

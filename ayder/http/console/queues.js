@@ -115,7 +115,7 @@ async function queueView({ page, path: [topic, group], query, signal }) {
     const note = isRetaining(info) && retainingNote("This queue is retaining records: it has");
     const isHeld = info.held_ms > 0;
     show(head, problemNotices(info), info.paused && pausedNotice(), isHeld && heldNotice(info), queueStats(info), note);
-    show(pausing, (info.paused || isHeld) && resume, !info.paused && pause);
+    show(pausing, (info.paused || isHeld) && resume, !info.paused && !isForConsumers(info) && pause);
     workers.update(info.recent_workers ?? []);
     chart.update((info.history ?? []).map((item) => ({ ...item, time: item.start_ms + item.duration_ms })), HISTORY_MS);
     if (!jobs || letters !== info.dead_letter) {
@@ -186,7 +186,9 @@ function deleteSection({ path, title }, latestInfo) {
       "A running worker would start the queue again from the beginning of the topic, and repeat finished jobs.",
       workers ? ` ${plural(workers, "worker")} used it in the last 5 minutes.` : "",
     ];
-    if (!(await askToConfirm(`Delete ${title}?`, consequence.join(""), "Delete", { name: title }))) return;
+    const forConsumers = "Its dead letters can then no longer be listed or redriven. The group's offsets are kept.";
+    const text = isForConsumers(latestInfo()) ? forConsumers : consequence.join("");
+    if (!(await askToConfirm(`Delete ${title}?`, text, "Delete", { name: title }))) return;
     const { warning } = await call("DELETE", path);
     notify(warning ? `Queue deleted, but ${warning}.` : "Queue deleted.", warning ? "failed" : "done");
     location.hash = "#/queues";
@@ -216,6 +218,11 @@ const ORDERS = { none: "none", key: "by key", partition: "by partition" };
 
 const longestRunning = ({ recent_workers: workers = [] }) => Math.max(...workers.map((item) => item.running_ms ?? -1));
 
+/** Return whether a queue has no workers, and only tracks the dead letters of its group's consumers. */
+const isForConsumers = (info) => Boolean(info.dead_letter) && !info.max_attempts;
+
+const attemptLimit = (info) => (isForConsumers(info) ? "counted by the group's consumers" : (info.max_attempts ?? "no limit"));
+
 const queueStats = (info) =>
   properties([
     ...Object.entries(STATES).map(([state, title]) => [title, stateCount(info, state)]),
@@ -229,7 +236,7 @@ const queueStats = (info) =>
     longestRunning(info) >= 0 && ["Longest running", runningTime({ running_ms: longestRunning(info) })],
     taskQueue(info) && ["Topic", topicLink(info.topic)],
     ["Ordering", ORDERS[info.order]],
-    taskQueue(info) ? ["Retries", attemptsText(info)] : ["Maximum attempts", info.max_attempts ?? "no limit"],
+    taskQueue(info) ? ["Retries", attemptsText(info)] : ["Maximum attempts", attemptLimit(info)],
     ...limitProperties(info),
     ...filterProperties(info),
     info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],

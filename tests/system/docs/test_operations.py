@@ -25,6 +25,7 @@ from tests.support.waiting import HANG_S
 from tests.system.chaos.http_client import Blocking
 from tests.system.deploy_files import DEPLOY
 from tests.system.docs import incidents
+from tests.system.docs.consumer_problems import with_consumer_problems
 from tests.system.docs.incidents import prepare, require_openssl
 from tests.system.docs.kubectl import Kubectl
 from tests.system.docs.machines import TOKEN, Machines
@@ -137,6 +138,7 @@ def in_kubernetes(machines: Machines) -> None:
 
 PLACES: dict[str, Callable[[Machines], None]] = {
     "backup": alone_with_records,
+    "consumer-problems": with_consumer_problems,
     "full-disk": full,
     "kubernetes": in_kubernetes,
     "lost-disk": incidents.cluster_of_the_guide,

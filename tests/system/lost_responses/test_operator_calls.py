@@ -92,6 +92,7 @@ def test_a_retried_purge_does_not_bring_back_a_later_job(cell):
 
 DELETIONS = {
     "group": (lambda client, name: client.group(name).delete(), "group rm NAME"),
+    "group's topic": (lambda client, name: client.group(name).delete_topic(name), "group rm NAME --topic NAME"),
     "queue": (lambda client, name: client.queue(name, name).delete(), "queue rm NAME NAME"),
     "schedule": (lambda client, name: client.schedule(name).delete(), "schedule rm NAME"),
 }

@@ -31,6 +31,7 @@ _ENDPOINTS: Final = {
     "streams": "/streams?consistency=local",
 }
 QUEUE_PROBLEMS: Final = "/broker/queues?problems=1&limit=1000&forward=1"
+_PROBLEM_LISTS: Final = {"queues": QUEUE_PROBLEMS, "groups": "/broker/groups?problems=1&limit=1000&forward=1"}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -108,11 +109,12 @@ def _inspect_node(options: Options) -> dict[str, Any]:
                 data[name] = response
     except (NoResponse, ValueError) as error:
         raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
-    if not data["ready"]["reasons"]:  # this request needs a leader and a topic scope, so it is optional
+    if not data["ready"]["reasons"]:  # these requests need a leader and a topic scope, so they are optional
         with suppress(NoResponse, ValueError):
-            status, body = get(url, QUEUE_PROBLEMS, node.target.token, timeout_s=timeout_s)
-            if status == 200:
-                data["queues"] = json.loads(body)["queues"]
+            for name, path in _PROBLEM_LISTS.items():
+                status, body = get(url, path, node.target.token, timeout_s=timeout_s)
+                if status == 200:
+                    data[name] = json.loads(body)[name]
     if "nodes" in data:
         data["archive_keeps_versions"] = data["nodes"].get("archive_keeps_versions", False)  # only the leader knows
         data["nodes"] = data["nodes"]["nodes"]

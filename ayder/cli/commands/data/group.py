@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from ayder.cli.commands.data.shared_groups import ONE_QUEUE_ADVICE, confirm_deletion
-from ayder.cli.exit_codes import DONE, REFUSED, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import amount, counted, records_text, say, warn
 from ayder.cli.output.questions import can_ask
 from ayder.cli.parsing.values import lag_text
@@ -16,6 +16,7 @@ from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, argument
+from ayder.client import NotFound
 
 _GROUPS = path_of("broker", "groups")
 _BEHIND_S = 60
@@ -58,6 +59,8 @@ def _show(options: Options) -> None:
     if members := response.get("members"):
         print()
         print_table(("MEMBER", "PARTITIONS"), [(member["member"], _partitions(member["partitions"])) for member in members])
+    for problem in response.get("problems", ()):
+        warn(problem["message"])
 
 
 def _partitions(by_topic: dict[str, list[int]]) -> str:
@@ -89,9 +92,32 @@ def _seek(options: Options) -> None:
 
 def _remove(options: Options) -> int:
     node = Node(options)
+    if options.topic is not None:
+        remove_topic = partial(_remove_topic, node, options.topic)
+        return delete_each(options, node, options.groups, remove_topic, partial(_report_topic_removal, options))
     if can_ask() and not options.yes and not options.curl:
         confirm_deletion(node, options.groups)
     return delete_each(options, node, options.groups, partial(node.delete, "broker", "groups"), partial(_report_removal, options))
+
+
+def _remove_topic(node: Node, topic: str, group: str) -> Any:
+    try:
+        return node.delete("broker", "groups", group, "topics", topic)
+    except NotFound as error:
+        if error.code == "not_found":
+            raise CommandExit(REFUSED, "--topic needs nodes of release 0.14.0 or later; nothing was deleted") from None
+        raise
+
+
+def _report_topic_removal(options: Options, group: str, response: Any) -> int:
+    if response["deleted"]:
+        sentence = f"the offsets of {group} in {options.topic} were deleted"
+    else:
+        sentence = f"group {group} has no offsets in {options.topic}"
+    report_result(options, response, sentence)
+    if "warning" in response:
+        warn(response["warning"])
+    return DONE if response["deleted"] else REFUSED
 
 
 def _report_removal(options: Options, group: str, response: Any) -> int:
@@ -101,6 +127,8 @@ def _report_removal(options: Options, group: str, response: Any) -> int:
         if group == "sqs":
             sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"
     report_result(options, response, sentence)
+    if "warning" in response:
+        warn(response["warning"])
     if queues and queues > 1:
         warn(f"{group} had queues in {queues:,} topics, and their workers will run the finished jobs again; {ONE_QUEUE_ADVICE}")
     return DONE if response["deleted"] else REFUSED
@@ -119,11 +147,12 @@ _POSITION = argument(
 )
 _PARTITION = argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
 _GROUPS_TO_DELETE = argument("groups", metavar="GROUP", nargs="+")
+_ONLY_TOPIC = argument("--topic", metavar="TOPIC", help="delete only the offsets and the queue in this topic")
 _YES = argument("-y", "--yes", action="store_true", help="do not ask before deleting a group with queues in several topics")
 
 ACTIONS = {
     "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
     "show": Action("show a group's offsets, lag and members", _show, [_GROUP]),
     "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
-    "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _YES]),
+    "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _ONLY_TOPIC, _YES]),
 }

@@ -106,14 +106,6 @@ async def test_a_member_that_releases_everything_gets_it_back_and_its_earlier_co
         await client.post("/broker/transaction", ann.transaction(0))
 
 
-@pytest.mark.parametrize(("reasons", "count"), [("TT", 2), ("-T", 1), ("T-", None), ("T", None), ("--", None)])
-async def test_a_description_counts_the_last_members_if_they_left_on_timeouts(reasons, count):
-    async with one_member() as (client, ann):
-        for member, reason in zip([ann, await split(ann)], reasons, strict=False):
-            await client.call("DELETE", member.path + ("?reason=handler_timeout" if reason == "T" else ""), ok=200)
-        assert (await client.get("/broker/groups/g")).get("timed_out_members") == count
-
-
 # -- commits and transactions -----------------------------------------------------------------------------------------
 async def test_a_former_owners_commit_is_ignored_and_one_without_a_member_is_not():
     async with one_member() as (client, ann):
