@@ -4,6 +4,7 @@ from tests.system.aging.application import DAY_MS, HALF_HOUR_MS
 from tests.system.aging.features.decay import Decay
 from tests.system.aging.features.derived_files import LostDerivedFiles
 from tests.system.aging.features.filters import Filters
+from tests.system.aging.features.group_dead_letters import GroupDeadLetters
 from tests.system.aging.features.housekeeping import SMALL_WINDOW, Housekeeping
 from tests.system.aging.features.idle_groups import IdleGroups
 from tests.system.aging.features.jobs import Jobs
@@ -24,6 +25,7 @@ from tests.system.aging.features.workers import Workers
 
 WORKLOADS = (
     Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules, Workers, Tables, Filters, Routing, Sharing,
+    GroupDeadLetters,
 )  # fmt: skip
 EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles, LostLogFiles)
 FEATURES = (*WORKLOADS, *EVENTS)

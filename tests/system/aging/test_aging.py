@@ -13,6 +13,7 @@ from ayder.http import routes
 from tests.support.soak import in_soak
 from tests.system.aging import swarm
 from tests.system.aging.features.events import Events
+from tests.system.aging.features.group_dead_letters import GroupDeadLetters
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
 from tests.system.aging.features.jobs import Jobs
 from tests.system.aging.features.operations import Archive, Members, Restarts, Restores
@@ -98,7 +99,7 @@ def test_workflows_that_wait(seed, steps, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", SOAK_SEEDS[:6])
 def test_shared_consumers_through_failovers_and_restores(seed, tmp_path):
-    run(Plan(seed, steps=240, features=(Sharing, Restarts, Members, Restores)), tmp_path)
+    run(Plan(seed, steps=240, features=(Sharing, GroupDeadLetters, Restarts, Members, Restores)), tmp_path)
 
 
 @pytest.mark.soak

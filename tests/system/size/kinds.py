@@ -636,6 +636,49 @@ class DeadLetters(Jobs):
         await self.expire("dead")
 
 
+class GroupDeadLetters(Kind):
+    """A group's consumers have given up on every record so far."""
+
+    QUEUE = "/broker/queue/events/billing"
+    in_ci, in_soak = 1000, 50_000
+
+    async def fill(self):
+        await self.api.create_topic("events")
+        await self.api.put("/broker/groups/billing/topics/events", {"dead_letter": "dead"})
+        await self.api.produce("events", self.count, lambda _: {"value": "event"})
+        for offset in range(self.count):
+            await self.give_up(offset)
+
+    async def give_up(self, offset):
+        failure = {"attempts": 5, "reason": "ValueError"}
+        commit = {"topic": "events", "group": "billing", "partition": 0, "offset": offset, "dead_letter": failure}
+        await self.api.post("/broker/transaction", {"operations": [{"commit": commit}]})
+
+    async def check(self):
+        await self.api.wait_for(self.QUEUE, lambda queue: queue.get("dead_letters") == self.count)
+
+    async def delete_all(self):
+        await self.api.delete("/broker/groups/billing/topics/events")
+        await self.api.delete("/broker/topics/dead")
+
+    @fixed
+    async def give_up_on_another(self):
+        await self.give_up((await self.api.post("/broker/topics/events/produce", b"event"))["offset"])
+
+    @fixed
+    async def start_member(self):
+        await self.api.post("/broker/groups/billing/start", {"topics": "events"})
+        await self.api.put("/broker/groups/billing/topics/events", {"dead_letter": "dead"})
+
+    @fixed
+    async def list_problems(self):
+        await self.api.get("/broker/groups?problems=1")
+
+    @fixed
+    async def redrive_oldest(self):
+        assert (await self.api.post(f"{self.QUEUE}/redrive", {"limit": 10}))["redriven"] == 10
+
+
 # -- the KV store --
 class KvKeys(Kind):
     """Keys with a time to live, such as the results of tasks."""
