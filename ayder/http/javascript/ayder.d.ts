@@ -31,7 +31,8 @@ export interface Client {
   /**
    * Call `handle` with each record of the topics, which can be patterns such as `orders.*`, and commit for the group.
    * Each of a group's consumers gets every record, unless they `share`.
-   * Resolves once `signal` is aborted. If `handle` throws, the earlier records are committed and the promise is rejected.
+   * Resolves once `signal` is aborted. If `handle` throws, the earlier records are committed and the promise is rejected,
+   * unless `deadLetter`, `maxAttempts` or `backoffMs` turns on retries.
    */
   consume(
     topics: string | readonly string[],
@@ -121,6 +122,19 @@ export interface ReadOptions extends CallOptions {
   keyPrefix?: string;
   /** Only the records with one of these header values, as in `type:order.*,refund.made`. */
   header?: string;
+  /** Only this partition. */
+  partition?: number;
+  /**
+   * Whether to search only the partition to which `key` hashes, which is much faster in a large topic. That misses the key's
+   * records from before partitions were added, and those whose producer chose a partition. Default: false.
+   */
+  ownPartition?: boolean;
+  /** Only the records whose timestamp is at least this. A number is in milliseconds, and a string in the form of RFC 3339. */
+  since?: Date | number | string;
+  /** Only the records whose timestamp is before this. */
+  until?: Date | number | string;
+  /** Only the records before this offset. It needs `partition` or `ownPartition`. `last:10` counts back from it. */
+  endOffset?: bigint | number;
 }
 
 export interface GroupRecord extends StoredRecord {
@@ -129,6 +143,8 @@ export interface GroupRecord extends StoredRecord {
    * transaction is rejected. Let the handler throw that error, and `consume` continues from the group's offsets.
    */
   member?: string;
+  /** With retries, this is aborted after `handlerTimeoutMs`. The call has then failed, and can no longer commit. */
+  signal?: AbortSignal;
 }
 
 export interface Job extends StoredRecord {
@@ -162,11 +178,20 @@ export interface ConsumeOptions {
   share?: boolean;
   /**
    * With `share`, the time after which a running handler loses the partitions. It is not interrupted, and the consumer joins
-   * again when it returns. Default: 300,000.
+   * again when it returns. With retries, the call is abandoned instead, and counts as an attempt. Default: 300,000.
    */
   handlerTimeoutMs?: number;
   /** With `share`, this is called and awaited between records when the partitions have changed, and after a clean stop. */
   onRebalance?: (gained: TopicPartition[], lost: TopicPartition[]) => unknown;
+  /**
+   * With `share`, the topic for records that fail their last attempt. This and the next two options each turn on retries: a
+   * failure pauses only its partition. Without this topic, a record is retried for ever.
+   */
+  deadLetter?: string;
+  /** With `Infinity`, only a `PermanentError` or a record's third timeout makes a dead letter. Default: 5. */
+  maxAttempts?: number;
+  /** The delay after each attempt. The last one repeats. Default: 1, 10 and 60 seconds. */
+  backoffMs?: readonly number[];
   signal?: AbortSignal;
 }
 
@@ -258,5 +283,5 @@ export class AyderError extends Error {
   idempotencyKey: string | undefined;
 }
 
-/** Throw this from the handler of `work` to make the job a dead letter without further attempts. */
+/** Throw this from a handler to make its job or record a dead letter without further attempts. */
 export class PermanentError extends Error {}

@@ -882,15 +882,55 @@ export async function consumersAndWorkersOutlastTheTimeoutOfACall() {
   assert.ok(wasWarned("no leader"));
 }
 
+async function readAll(options, via = client) {
+  const values = [];
+  for await (const record of via.read(topic, options)) values.push(record.json());
+  return values;
+}
+
 export async function readsTheLastRecordsOfAKey() {
   await client.publishBatch(topic, range(4200).map((value) => ({ value, key: value % 2 ? "ann" : "bob" })));
-  const read = async (options) => {
-    const values = [];
-    for await (const record of client.read(topic, options)) values.push(record.json());
-    return values;
-  };
-  assert.deepEqual(await read({ key: "bob", start: "last:2" }), [4196, 4198]);
-  assert.deepEqual(await read({ key: "ann", start: "last:2050" }), range(2050).map((number) => 101 + 2 * number));
-  assert.equal((await read()).length, 4200);
-  await assert.rejects(read({ start: "last:2" }), { code: "invalid_request" });
+  assert.deepEqual(await readAll({ key: "bob", start: "last:2" }), [4196, 4198]);
+  assert.deepEqual(await readAll({ key: "ann", start: "last:2050" }), range(2050).map((number) => 101 + 2 * number));
+  assert.equal((await readAll()).length, 4200);
+  await assert.rejects(readAll({ start: "last:2" }), { code: "invalid_request" });
+}
+
+export async function readsOnlyTheKeysOwnPartitionOrANamedOne() {
+  await create(topic, 2);
+  const [{ partition }] = await client.publishBatch(topic, range(2100).map((value) => ({ value, key: "k" })));
+  await client.publish(topic, -1, { key: "k", partition: 1 - partition });
+  assert.equal((await readAll({ key: "k" })).length, 2101);
+  assert.deepEqual(await readAll({ key: "k", ownPartition: true }), range(2100));
+  assert.deepEqual(await readAll({ partition }), range(2100));
+  assert.deepEqual(await readAll({ partition: 1 - partition }), [-1]);
+
+  for (const place of [{ ownPartition: true }, { partition }]) {
+    assert.deepEqual(await readAll({ ...place, key: "k", start: "last:2", endOffset: 60n }), [58, 59]);
+    assert.deepEqual(await readAll({ ...place, key: "k", endOffset: 2050 }), range(2050));
+    assert.deepEqual(await readAll({ ...place, key: "k", endOffset: 0 }), []);
+  }
+  for (const options of [{ ownPartition: true }, { ownPartition: true, key: "k", partition }, { key: "k", endOffset: 1 }]) {
+    await assert.rejects(readAll(options), TypeError);
+  }
+}
+
+export async function readsBetweenTwoTimes() {
+  const timeOf = (value) => 1_700_000_000_000 + 1000 * value;
+  const body = range(4).map((value) => JSON.stringify({ value: `${value}`, key: "k", timestamp_ms: timeOf(value) })).join("\n");
+  await client.request("POST", `/broker/topics/${topic}/produce-ndjson?format=records`, { body });
+  for (const form of [(time) => time, (time) => new Date(time), (time) => new Date(time).toISOString().replace("Z", "+00:00")]) {
+    assert.deepEqual(await readAll({ since: form(timeOf(1)), until: form(timeOf(3)) }), [1, 2]);
+  }
+  assert.deepEqual(await readAll({ key: "k", start: "last:1", until: timeOf(2) }), [1]);
+  await assert.rejects(readAll({ since: new Date(NaN) }), RangeError);
+}
+
+export async function anOlderNodeThatIgnoresTheBoundsOfAReadIsNoticed() {
+  await fill([0]);
+  const older = await throughProxy((url, pass) => pass(url.replace(/\b(since|until|end_offset)=[^&]*&/, "")));
+  for (const bound of [{ since: 0 }, { until: 0 }, { endOffset: 0 }]) {
+    await assert.rejects(older.read(topic, { partition: 0, ...bound }).next(), { code: "not_supported" });
+  }
+  assert.deepEqual(await readAll({ partition: 0 }, older), [0]);
 }

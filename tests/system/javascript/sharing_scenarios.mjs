@@ -4,78 +4,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "ayder";
 import { PATIENT, api, client, create, deferred, fill, onWarning, range, startProxy } from "./scenario_helpers.mjs";
 import { throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
-
-const NEVER_MS = 600_000;
-const QUICK_HEARTBEATS = { next_ms: 50 };
-const NO_ROUTE = { status: 404, body: '{"error":"not_found","message":"no such endpoint"}' };
-const group = `group-${topic}`;
-
-const refusal = (status, error, details = {}) => ({ status, body: JSON.stringify({ error, message: error, ...details }) });
-const members = async () => (await api("GET", `/broker/groups/${group}`)).members;
-const nextPage = () => api("GET", `/broker/records?topics=${topic}&group=${group}`);
-const unread = async () => (await nextPage()).messages.map(({ value }) => value);
-const fillEach = (count, value) => client.publishBatch(topic, range(count).map((partition) => ({ value, partition })));
-const block = (milliseconds) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, milliseconds);
-
-/** Return a proxy's reply with other values for some of its fields. */
-function changed(reply, fields) {
-  if (reply.status !== 200) return reply;
-  return { status: 200, body: JSON.stringify({ ...JSON.parse(reply.body), ...fields }) };
-}
-
-/**
- * Return a client that sends heartbeats often. `heartbeat`, `read` and `commit` intercept those requests, and get a function
- * that passes the request on, and the fields of its body.
- */
-function intercepting({ heartbeat, read, commit, transaction } = {}) {
-  return throughProxy((url, pass, { method, body }) => {
-    const isHeartbeat = method === "PUT";
-    const [, endpoint] = /^\/broker\/(\w+)/.exec(url);
-    const intercept = isHeartbeat ? heartbeat : { records: read, commit, transaction }[endpoint];
-    // A long poll that outlived its client would keep the proxy, and so the process, alive.
-    const passOn = async () => (isHeartbeat ? changed(await pass(), QUICK_HEARTBEATS) : pass(url.replace("=5000", "=100")));
-    return intercept ? intercept(passOn, body.length > 0 ? JSON.parse(body) : undefined) : passOn();
-  });
-}
-
-const quick = await intercepting();
-
-/** A running consumer that notes the values that it has handled, its partitions, and the calls of `onRebalance`. */
-class Running {
-  seen = [];
-  changes = [];
-  owned = 0;
-  #stop = new AbortController();
-
-  constructor({ via = quick, topics = topic, handle = () => {}, ...options } = {}) {
-    const note = async (record) => {
-      await handle(record);
-      this.seen.push(record.text());
-    };
-    const onRebalance = (gained, lost) => {
-      const listed = (sign, partitions) => partitions.map(({ partition }) => sign + partition).join("");
-      this.changes.push(listed("+", gained) + listed("-", lost));
-      this.owned += gained.length - lost.length;
-    };
-    this.done = via.consume(topics, group, note, { share: true, onRebalance, signal: this.#stop.signal, ...options });
-  }
-
-  stop() {
-    this.#stop.abort();
-    return this.done;
-  }
-
-  async stopAfter(count) {
-    await until(() => this.seen.length >= count);
-    await this.stop();
-    return this.seen;
-  }
-}
-
-function commitInTransaction({ partition, offset, member }, via = client, fields = {}) {
-  const commit = { topic, group, partition, offset, member, ...fields };
-  return via.request("POST", "/broker/transaction", { body: { operations: [{ commit }] } });
-}
+import { NEVER_MS, NO_ROUTE, Running, block, changed, commitInTransaction, fillEach, group } from "./sharing_helpers.mjs";
+import { intercepting, members, quick, refusal, unread } from "./sharing_helpers.mjs";
 
 // -- Dividing the partitions -------------------------------------------------------------------------------------------------
 
@@ -220,8 +150,8 @@ export async function theLatestRecordIsTheStartOfEveryPartitionOnlyOnce() {
   const rival = `/broker/groups/${group}/members/rival`;
   await api("PUT", rival, { topics: topic });
   let hasCommitted = false;
-  const commit = (pass) => pass().finally(() => (hasCommitted = true));
-  const consumer = new Running({ via: await intercepting({ commit }), start: "latest" });
+  const noteStart = (url, pass) => pass(url.replace("=5000", "=100")).finally(() => (hasCommitted ||= url.includes("/start")));
+  const consumer = new Running({ via: await throughProxy(noteStart), start: "latest" });
   await until(() => hasCommitted);
   await fillEach(2, "new");
   await api("DELETE", rival);
@@ -238,6 +168,28 @@ export async function aLaterTopicIsReadFromItsFirstRecordEvenAfterAFailure() {
   await fill(["first"]);
   await failing;
   assert.deepEqual(await new Running(options).stopAfter(1), ["first"]);
+}
+
+export async function aNewGroupIsNotToldOfOlderDeletions() {
+  await create(topic, 2);
+  for (const value of ["deleted", "kept"]) await fillEach(2, value);
+  for (const partition of range(2)) await api("POST", "/broker/delete-before", { topic, partition, before_offset: 1 });
+  // A member that has only one partition commits first.
+  const onRebalance = () => api("POST", "/broker/commit", { topic, group, partition: 0, offset: 1 });
+  assert.deepEqual(await new Running({ onRebalance }).stopAfter(1), ["kept"]);
+  assert.deepEqual(warnings, []);
+}
+
+export async function aRecordThatIsSentAfterOnRebalanceIsNotSkipped() {
+  await create();
+  const older = await throughProxy((url, pass) => (url.includes("/start") ? NO_ROUTE : pass(url.replace("=5000", "=100"))));
+  for (const via of [quick, older]) {
+    await fill(["old"]);
+    const onRebalance = (gained) => gained.length > 0 && fill(["new"]);
+    assert.deepEqual(await new Running({ via, start: "latest", onRebalance }).stopAfter(1), ["new"]);
+    await api("DELETE", `/broker/groups/${group}`);
+  }
+  assert.deepEqual(warnings, []);
 }
 
 export async function theStartIsNotCommittedWhileWorkersUseTheGroup() {
@@ -379,6 +331,41 @@ export async function afterAnOlderNodeHasRejectedATransactionNothingIsReadWithou
   assert.equal(attempts, 1);
   isOld = false;
   assert.deepEqual(await consumer.stopAfter(1), ["a"]);
+}
+
+export async function aConsumerThatCommitsInTransactionsGoesOnIfOneOfItsTopicsIsDeleted() {
+  const cases = [true, false].flatMap((share) => [{ share }, { share, size: 10, maxWaitMs: 0 }]);
+  for (const [number, options] of cases.entries()) {
+    const [doomed, kept] = ["doomed", "kept"].map((name) => `${topic}.${number}.${name}`);
+    await fill(["x", "y"], doomed);
+    await fill(["a"], kept);
+    let isDeleted = false;
+    async function handle(argument) {
+      const records = [argument].flat();
+      if (!isDeleted && records.some((record) => record.topic === doomed)) {
+        isDeleted = true;
+        await api("DELETE", `/broker/topics/${doomed}`);
+        await fill(["b"], kept);
+      }
+      const lastOfEachTopic = new Map(records.map((record) => [record.topic, record]));
+      const operations = [...lastOfEachTopic.values()].map(({ topic, partition, offset, member }) => {
+        return { commit: { topic, group, partition, offset, member } };
+      });
+      await client.request("POST", "/broker/transaction", { body: { operations } });
+    }
+    const onlySharing = options.share ? {} : { onRebalance: undefined };
+    const consumer = new Running({ topics: `${topic}.${number}.*`, handle, ...options, ...onlySharing });
+    await Promise.race([consumer.done, until(() => consumer.seen.includes("b"))]);
+    await consumer.stop();
+    assert.deepEqual(consumer.seen, ["a", "b"]);
+  }
+}
+
+export async function aMissingTopicThatIsNotTheRecordsIsTheHandlersError() {
+  await create();
+  await fill(["a"]);
+  const consumer = new Running({ handle: (record) => commitInTransaction(record, client, { topic: `${topic}.typo` }) });
+  await assert.rejects(consumer.done, { code: "topic_not_found" });
 }
 
 export async function aMistakeInATransactionsMemberIsThrown() {

@@ -1,4 +1,4 @@
-"""Runs each function that ``scenarios.mjs`` or ``sharing_scenarios.mjs`` exports against a node."""
+"""Runs each function that the modules of scenarios export against a node."""
 
 import re
 
@@ -28,3 +28,8 @@ def test_scenario(url, name):
 @each_scenario_of("sharing_scenarios.mjs")
 def test_sharing(url, name):
     assert run_scenario(url, "sharing_scenarios.mjs", name) == "passed\n"
+
+
+@each_scenario_of("retry_scenarios.mjs")
+def test_retries(url, name):
+    assert run_scenario(url, "retry_scenarios.mjs", name) == "passed\n"

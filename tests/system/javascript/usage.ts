@@ -17,6 +17,10 @@ await client.consumeBatches("t", "g", (records) => records[0].offset, {
   share: true,
   onRebalance: (gained, lost) => gained[0].topic.length + lost[0].partition,
 });
+await client.consume("t", "g", (record) => record.signal?.aborted, { share: true, deadLetter: "d", maxAttempts: Infinity });
+for await (const record of client.read("t", { key: "k", ownPartition: true, since: new Date(), endOffset: offset })) {
+  console.log(record.isTombstone);
+}
 await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1 });
 const entry = await client.kv("n").get("k");
 try {
