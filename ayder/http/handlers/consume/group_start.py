@@ -18,7 +18,7 @@ import msgspec
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.topics import Topic
 from ayder.broker.writing.entry_size import encoded_size
-from ayder.broker.writing.transaction_operations import ANY, Commit, NoCommit
+from ayder.broker.writing.transaction_operations import ANY, Commit, NoCommit, Operation
 from ayder.broker.writing.transactions import Transaction, decode_outcome
 from ayder.http.access.webhook_queues import require_group
 from ayder.http.api import groups as api
@@ -99,7 +99,7 @@ async def _commit_if_new(
         await evicted.result()
 
     is_new = NoCommit(group, [partition.uid for topic in topics for partition in topic.partitions])
-    operations = (is_new, *[Commit(commit, ANY) for commit in commits])
+    operations: list[Operation] = [is_new, *[Commit(commit, ANY) for commit in commits]]
     waiter = CommandWaiter(context.proposer.deadline_ns())
     size_bytes = encoded_size([encode_command(CommitOffsets(commits))])
     context.broker.proposals.transact(Transaction(operations, (), NO_USE, waiter, size_bytes))
