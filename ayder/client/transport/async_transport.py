@@ -41,7 +41,7 @@ _Check: TypeAlias = Callable[[], Awaitable[bool]] | None
 MAX_ACTIVE_REQUESTS = 64
 """Maximum number of ordinary requests at a time in one event loop.
 
-By default a node accepts 100 connections from a remote address. A burst must leave some for urgent requests and long polls.
+By default a node accepts 250 connections from a remote address. A burst must leave some for urgent requests and long polls.
 """
 MAX_URGENT_REQUESTS = 16
 """Maximum number of acknowledgements and commits at a time, in addition to ordinary requests. Long polls have no limit."""
