@@ -37,7 +37,7 @@ export async function webhooksView({ page, signal }) {
       number("Delivered", "delivered"),
       number("Failed", "failed"),
       number("Total dead letters", "dead"),
-      { title: "Last error", kind: "long", of: (hook) => hook.last_error ?? "–" },
+      { title: "Last error", kind: "long", of: (hook) => hook.last_error ?? hook.hint ?? "–" },
     ],
     { key: queueUrl, empty: "No outbound webhooks. Add them to webhooks.out in the settings." },
   );

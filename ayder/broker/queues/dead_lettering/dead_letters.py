@@ -31,7 +31,7 @@ from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Gua
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
-from ayder.model.records import Record, partition_of, partition_uid
+from ayder.model.records import TOMBSTONE_HEADER, Record, partition_of, partition_uid
 from ayder.model.redriven import FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 from ayder.storage.interface import LogStore
@@ -94,6 +94,10 @@ class LeasedRecord:
     appended_ms: int = 0
     """The time at which the record was appended, in Unix milliseconds."""
     log_time_ms: int = 0
+
+    @property
+    def is_tombstone(self) -> bool:
+        return any(name.lower() == TOMBSTONE_HEADER for name, _ in self.headers)
 
     @property
     def first_position(self) -> FirstPosition | None:
