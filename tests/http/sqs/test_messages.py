@@ -176,6 +176,15 @@ async def test_native_records_are_delivered_with_their_headers_and_binary_ones_a
     assert binary["MessageAttributes"] == {"ayder.encoding": text("base64")}
 
 
+@pytest.mark.parametrize("names", [[], ["All"], ["other"]])
+@pytest.mark.parametrize("mark", [{"ayder-tombstone": "1"}, {"Ayder-Tombstone": ""}])
+async def test_a_tombstone_is_marked_whichever_attributes_are_requested(sqs, names, mark):
+    await sqs.create("q")
+    await sqs.client.post("/broker/topics/q/produce-ndjson?format=records", {"key": "k", "value": "{}", "headers": mark})
+    (message,) = await sqs.receive("q", MessageAttributeNames=names)
+    assert message["MessageAttributes"] == {"ayder-tombstone": text("1")}
+
+
 async def test_delayed_messages_are_counted_before_and_after_the_queue_has_read_them(sqs, clocks):
     await sqs.create("q", DelaySeconds=60)
     await sqs.send("q", "default")
