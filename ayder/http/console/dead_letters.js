@@ -49,17 +49,19 @@ function redriveForm({ path, reload, signal, hasTasks }) {
         const chosen = await oldestDeadJobs(path, task.value, reason.value, maximum, signal);
         if (!(await confirmRedrive(path, chosen))) return;
       }
-      let [redriven, failed, mismatches, done] = [0, 0, 0, {}];
+      let [redriven, failed, mismatches, done, warning] = [0, 0, 0, {}, null];
       do {
         done = await call(...requestFor({ limit: maximum - redriven, cursor: done.next_cursor }));
         redriven += done.redriven;
         failed += done.failed ?? 0;
         mismatches += done.schema_mismatches ?? 0;
+        warning ??= done.warning;
       } while (done.next_cursor && redriven < maximum && !signal.aborted);
       const text = [
         `${plural(redriven, "record")} sent back to the queue.`,
         failed ? ` ${plural(failed, "record")} could not be moved.` : "",
         mismatches ? ` The topic's schema rejects ${plural(mismatches, "record")}.` : "",
+        warning ? ` Warning: ${warning}.` : "",
         done.more ? " More may remain; redrive again to continue." : "",
       ];
       outcome.replaceChildren(h("div.notice.done", {}, text.join(""), curlDetails(...requestFor({ limit: maximum }))));

@@ -125,10 +125,12 @@ export async function applyAction(verb, label, path, chosen, outcome, prompt = n
   if (verb === "redrive" && !(await confirmRedrive(path, chosen, prompt))) return false;
   let changed = 0;
   let failure = null;
+  let warning = null;
   const problems = [];
   try {
     for await (const response of sendInBatches([...path, verb], jobs)) {
       changed += response[counted];
+      warning ??= response.warning;
       for (const job of response.refused ?? []) {
         problems.push(`${positionText(job)} was not changed: ${REFUSALS[job.reason] ?? job.reason}.`);
       }
@@ -138,6 +140,7 @@ export async function applyAction(verb, label, path, chosen, outcome, prompt = n
     if (!changed) throw error;
     failure = errorNotice(error, "The request for the remaining jobs failed");
   }
+  if (warning) problems.unshift(`Warning: ${warning}.`);
   const omitted = problems.length > PAGE ? [`And ${count(problems.length - PAGE)} more.`] : [];
   const lines = [`${plural(changed, "job")} ${done}.`, ...problems.slice(0, PAGE), ...omitted].map((line) => h("p", {}, line));
   show(outcome, h(`div.notice.${problems.length || failure ? "forbidden" : "done"}`, {}, lines), failure);

@@ -36,6 +36,7 @@ from ayder.broker.queues.dead_lettering.dead_letters import (
 )
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.last_attempts import submit_and_wait
+from ayder.broker.queues.operations.redrive_order import Order, RedrivenKeys
 from ayder.broker.reading.record_reader import Fetcher
 from ayder.broker.state.in_flight import FINISHED
 from ayder.broker.state.machine import StateMachine
@@ -100,6 +101,8 @@ class RedriveResult:
     """How many of ``failed`` the topic's schema rejects."""
     cursor: RedriveCursor | None = None
     """Where to continue, or ``None`` if the redrive is complete."""
+    order: Order = Order.KEPT
+    """Whether each key's records are still in order. Only an ordered queue is checked."""
 
 
 class _Selected(NamedTuple):
@@ -144,12 +147,17 @@ async def redrive(
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
     dispatcher = coordinator.dispatcher(progress, dead)
+    is_checked = queue.settings.order != "none" and not options.discard
+    moved_keys = RedrivenKeys(queue, topic, dead) if is_checked else None
     request = _Redrive(
         state, fetcher, coordinator.writer, coordinator.dead_letters, dispatcher, queue.group, topic, progress, dead, chosen,
-        cursor, options,
+        cursor, options, moved_keys,
     )  # fmt: skip
     async with dispatcher.select_lock:  # concurrent redrives would take each other's leases
-        return await request.run(limit)
+        result = await request.run(limit)
+    if moved_keys is not None:
+        result.order = await moved_keys.check(fetcher, coordinator.dead_letters)
+    return result
 
 
 @attrs.define(eq=False, slots=False)
@@ -169,6 +177,7 @@ class _Redrive:
     _chosen: Callable[[LeasedRecord], bool]
     _cursor: RedriveCursor
     _options: RedriveOptions
+    _moved_keys: RedrivenKeys | None
 
     def __attrs_post_init__(self) -> None:
         ranges = self._cursor.ranges
@@ -351,6 +360,8 @@ class _Redrive:
             leading.append(letter)
         moved = await self._finish(leading) if leading else 0
         self._result.redriven += moved
+        if self._moved_keys is not None:
+            self._moved_keys.add(leading[:moved])
         if moved < len(leading) or (moved < len(batch) and not is_deleted):
             self._result.failed += 1
         for selected in batch[: moved + 1]:
