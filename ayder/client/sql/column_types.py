@@ -38,6 +38,7 @@ from ayder.client.sql.value_types import (
     is_supported,
     needed_only,
     sql_type,
+    struct_fields,
     struct_type,
     widened,
     without_lists,
@@ -113,16 +114,16 @@ class ColumnTypes:
             # A statement that names its fields has been compiled by now, so it has all its columns.
             if self._needed is None or name in fields:
                 known = reshaped(fields.get(name, "null"), [item], declared.get(name))
-                fields[name] = _fitted(name, known, item, may_widen=False)
+                fields[name] = _fitted(name, known, item, fixed=known)
         if fields == self.fields:
             return self
         _check_limits(fields)
         return ColumnTypes(fields, self._needed)
 
-    def learned(self, values: list[bytes], fixed: Collection[str]) -> ColumnTypes:
+    def learned(self, values: list[bytes], fixed: Fields) -> ColumnTypes:
         """Return the types that fit a sample of JSON objects, apart from values that conflict with earlier ones.
 
-        The fields named in ``fixed`` keep any type that they already have, instead of being widened.
+        The fields in ``fixed``, at any depth, keep any type that they already have, instead of being widened.
         """
         fields = self.fields
         seen = _SeenTypes(fields)
@@ -136,7 +137,7 @@ class ColumnTypes:
                     seen.ignore(name)
                 elif name in wider or len(wider) < MAX_COLUMNS:
                     with suppress(Misfit):  # the field keeps its type, and the record fails later, when it is processed
-                        wider[name] = _fitted(name, wider.get(name, "null"), item, may_widen=name not in fixed)
+                        wider[name] = _fitted(name, wider.get(name, "null"), item, fixed=fixed.get(name))
 
             if wider != fields:
                 try:
@@ -212,11 +213,14 @@ def _items(value: bytes) -> Any:
         return ()
 
 
-def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> ValueType:
-    """Return a type for the field ``name`` that fits both its ``known`` type and ``value``. Raises ``Misfit`` if not allowed."""
-    value = _without_special_text(known, value, may_widen)
+def _fitted(name: str, known: ValueType, value: object, *, fixed: ValueType | None) -> ValueType:
+    """Return a type for the field ``name`` that fits both its ``known`` type and ``value``. Raises ``Misfit`` if not allowed.
+
+    ``fixed`` is the part of the known type that may not be widened, if any.
+    """
+    value = _without_special_text(known, value, may_widen=fixed is None)
     kind = widened(copy.deepcopy(known), value, depth=1)
-    _check_change(name, known, kind, may_widen=may_widen)
+    _check_change(name, known, kind, fixed=fixed)
     return cast(ValueType, mixed_as_string(kind, declared=known))  # ``known`` has "mixed" only where it was declared
 
 
@@ -240,7 +244,7 @@ def _without_special_text(kind: ValueType, value: object, may_widen: bool) -> ob
     return value
 
 
-def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
+def _check_change(path: str, old: ValueType, new: ValueType, *, fixed: ValueType | None) -> None:
     """Raise ``Misfit`` unless the field at ``path`` may change from the type ``old`` to ``new``."""
     had_no_type = old == "null"
     stays_varchar = old == "string" and new == "mixed"
@@ -250,11 +254,11 @@ def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool)
         [(container, contents)] = old.items()
         if container == "struct":
             for name, kind in contents.items():
-                _check_change(f"{path}.{name}", kind, new["struct"][name], may_widen=may_widen)
+                _check_change(f"{path}.{name}", kind, new["struct"][name], fixed=struct_fields(fixed).get(name))
         else:
-            _check_change(path, contents, new[container], may_widen=may_widen)
+            _check_change(path, contents, new[container], fixed=fixed.get(container) if isinstance(fixed, dict) else fixed)
         return
-    if may_widen and _may_widen_in_sample(old, new):
+    if fixed is None and _may_widen_in_sample(old, new):
         return
 
     # The change is not allowed. Suggest a declaration that would accept the value.

@@ -22,6 +22,6 @@ def test_only_needed_fields_count_towards_the_limits(monkeypatch, case):
     monkeypatch.setattr(column_types, "_MAX_TYPES_BYTES", 200)
     sample = [dict.fromkeys(UNUSED_NAMES[case], 1), {"a": 1}, {"b": 1, "c": 1, "d": 1}, {"a": 0.5}]
 
-    types = ColumnTypes({}, needed={"a", "b", "c", "d"}).learned(list(map(encode, sample)), fixed=())
+    types = ColumnTypes({}, needed={"a", "b", "c", "d"}).learned(list(map(encode, sample)), fixed={})
 
     assert types.fields == {"a": "double", "b": "int64", "c": "int64"}

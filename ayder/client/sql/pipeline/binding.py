@@ -1,6 +1,7 @@
 """Decides the column types of a SQL pipeline's source topic, and *binds* its statement, which means compiling it for them.
 
-Only the fields that the statement reads (``Statement.needed``) get a type. Each takes it from the first of these that has one:
+Only the fields that the statement reads (``Statement.needed``, ``projection.py``) get a type. Each takes it from the first of
+these that has one:
 
 1. The user's *declaration*, such as ``--type price=DECIMAL``.
 2. The source's schema.
@@ -102,7 +103,7 @@ class Binding:
 
     def learn(self, batch: Batch) -> None:
         """Widen the types to fit a batch. This is only allowed before the first ``bind``."""
-        values = [value for value in batch.values if value]
+        values = self.statement.projection.apply([value for value in batch.values if value])
         fields = self.types.learned(values, fixed=self._stored_of_source.fields).fields
         continues_earlier_run = self._source.committed and self._stored_of_source.fields
         if continues_earlier_run:  # a name such as ``_key`` must keep the meaning that it had in that run
@@ -159,7 +160,8 @@ class Binding:
 
         Only the first record may refine the types, so that a record's rows never depend on the records after it.
         """
-        values = [value or b"{}" for value in batch.values]  # a record without a value fits any types
+        projected = self.statement.projection.apply(batch.values)
+        values = [value or b"{}" for value in projected]  # a record without a value fits any types
         misfits: dict[int, Misfit] = {}
         declared = with_declared({}, self._declared)
         for index in self.types.suspects(values):  # a fast check, which skips the records that certainly fit

@@ -62,8 +62,8 @@ class Lineage:
         # These two map lower-case names to their spellings. Of the fields ``id`` and ``ID``, the first keeps its name in SQL.
         self._fields = {name.lower(): name for name in reversed(list(fields))}
         self._columns = {name.lower(): name for name in columns}
-        self._tables = {source.lower()} | _table_names(query)
-        self._references = _reference_aliases(query, source.lower()) - self._fields.keys()
+        self._tables = {source.lower()} | table_names(query)
+        self._references = reference_aliases(query, source.lower()) - self._fields.keys()
         """The aliases of references, such as ``r`` in ``join rates r``.
 
         An alias is left out if the source has a field of the same name, because ``r.rate`` may then be a part of that field.
@@ -205,7 +205,7 @@ def _name_before_renaming(column: str) -> str:
     return _REPEATED_NAME_SUFFIX.sub("", column)
 
 
-def _table_names(query: Node) -> set[str]:
+def table_names(query: Node) -> set[str]:
     """Return the lower-case names and aliases of the items in all the ``FROM`` clauses of a query."""
     names = []
     for node in nodes(query):
@@ -223,7 +223,7 @@ def assigned_names(query: Node) -> set[str]:
     return set(map(str.lower, names))
 
 
-def _reference_aliases(query: Node, source: str) -> set[str]:
+def reference_aliases(query: Node, source: str) -> set[str]:
     """Return the lower-case aliases that mean a stored table other than the source, and nothing else in the query."""
     # A CTE is read like a stored table, but it may select from the source.
     may_be_source = {source} | {name for node in nodes(query) for name in cte_names(node)}

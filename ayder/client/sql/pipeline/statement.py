@@ -24,7 +24,8 @@ A record's value has three forms, whose lists have these names throughout:
 
 * ``values``: its JSON object, which is empty if it could not be decoded.
 * ``value_column``: what the column ``_value`` shows. That is the JSON, or the stored bytes if there is none.
-* ``readable``: the JSON from which DuckDB parses the fields. Numbers that fit their types but would be rounded are in quotes.
+* ``readable``: the JSON from which DuckDB parses the fields. It lacks the nested fields that the statement does not read
+  (``projection.py``). Numbers that fit their types but would be rounded are in quotes.
 
 A method that returns a ``Plan`` is a generator that yields its I/O. Call it with ``yield from``, as you would use ``await``.
 """
@@ -54,6 +55,7 @@ from ayder.client.sql.inexact_values import Inspection, Row, to_inspect
 from ayder.client.sql.pipeline.lineage import Lineage, assigned_names
 from ayder.client.sql.pipeline.numbers import QuotedNumbers
 from ayder.client.sql.pipeline.objects import AddedNulls
+from ayder.client.sql.pipeline.projection import Projection
 from ayder.client.sql.pipeline.repairs import Reference, Repairs, Warnings, by_record
 from ayder.client.sql.pipeline.rules import Rules
 from ayder.client.sql.pipeline.tables import TableCheck
@@ -110,6 +112,7 @@ class Statement:
         self.metadata = [name for name in METADATA if name in used_metadata]
         self.needed = field_names(tree)
         """The lower-case names of the fields that the statement reads, or ``None`` if it may read any."""
+        self.projection = Projection(tree, source)
         self.warnings = Warnings()
 
         # The caller sets these before ``bind``.
@@ -283,7 +286,7 @@ class Statement:
 
     def _apply(self, records: Sequence[Record], values: list[bytes], max_rows: int, *, keeps_nulls: bool) -> Rows:
         values = without_repeated_fields(values)
-        readable = [value or b"{}" for value in values]
+        readable = [value or b"{}" for value in self.projection.apply(values)]
         inspections = {}
         misfits = {}
         for index in to_inspect(self._types, readable):  # the records with a value that SQL may change
