@@ -28,6 +28,7 @@ class _Checkup(msgspec.Struct):
     resources: list[api.ResourceUse] = []
     tokens: list[api.TokenFigures] = []
     state_hashes: dict[str, str] = {}
+    is_key_index_full: bool = False
 
 
 class _AppliedState(msgspec.Struct):
@@ -65,6 +66,8 @@ class MemberReports:
                 report["resources"] = checkup.resources
                 report["tokens"] = checkup.tokens
                 report["state_hashes"] = checkup.state_hashes
+                if checkup.is_key_index_full:
+                    report["is_key_index_full"] = True
                 if not checkup.state_hashes:
                     state = (await self._get(name, b"/ha/membership", headers, _Membership)).membership
                     report["state_hashes"] = {str(state.applied_index): state.state_hash}

@@ -28,7 +28,7 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import TopicPosition
 
-_MAX_MERGED_PAGES: Final = 3
+_MAX_MERGED_PAGES: Final = 6
 """No further partition is searched once this many pages of matches are held. It bounds the cost of a key that is in all."""
 
 

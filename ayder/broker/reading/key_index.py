@@ -10,8 +10,17 @@ The key at an offset changes only by erasure, so a block never becomes wrong. It
   rewrites, and these are dropped before it is reported as complete.
 * A block of unpacked records has an entry for each record. It is dropped when an erasure covers its partition, and when its
   records are packed, because a chunk needs only one entry for each distinct key.
-* A full index evicts the partitions that have been idle, and unpacked records in favour of packed ones. If it evicted more, each
-  read would evict what the next one needs first.
+* The index is full, and a read needs room for another block.
+
+A full index makes room with the first of these that exists:
+
+1. All blocks of a partition that has been idle.
+2. The oldest block of a large partition in a topic that has clearly more than the reader's topic.
+3. The oldest block of a partition of the same topic that has clearly more than the reader's partition.
+4. The oldest block of the reader's partition, if it precedes the records that are to be indexed.
+
+Otherwise the records are not indexed. So topics share the memory about equally unless they need less, as do a topic's partitions,
+and each partition keeps its newest records. Memory moves in only one direction, or each read would evict what the next one needs.
 
 Invariants: only records whose keys were read and had another hash are skipped, so the caller must still compare the keys of the
 rest. The index never exceeds ``MAX_BYTES``. Only the event loop uses it, but any thread may build a block.
@@ -19,6 +28,7 @@ rest. The index never exceeds ``MAX_BYTES``. Only the event loop uses it, but an
 
 from __future__ import annotations
 
+import logging
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
@@ -29,6 +39,11 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 import attrs
+
+from ayder.broker.reading.key_shares import Shares
+from ayder.model.records import topic_of
+
+logger = logging.getLogger("ayder.fetch")
 
 MAX_BYTES: Final = 64 << 20
 UNPACKED: Final = 0
@@ -41,6 +56,7 @@ _MERGED_BLOCK_BYTES: Final = 128 << 10
 _MAX_BLOCK_SPAN: Final = 1 << 31
 _BLOCK_OVERHEAD_BYTES: Final = 500
 _PARTITION_OVERHEAD_BYTES: Final = 500
+_TOPIC_OVERHEAD_BYTES: Final = 1000
 _SEARCHED_BLOCKS: Final = 64
 """One search ends after this many blocks, which takes about a millisecond."""
 _NEAR_RECORDS: Final = 4
@@ -170,9 +186,12 @@ class KeyIndex:
         self._clock = clock
         self._partitions: OrderedDict[int, _PartitionIndex] = OrderedDict()
         """The partitions that have blocks, least recently used first."""
-        self._with_unpacked: dict[int, None] = {}
-        """The partitions that have blocks of unpacked records."""
+        self._topic_shares = Shares()
+        self._partition_shares: dict[int, Shares] = {}
+        """By topic id."""
         self.size_bytes = 0
+        self.is_outgrown = False
+        """Whether reads need more than fits. It stays true until a quarter of the memory is free."""
 
     def uids(self) -> list[int]:
         return list(self._partitions)
@@ -243,64 +262,104 @@ class KeyIndex:
         start = blocks[following - 1].end if following else 0
         return range(start, blocks[following].start if following < len(blocks) else end)
 
-    def has_capacity(self, *, for_packed: bool) -> bool:
-        """Return whether another block is likely to fit, after evicting idle partitions if the index is full."""
+    def make_room(self, uid: int, offset: int) -> bool:
+        """Evict blocks if the index is full, and return whether one for a partition's records at ``offset`` is likely to fit."""
         while self._is_full:
-            uid, oldest = next(iter(self._partitions.items()))
-            if self._clock() - oldest.used_at < _IDLE_S:
-                return for_packed and bool(self._with_unpacked)
-            self.forget_all([uid])
+            least_used, partition = next(iter(self._partitions.items()))
+            if self._clock() - partition.used_at >= _IDLE_S:
+                self.forget_all([least_used])
+                continue
+
+            self._note_outgrown()
+            donor = self._donor(uid, offset)
+            if donor is None:
+                return False
+            self._release(donor, [self._partitions[donor].blocks.pop(0)])
         return True
 
     @property
     def _is_full(self) -> bool:
         return self.size_bytes > MAX_BYTES - MAX_BYTES // _RESERVE_SHARE
 
+    def _note_outgrown(self) -> None:
+        if not self.is_outgrown:
+            self.is_outgrown = True
+            logger.warning(
+                "the key index is full, so reads by key in the largest topics scan their older records; "
+                "add own_partition=1 where that is safe, or shorten the retention",
+                extra={"limit_bytes": MAX_BYTES},
+            )
+
+    def _donor(self, uid: int, offset: int) -> int | None:
+        """Return the partition that must give up its oldest block for the records at ``offset`` of partition ``uid``, if any."""
+        topic_id = topic_of(uid)
+        large_topic = self._topic_shares.large_user()
+        donor = self._partition_shares[large_topic].large_user()
+        if self._can_spare(donor, self._topic_shares.size_of(large_topic) - self._topic_shares.size_of(topic_id)):
+            return donor
+
+        if shares := self._partition_shares.get(topic_id):
+            donor = shares.large_user()
+            if self._can_spare(donor, shares.size_of(donor) - shares.size_of(uid)):
+                return donor
+
+        own = self._partitions.get(uid)
+        return uid if own is not None and own.blocks[0].end <= offset else None
+
+    def _can_spare(self, donor: int, lead_bytes: int) -> bool:
+        """Return whether a share that is ``lead_bytes`` larger than another would stay larger if it gave that one a block."""
+        return lead_bytes > 2 * self._partitions[donor].blocks[0].size_bytes
+
     def add(self, uid: int, block: Block) -> None:
         """Take over a block, unless it does not fit or another read has indexed some of its records."""
-        while block.source != UNPACKED and self._is_full and self._with_unpacked:
-            self.forget_unpacked([next(iter(self._with_unpacked))])
         blocks = self._use(uid)
         at = bisect_right(blocks, block.start, key=_end)
         overlaps = at < len(blocks) and blocks[at].start < block.end
-        size_bytes = block.size_bytes + (0 if blocks else _PARTITION_OVERHEAD_BYTES)
-        if overlaps or self.size_bytes + size_bytes > MAX_BYTES:
+        overhead_bytes = 0 if blocks else _PARTITION_OVERHEAD_BYTES
+        if topic_of(uid) not in self._partition_shares:
+            overhead_bytes += _TOPIC_OVERHEAD_BYTES
+        if overlaps or self.size_bytes + overhead_bytes + block.size_bytes > MAX_BYTES:
             return
 
         if not blocks:
             self._partitions[uid] = _PartitionIndex(self._clock(), blocks)
-        if block.source == UNPACKED:
-            self._with_unpacked[uid] = None
+            self._partition_shares.setdefault(topic_of(uid), Shares())
+        self.size_bytes += overhead_bytes
         blocks.insert(at, block)
-        self.size_bytes += size_bytes
-        self._merge(blocks, at + 1)
-        self._merge(blocks, at)
-
-    def _merge(self, blocks: list[Block], at: int) -> None:
-        """Join ``blocks[at]`` with its predecessor if possible."""
-        if 0 < at < len(blocks) and blocks[at - 1].can_absorb(blocks[at]):
-            before = blocks[at - 1]
-            self.size_bytes -= before.size_bytes + blocks[at].size_bytes
-            before.absorb(blocks.pop(at))
-            self.size_bytes += before.size_bytes
+        added_bytes = block.size_bytes
+        added_bytes -= _merge(blocks, at + 1)
+        added_bytes -= _merge(blocks, at)
+        self._count(uid, added_bytes)
 
     def drop(self, uid: int, is_obsolete: Callable[[Block], bool]) -> None:
         """Drop some of a partition's blocks."""
         partition = self._partitions.get(uid)
         if partition is None:
             return
-        kept = []
+        kept: list[Block] = []
+        dropped: list[Block] = []
         for block in partition.blocks:
-            if is_obsolete(block):
-                self.size_bytes -= block.size_bytes
-            else:
-                kept.append(block)
-        partition.blocks = kept
-        if not kept:
+            (dropped if is_obsolete(block) else kept).append(block)
+        if dropped:
+            partition.blocks = kept
+            self._release(uid, dropped)
+
+    def _release(self, uid: int, removed: list[Block]) -> None:
+        """Account for blocks that were removed from a partition's list."""
+        self._count(uid, -sum([block.size_bytes for block in removed]))
+        if not self._partitions[uid].blocks:
             del self._partitions[uid]
             self.size_bytes -= _PARTITION_OVERHEAD_BYTES
-        if not any(block.source == UNPACKED for block in kept):
-            self._with_unpacked.pop(uid, None)
+        if not self._partition_shares[topic_of(uid)]:
+            del self._partition_shares[topic_of(uid)]
+            self.size_bytes -= _TOPIC_OVERHEAD_BYTES
+        if 4 * self.size_bytes <= 3 * MAX_BYTES:
+            self.is_outgrown = False
+
+    def _count(self, uid: int, block_bytes: int) -> None:
+        self.size_bytes += block_bytes
+        self._topic_shares.add(topic_of(uid), block_bytes)
+        self._partition_shares[topic_of(uid)].add(uid, block_bytes)
 
     def trim(self, uid: int, log_start: int) -> None:
         """Drop the blocks whose records have all been deleted."""
@@ -324,3 +383,13 @@ class KeyIndex:
         partition.used_at = self._clock()
         self._partitions.move_to_end(uid)
         return partition.blocks
+
+
+def _merge(blocks: list[Block], at: int) -> int:
+    """Join ``blocks[at]`` with its predecessor if possible, and return the bytes that this saves."""
+    if not (0 < at < len(blocks) and blocks[at - 1].can_absorb(blocks[at])):
+        return 0
+    before = blocks[at - 1]
+    separate_bytes = before.size_bytes + blocks[at].size_bytes
+    before.absorb(blocks.pop(at))
+    return separate_bytes - before.size_bytes

@@ -19,9 +19,13 @@ _PRUNED_AT_ONCE: Final = 500
 """The number of partitions that one call of ``prune_some`` examines."""
 
 
-class PackedBlock(NamedTuple):
-    block: Block
-    decoded_bytes: int
+class PackedRead(NamedTuple):
+    """What ``KeyIndexer.read_packed`` found at some offset."""
+
+    end: int
+    """The offset up to which the records are in ``block``. Without a block, those up to here must be read whole."""
+    block: Block | None = None
+    decoded_bytes: int = 0
     """The uncompressed size of the block's records."""
 
 
@@ -58,22 +62,23 @@ class KeyIndexer:
             return None
         return await read_in_thread(partial(self._skipping_store.next_candidates, uid, offset, key), self._limiter)
 
-    async def read_packed(self, uid: int, offset: int, gap: range) -> PackedBlock | int:
-        """Return a block for the packed records at ``offset``, or else the offset up to which whole records must be read."""
+    async def read_packed(self, uid: int, offset: int, gap: range) -> PackedRead:
+        """Read the keys at ``offset`` into a block, if those records are packed."""
         store = self._packed_store
         if store is None:
-            return gap.stop
+            return PackedRead(gap.stop)
         sources = self._sources
         known = self._known_unpacked.get(uid, range(0))
         if offset in known and sources is store.packed_generations():
-            return known.stop
+            return PackedRead(known.stop)
 
         found = await read_in_thread(partial(_read_block, store, uid, offset, gap), self._limiter)
-        if isinstance(found, int):
+        if found.block is None:
             if sources is store.packed_generations():
-                self._known_unpacked[uid] = range(offset, found)
+                self._known_unpacked[uid] = range(offset, found.end)
         elif found.block.source not in store.packed_generations():
-            return offset + 1  # the file was rewritten meanwhile, and the block may have a key that was erased from it
+            # The file was rewritten meanwhile, and the block may have a key that was erased from it.
+            return PackedRead(offset + 1)
         return found
 
     def forget_all(self, uids: Collection[int]) -> None:
@@ -105,8 +110,9 @@ class KeyIndexer:
         return block.source not in self._sources
 
 
-def _read_block(store: PackedKeysLogStore, uid: int, offset: int, gap: range) -> PackedBlock | int:
+def _read_block(store: PackedKeysLogStore, uid: int, offset: int, gap: range) -> PackedRead:
     found = store.read_packed_keys(uid, offset, gap)
     if isinstance(found, int):
-        return found
-    return PackedBlock(Block.of(found.start, found.counts, found.keys, found.generation, 0), found.decoded_bytes)
+        return PackedRead(found)
+    block = Block.of(found.start, found.counts, found.keys, found.generation, 0)
+    return PackedRead(block.end, block, found.decoded_bytes)

@@ -5,17 +5,16 @@ Each step starts at some offset, and does the first of these that applies:
 1. If the index covers the offset, it takes the next candidates from there.
 2. If the log store is a plug-in that can skip records without the key, it lets the store do so.
 3. If the record is packed, it indexes the keys of the next chunks, without reading their values.
-4. It fetches the next records, and indexes them unless the index is full.
+4. It fetches the next records, and indexes them if the index has room.
 
 A rocket topic is never indexed, because its offsets restart in each epoch.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
-from ayder.broker.reading.key_index import UNPACKED, Block, Candidates, Hashes
-from ayder.broker.reading.key_indexer import PackedBlock
+from ayder.broker.reading.key_index import UNPACKED, Block, Hashes
 from ayder.broker.reading.record_reader import Fetcher, Page
 from ayder.broker.rocket.partitions import RocketPartition
 from ayder.broker.state.partition import Partition
@@ -28,6 +27,24 @@ STEP_BYTES: Final = 1 << 20
 _FEW_RECORDS: Final = 32
 """No block is begun this close to a partition's end, because a long poll would leave a tiny one behind for each match."""
 _FIRST_LOOK_BACK: Final = 64
+
+
+class _Step(NamedTuple):
+    """The result of one step: up to the offset ``reached``, only the ``candidates`` may have the key."""
+
+    candidates: list[range]
+    reached: int
+    page: Page | None = None
+    """The records of the candidates, if the step has fetched them."""
+
+    @classmethod
+    def unknown(cls, within: range) -> _Step:
+        """Return a step that rules out none of the offsets ``within``."""
+        return cls([within], within.stop)
+
+    @classmethod
+    def fetched(cls, page: Page) -> _Step:
+        return cls([range(page.start_offset, page.next_offset)], page.next_offset, page)
 
 
 class KeySearch:
@@ -50,11 +67,13 @@ class KeySearch:
 
         The page is therefore not contiguous, and may be empty although it advances. It has up to about ``limit`` batches.
         """
-        found = self._search(partition, within, limit) or await self._fill_gap(partition, within, limit)
-        if isinstance(found, Page):
-            return found
-        if found is not None:
-            page = await self._fetcher.fetch_ranges(partition, found.ranges, found.reached, self._step_bytes)
+        step = self._look_up(partition, within, limit) or await self._fill_gap(partition, within, limit)
+        if step.page is not None:
+            return step.page
+
+        rules_out_nothing = step.candidates == [within]
+        if not rules_out_nothing:
+            page = await self._fetcher.fetch_ranges(partition, step.candidates, step.reached, self._step_bytes)
             if within.start >= partition.log_start_offset:  # otherwise the page must show what retention has just removed
                 page.start_offset = within.start
                 return page
@@ -65,22 +84,18 @@ class KeySearch:
 
         At most one step is indexed. If that finds nothing, the result is an empty range at the offset that was reached.
         """
-        while (known := self._search(partition, within, 1)) and not known.ranges:
+        while (known := self._look_up(partition, within, 1)) is not None:
+            if known.candidates:
+                first = known.candidates[0]
+                return self._index.extend(partition.uid, first, self._wanted, min(first.start + max_records, within.stop))
             within = range(known.reached, within.stop)
         if not within:
             return within
 
-        found = known or await self._fill_gap(partition, within, 1)
-        if isinstance(found, Page):
-            return self._first_match(found, within.start)
-        if found is None:
-            return within
-        if not found.ranges:
-            return range(found.reached, found.reached)
-        first = found.ranges[0]
-        if known is not None:
-            return self._index.extend(partition.uid, first, self._wanted, min(first.start + max_records, within.stop))
-        return first
+        step = await self._fill_gap(partition, within, 1)
+        if step.page is not None:
+            return self._first_match(step.page, within.start)
+        return step.candidates[0] if step.candidates else range(step.reached, step.reached)
 
     def look_back(self, partition: Partition, stop: int, count: int) -> range:
         """Return the offsets to search for about ``count`` matches. They start before ``stop``, and leave out no match up to it.
@@ -94,60 +109,63 @@ class KeySearch:
             self._look_back_records = min(4 * self._look_back_records, 4 * STEP_RECORDS)
         return range(max(found.start, partition.log_start_offset), found.stop)
 
-    def _search(self, partition: Partition, within: range, limit: int) -> Candidates | None:
-        """Return the next candidates, or ``None`` if the index cannot tell."""
+    def _look_up(self, partition: Partition, within: range, limit: int) -> _Step | None:
+        """Take a step with the index, or return ``None`` if it does not cover the first offset."""
         if within.start < partition.log_start_offset:
             return None
         self._index.trim(partition.uid, partition.log_start_offset)
-        found = self._index.search(partition.uid, within, self._wanted, limit, STEP_RECORDS)
-        return found if found.reached > within.start else None
+        candidates, reached = self._index.search(partition.uid, within, self._wanted, limit, STEP_RECORDS)
+        return _Step(candidates, reached) if reached > within.start else None
 
-    async def _fill_gap(self, partition: Partition, within: range, limit: int) -> Candidates | Page | None:
-        """Take a step where the index has a gap. Return ``None`` if nothing is cheaper than a plain scan."""
+    async def _fill_gap(self, partition: Partition, within: range, limit: int) -> _Step:
+        """Take a step where the index has a gap."""
         if isinstance(partition, RocketPartition) or within.start < partition.log_start_offset:
-            return None
-        uid = partition.uid
-        offset = within.start
-        gap = self._index.gap_at(uid, offset, partition.next_offset)
-        is_near_end = partition.next_offset - offset <= _FEW_RECORDS
-        count = min(gap.stop, within.stop) - offset
-        if is_near_end and (page := self._fetcher.from_memory(partition, offset, count, self._step_bytes)):
-            follows_block = 0 < gap.start == offset
-            return self._indexed(page) if follows_block and self._index.has_capacity(for_packed=False) else page
+            return _Step.unknown(within)
+        if (page := self._newest_records(partition, within)) is not None:
+            return _Step.fetched(page)
 
-        if (answer := await self._indexer.plug_in_candidates(uid, offset, self._key)) is not None:
+        offset = within.start
+        if (answer := await self._indexer.plug_in_candidates(partition.uid, offset, self._key)) is not None:
             self._fetcher.require_live(partition)
             self.scanned_records += answer.scanned_records
             self.scanned_bytes += answer.scanned_bytes
             if answer.offsets.start > offset:
-                return Candidates([], min(answer.offsets.start, within.stop))
+                return _Step([], min(answer.offsets.start, within.stop))
             within = range(offset, min(answer.offsets.stop, within.stop))
 
-        async with self._indexer.lock(uid):
+        async with self._indexer.lock(partition.uid):
             self._fetcher.require_live(partition)
-            found = self._search(partition, within, limit) or await self._index_from_disk(partition, within, limit)
-        if found is None and answer is not None:
-            return Candidates([within], within.stop)
-        return found
+            # Another reader may have indexed these records while this one waited for the lock.
+            return self._look_up(partition, within, limit) or await self._index_from_disk(partition, within, limit)
 
-    async def _index_from_disk(self, partition: Partition, within: range, limit: int) -> Candidates | Page | None:
-        """Index the next records of a gap, unless the index is full."""
-        uid = partition.uid
-        if within.start < partition.log_start_offset or not self._index.has_capacity(for_packed=True):
+    def _newest_records(self, partition: Partition, within: range) -> Page | None:
+        """Return the records of a gap if they are among the partition's last few, and in memory."""
+        offset = within.start
+        if partition.next_offset - offset > _FEW_RECORDS:
             return None
+        gap = self._index.gap_at(partition.uid, offset, partition.next_offset)
+        page = self._fetcher.from_memory(partition, offset, min(gap.stop, within.stop) - offset, self._step_bytes)
+        follows_block = 0 < gap.start == offset
+        if page is not None and follows_block and self._index.make_room(partition.uid, offset):
+            return self._indexed(page)
+        return page
+
+    async def _index_from_disk(self, partition: Partition, within: range, limit: int) -> _Step:
+        """Index the next records of a gap, if the index has room."""
+        uid = partition.uid
+        if within.start < partition.log_start_offset or not self._index.make_room(uid, within.start):
+            return _Step.unknown(within)
         gap = self._index.gap_at(uid, within.start, partition.next_offset)
         packed = await self._indexer.read_packed(uid, within.start, gap)
         self._fetcher.require_live(partition)
-        if isinstance(packed, PackedBlock):
-            self.scanned_records += packed.block.end - packed.block.start
-            self.scanned_bytes += packed.decoded_bytes
-            self._index.add(uid, packed.block)
-            return self._search(partition, within, limit)
+        if packed.block is None:
+            page = await self._scan(partition, range(within.start, min(within.stop, gap.stop, packed.end)))
+            return _Step.fetched(self._indexed(page))
 
-        if not self._index.has_capacity(for_packed=False):
-            return None
-        page = await self._scan(partition, range(within.start, min(within.stop, gap.stop, packed)))
-        return self._indexed(page)
+        self.scanned_records += packed.end - packed.block.start
+        self.scanned_bytes += packed.decoded_bytes
+        self._index.add(uid, packed.block)
+        return self._look_up(partition, within, limit) or _Step.unknown(within)
 
     async def _scan(self, partition: Partition, within: range) -> Page:
         count = min(len(within), STEP_RECORDS)

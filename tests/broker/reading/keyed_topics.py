@@ -46,12 +46,16 @@ def by_partition(records):
 
 
 async def read(client, query, start="earliest"):
+    return by_partition(await pages(client, query, start))
+
+
+async def pages(client, query, start="earliest"):
     records, position = [], f"from={start}"
     while True:
         page = await client.get(f"{TOPIC}/records?consistency=local&{query}&{position}")
         records += page["messages"]
         if not page["truncated"]:
-            return by_partition(records)
+            return records
         position = f"cursor={page['next_cursor']}"
 
 

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from ayder.broker.reading import key_index, key_indexer, record_filter, record_reader
+from ayder.cli.commands.admin.diagnosis import findings
 from ayder.storage.interface import KeyCandidates
 from ayder.storage.memory.log import MemoryLogStore
 from ayder.storage.segments.chunk import Chunk
@@ -250,6 +251,7 @@ async def test_an_erasure_keeps_the_index_of_the_packed_files_that_it_does_not_r
 async def test_packing_shrinks_the_index_of_repeated_keys_and_deletion_empties_it(tmp_path, monkeypatch):
     monkeypatch.setattr(key_index, "_BLOCK_OVERHEAD_BYTES", 0)
     monkeypatch.setattr(key_index, "_PARTITION_OVERHEAD_BYTES", 0)
+    monkeypatch.setattr(key_index, "_TOPIC_OVERHEAD_BYTES", 0)
     async with standalone(tmp_path) as client:
         await send(client, [{"partition": 0, "key": f"k{number % 2}", "json": 1} for number in range(500)])
         await read(client, "key=absent")
@@ -260,6 +262,21 @@ async def test_packing_shrinks_the_index_of_repeated_keys_and_deletion_empties_i
         assert 0 < client.node.fetcher.key_indexer.size_bytes < unpacked_bytes / 4
         await client.call("DELETE", TOPIC, ok=200)
         assert client.node.fetcher.key_indexer.size_bytes == 0
+
+
+async def test_the_doctor_warns_of_a_full_index(monkeypatch):
+    async def states():
+        reports = [await client.get("/admin/checkup")]
+        return [finding.state for finding in findings({"reports": reports}) if finding.subject == "key index"]
+
+    monkeypatch.setattr(key_index, "MAX_BYTES", 50_000)
+    async with running() as client:
+        await send(client, [{"partition": 0, "key": f"k{number}", "json": 1} for number in range(5000)])
+        assert await states() == []
+        await read(client, "key=absent")
+        assert await states() == ["warning"]
+        await client.call("DELETE", TOPIC, ok=200)
+        assert await states() == []
 
 
 @pytest.mark.parametrize("reader", READERS)

@@ -57,6 +57,8 @@ def checkup(context: Context, request: Request, _parameters: tuple[bytes, ...]) 
             "tokens": context.token_traffic.describe(),
             "state_hashes": _state_hashes(context),
         }
+        if context.fetcher.key_indexer.index.is_outgrown:
+            body["is_key_index_full"] = True
         if asks_members:
             body["member_reports"] = await context.member_reports.collect(request)
         return json_response(body, headers=NO_STORE)
