@@ -36,6 +36,9 @@ ROUNDS = 5
 READS_PER_ROUND = 20
 PROBES = ROUNDS * READS_PER_ROUND
 BROWSERS = 1000
+DEVICES = 100_000
+FLEET_SIZES = (1_000_000, 24_000_000)
+"""The records of a topic that fits into the key index, and of one that does not."""
 
 
 class Topic(NamedTuple):
@@ -104,6 +107,12 @@ class Ayder:
 
     def last(self, topic: Topic, number: int) -> None:
         assert self._count(topic, f"key=probe-{number}&from=last:1") == 1
+
+    def last_of_device(self, topic: Topic, number: int) -> None:
+        assert self._count(topic, f"key=device-{number}&from=last:1") == 1
+
+    def last_in_own_partition(self, topic: Topic, number: int) -> None:
+        assert self._count(topic, f"key=device-{number}&from=last:1&own_partition=1") == 1
 
     def absent(self, topic: Topic, number: int) -> None:
         assert not self._count(topic, f"key=absent-{number}")
@@ -220,15 +229,20 @@ class Row(NamedTuple):
 
 
 def _row(label: str, systems: list[Ayder | Nats], operation: str, topics: list[Topic]) -> Row:
-    costs: dict[tuple[Ayder | Nats, Topic], list[float]] = {(system, topic): [] for system in systems for topic in topics}
+    medians = _costs(operation, [(system, topic) for system in systems for topic in topics])
+    return Row(label, medians[: len(topics)], medians[len(topics) :])
+
+
+def _costs(operation: str, cases: list[tuple[Ayder | Nats, Topic]]) -> list[float]:
+    """Return the CPU milliseconds of an operation in each case, as the median of alternating turns."""
+    costs: dict[tuple[Ayder | Nats, Topic], list[float]] = {case: [] for case in cases}
     for turn in range(ROUNDS):
-        for system, topic in list(costs)[:: -1 if turn % 2 else 1]:
+        for system, topic in cases[:: -1 if turn % 2 else 1]:
             before_s = system.cpu_s()
             for number in range(turn * READS_PER_ROUND, (turn + 1) * READS_PER_ROUND):
                 getattr(system, operation)(topic, number)
             costs[system, topic].append(1000 * (system.cpu_s() - before_s) / READS_PER_ROUND)
-    medians = list(map(median, costs.values()))
-    return Row(label, medians[: len(topics)], medians[len(topics) :])
+    return list(map(median, costs.values()))
 
 
 def _first_row(label: str, ayder: Ayder, topics: list[Topic]) -> Row:
@@ -248,13 +262,13 @@ def _node(directory: Path, pack_after_ms: int = 86_400_000) -> Iterator[tuple[No
         yield node, Ayder(stack, node)
 
 
-def _pack(node: Node) -> None:
+def _pack(node: Node, patience_s: float = PATIENCE_S) -> None:
     def is_packed() -> bool:
         node.call("POST", "/broker/topics/other/produce", b"x")
         node.call("POST", "/admin/snapshot")
         return node.metric("ayder_log_bytes") - node.metric("ayder_log_packed_bytes") < 50_000
 
-    wait_for(is_packed, "the node does not pack its log", PATIENCE_S, interval=1)
+    wait_for(is_packed, "the node does not pack its log", patience_s, interval=1)
 
 
 def reads(root: Path, scaled: Callable[[int], int]) -> list[Row]:
@@ -287,6 +301,43 @@ def reads(root: Path, scaled: Callable[[int], int]) -> list[Row]:
             rows.append(_row("Packed: a page", [ayder], "page", batches))
             rows.append(_row("Packed: an event stream", [ayder], "stream", batches))
     return rows
+
+
+def _fill_fleet(node: Node, topic: Topic) -> None:
+    """Let the devices report in turn, in an order that has nothing to do with their numbers."""
+    devices = min(DEVICES, topic.size)
+    lines = [f'{{"key":"device-{number}","json":{number % 97}}}' for number in random.Random(0).sample(range(devices), devices)]
+    bodies = ["\n".join(lines[first : first + topic.batch]).encode() for first in range(0, devices, topic.batch)]
+    node.create_topic(topic.name, topic.partitions)
+    for body in bodies * (topic.size // devices):
+        node.call("POST", f"/broker/topics/{topic.name}/produce-ndjson?format=records", body)
+
+
+def beside_a_large_topic(root: Path, scaled: Callable[[int], int]) -> list[Row]:
+    """Measure ``last:1`` on a node that has only a small topic, and on one that also has a topic that outgrows the key index."""
+    small, large = [Topic(scaled(size), 1, 5000, 8) for size in FLEET_SIZES]
+    with ExitStack() as stack:
+        nodes = []
+        for topics in ([small], [large, small]):
+            directory = stack.enter_context(fresh_directory(root))
+            with _node(directory, pack_after_ms=1) as (node, _):
+                for topic in topics:
+                    _fill_fleet(node, topic)
+                _pack(node, 10 * PATIENCE_S)
+            node, ayder = stack.enter_context(_node(directory))
+            for topic in topics:  # the large topic fills the index before the small one is first read
+                ayder.absent(topic, 0)
+            nodes.append(ayder)
+        if large.size == FLEET_SIZES[1]:
+            assert json.loads(node.call("GET", "/admin/checkup")[0])["is_key_index_full"]
+
+        alone, crowded = nodes
+        beside = _costs("last_of_device", [(alone, small), (crowded, small)])
+        own = _costs("last_in_own_partition", [(alone, small), (crowded, large)])
+    return [
+        Row("`last:1` in the small topic", beside, []),
+        Row("`last:1` with `own_partition`, in the node's largest topic", own, []),
+    ]
 
 
 async def _browse(port: int, url: str, last_id: str, events: int) -> None:

@@ -812,6 +812,12 @@ def key_reads(scale: Scale) -> Section:
     return Section(table(("Case", "Small topic", "Large topic", "Large ÷ small", "NATS: small", "Large", "Large ÷ NATS"), rows))
 
 
+def key_index(scale: Scale) -> Section:
+    found = keys.beside_a_large_topic(scale.root, scale.records)
+    rows = [(label, ms(alone), ms(crowded), figure(crowded / alone, 2)) for label, (alone, crowded), _ in found]
+    return Section(table(("Case", "Only the small topic", "With the large topic", "Ratio"), rows))
+
+
 def key_reconnects(scale: Scale) -> Section:
     release, commit = keys.WITHOUT_INDEX
     measure = partial(keys.reconnects, scale.root, scale.records(200_000))
@@ -850,6 +856,7 @@ SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
         key_reads,
+        key_index,
         key_reconnects,
         consumers,
         shared_groups,
