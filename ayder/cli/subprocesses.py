@@ -26,6 +26,7 @@ from ayder.cli.environment import environment
 from ayder.cli.exit_codes import UsageError
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.runner import value_of
+from ayder.client.requests.plans import StopSignal
 from ayder.client.workers.failures import STOP_SIGNALS
 from ayder.client.workers.stop_signals import StopRequests
 from ayder.runtime.executable import is_forwarded_copy
@@ -116,6 +117,8 @@ class Supervisor:
     def __init__(self, grace_s: float, *, lets_finish: bool = False) -> None:
         self.stopped_by = 0
         """The first signal that asked this process to stop, or 0."""
+        self.stopped = StopSignal()
+        """Set together with ``stopped_by``."""
         self.is_terminating = False
         """Whether a signal requires running programs to be stopped."""
         self._grace_s = grace_s
@@ -184,6 +187,7 @@ class Supervisor:
             return
         is_repeated = bool(self.stopped_by)
         self.stopped_by = self.stopped_by or number
+        self.stopped.set()
         # Normally SIGTERM stops the programs. With ``lets_finish``, any second signal does instead.
         terminates = is_repeated if self._lets_finish else number == signal.SIGTERM
         if terminates or number == signal.SIGHUP:

@@ -9,6 +9,9 @@ from typing import Any
 class AyderError(Exception):
     """The base class for failed requests. The subclass says whether the operation may have taken effect."""
 
+    deleted_topic = ""
+    """Set if a transaction has failed because it commits a record of a deleted topic, one of several. For internal use."""
+
     def __init__(self, message: str, *, code: str = "", status: int = 0, details: Mapping[str, Any] | None = None) -> None:
         super().__init__(message)
         self.message = message
@@ -80,6 +83,10 @@ class OutcomeUnknown(AyderError):
                 "cannot repeat a request that has no idempotency key, because it could take effect twice"
             ) from self
         return self.again()
+
+
+class PermanentError(Exception):
+    """Raise this from the handler of ``consume`` to make its record a dead letter without further attempts."""
 
 
 _BY_STATUS: Mapping[int, type[Refused]] = {

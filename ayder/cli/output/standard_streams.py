@@ -39,13 +39,16 @@ def escape_unencodable_output() -> None:
 
 def write_bytes(data: bytes) -> None:
     """Write all of ``data`` to standard output and flush it, or raise ``OSError``."""
+    sys.stdout.buffer.flush()
+    # A thread that is blocked in a buffered write would keep the process from exiting, because it holds the buffer's lock.
+    stream = getattr(sys.stdout.buffer, "raw", sys.stdout.buffer)
     rest = memoryview(data)
-    while rest:  # With PYTHONUNBUFFERED, a write may be partial.
-        written: int | None = sys.stdout.buffer.write(rest)
+    while rest:  # A write may be partial.
+        written: int | None = stream.write(rest)
         if written is None:
             select.select([], [sys.stdout], [])
         rest = rest[written or 0 :]
-    sys.stdout.buffer.flush()
+    stream.flush()
 
 
 def write_row(*cells: str) -> None:

@@ -3,6 +3,9 @@
 A producer finds the consumer through a context variable, so it may belong to any client. Tasks that the handler starts inherit
 the variable, as do ``asyncio.to_thread`` and its equivalents. A plain thread does not.
 
+An async producer stores nothing while its event loop is stopped, as it is between the calls of a blocking handler that runs it.
+Such a producer is not waited for.
+
 A producer that fails stays *failed* here until the program has seen its error and the handler has not raised it.
 """
 
@@ -22,6 +25,10 @@ class Buffer(Protocol):
     """The unsent records of a producer."""
 
     failure: Exception | None
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether its event loop is stopped."""
 
     @property
     def is_failure_seen(self) -> bool: ...
@@ -58,7 +65,12 @@ class BufferedSends:
             elif buffer.failure is not None:
                 self.failed.add(buffer)
                 del self._awaited[buffer]
-        return bool(self._awaited)
+        return any(not buffer.is_suspended for buffer in self._awaited)
+
+    @property
+    def has_failure(self) -> bool:
+        """Whether a producer may have lost records that it was given since the last commit."""
+        return any(buffer.failure is not None for buffer in [*self._added.copy(), *self._awaited.copy(), *self.failed.copy()])
 
     def seen_failures(self) -> set[Buffer]:
         return {buffer for buffer in self.failed.copy() if buffer.is_failure_seen}

@@ -157,7 +157,7 @@ class RunPool:
 
 @dataclass(frozen=True, slots=True)
 class RunConsumer:
-    """A plan's request that the backend supervise a ``Consumer`` (``client/workers``), and run its loop in a thread or task."""
+    """A plan's request that the backend supervise a consumer (``client/workers``), and run its loop in a thread or task."""
 
     consumer: Any
     stops_on_signals: bool
@@ -298,6 +298,9 @@ class Backend(Protocol):
 
     def thread_id(self) -> int:
         """Identify the calling thread. The events of an async backend may be set only in the thread of their event loop."""
+
+    def running_check(self) -> Callable[[], bool]:
+        """Return a function that tells any thread whether the caller's background work can run. An event loop may be stopped."""
 
     def run(self, plan: Plan[Any]) -> Any: ...
 

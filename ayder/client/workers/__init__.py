@@ -2,8 +2,8 @@
 
 Read ``worker_pool.py`` first. It supervises the slots of ``Queue.run``, whose requests ``receiver.py`` combines.
 ``job_source.py`` serves ``Queue.jobs``, and ``handler_processes.py`` calls handlers in child processes. The public classes are in
-``client/queues.py``. ``consumer.py`` is the counterpart of the pool for ``Group.consume``, and ``shared_consumer.py``
-lets several of them divide a group's partitions.
+``client/queues.py``. ``consumer.py`` is the counterpart of the pool for ``Group.consume``, and ``turn.py`` has its loop.
+``shared_consumer.py`` lets several consumers divide a group's partitions, and ``retrier.py`` lets them outlast failing records.
 
 Without child processes, the backend calls a handler in a thread or task. The loops of a blocking ``Queue.run`` are plans that
 share threads (``client/backends/slot_threads.py``): at most ``concurrency`` threads call handlers, and others renew leases. In
