@@ -53,3 +53,29 @@ def test_the_error_keeps_its_type_and_names_the_option(into, kind):
         Record("t", 0, 7, 0, b"", b"").json(into)
     assert erased.type is empty.type
     assert "erased" not in str(empty.value)
+
+
+@pytest.mark.parametrize("method", ["consume", "consume_batches"])
+@pytest.mark.parametrize("options", [{"follow": False}, {"share": True, "idle_timeout": 0.01}])
+def test_a_consumer_commits_past_the_records_that_it_skips(ayder, name, method, options):
+    values = []
+    group = ayder.group(uuid.uuid4().hex)
+
+    def handle(argument):
+        values.extend(record.json() for record in (argument if isinstance(argument, list) else [argument]))
+
+    getattr(group, method)(name, handle, skip_erased=True, **options)
+    assert (values, group.info()["lag"]) == ([2, 4], 0)
+
+
+def test_a_skipped_record_is_not_committed_before_the_handled_ones_or_beyond_the_limit(ayder, name):
+    def fail(_record):
+        raise EOFError
+
+    group = ayder.group(uuid.uuid4().hex)
+    with pytest.raises(EOFError):
+        group.consume(name, fail, skip_erased=True, follow=False)
+    assert [record.offset for record in group.read(name, skip_erased=True)] == [2, 4]
+
+    group.consume(name, lambda _record: None, skip_erased=True, limit=1)
+    assert [record.offset for record in group.read(name)] == [3, 4, 5]

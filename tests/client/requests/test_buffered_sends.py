@@ -1,9 +1,13 @@
 """``consume`` commits no record whose output is still in a producer's buffer, or was lost with a failed batch."""
 
+import asyncio
 import itertools
 import threading
 import uuid
-from contextlib import nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
 
 import anyio
 import pytest
@@ -124,3 +128,52 @@ def test_the_error_of_closing_the_client_releases_no_commit(relay):
     wait_for(is_closed.is_set)
     client.close()
     assert relay.committed == 0
+
+
+def test_a_failed_producer_stops_a_consumer_that_retries(relay):
+    """The error belongs to the earlier records, so neither a dead letter nor a retry of the last would be right."""
+    producer = relay.client.topic(relay.sink).producer(linger=NEVER_S)
+
+    def handle(record):
+        producer.send(record.value, partition=MISSING_PARTITION)
+        if record.offset == RECORDS - 1:
+            producer.flush()
+
+    options = {"share": True, "dead_letter": relay.sink, "max_attempts": 1, "commit_interval": NEVER_S}
+    with pytest.raises(AyderError):
+        relay.client.group(relay.name).consume(relay.name, handle, **options)
+    assert (relay.committed, relay.stored) == (0, 0)
+
+
+@pytest.mark.parametrize(("holds_commits", "committed"), [(True, 0), (False, RECORDS)])
+def test_a_producer_can_be_exempt_and_the_log_says_how(relay, caplog, holds_commits, committed):
+    with suppress(AyderError), Client(relay.url) as other:
+        producer = other.topic(relay.sink).producer(linger=NEVER_S, holds_commits=holds_commits)
+        group = relay.client.group(relay.name)
+        group.consume_batches(relay.name, lambda _records: producer.send("log", partition=MISSING_PARTITION), follow=False)
+    assert (relay.committed, "holds_commits=False" in caplog.text) == (committed, holds_commits)
+
+
+@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize("in_other_thread", [False, True])
+def test_a_producer_whose_event_loop_runs_only_during_the_calls_is_not_waited_for(relay, share, in_other_thread):
+    async def keep_open():
+        async with other, producer:
+            is_open.set()
+            await is_finished.wait()
+
+    def handle(record):
+        send = partial(loop.run_until_complete, producer.send(record.value))
+        pool.submit(copy_context().run, send).result() if in_other_thread else send()
+
+    other = AsyncClient(relay.url)
+    producer = other.topic(relay.sink).producer(linger=NEVER_S)
+    is_open = asyncio.Event()
+    is_finished = asyncio.Event()
+    with closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor() as pool:
+        task = loop.create_task(keep_open())
+        loop.run_until_complete(is_open.wait())
+        relay.client.group(relay.name).consume(relay.name, handle, share=share, idle_timeout=0.01)
+        is_finished.set()
+        loop.run_until_complete(task)
+    assert (relay.committed, relay.stored) == (RECORDS, RECORDS)
