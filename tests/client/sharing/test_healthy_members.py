@@ -103,7 +103,8 @@ async def test_a_new_group_is_not_told_of_deletions_from_before_it_existed(caplo
 
     async with simulated() as world:
         await world.create(partitions=4, records=10)
-        await world.leader.post("/broker/topics/t/trim", {"before": "tail:5"})
+        for partition in range(4):
+            await world.leader.post("/broker/delete-before", {"topic": "t", "partition": partition, "before_offset": 5})
         world.member("ann", "t", handle)
         await trio.sleep(0.5)
         world.member("bob", "t", handle)
