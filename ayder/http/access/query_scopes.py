@@ -7,7 +7,7 @@ from ayder.http.authentication.auth import Principal
 from ayder.model.errors import AyderError
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of, table_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of, table_of, topics_written
 
 
 def require_query(principal: Principal, spec: StreamQuery | StreamJoin) -> None:
@@ -50,6 +50,4 @@ def may_see_query(principal: Principal, stream: Stream | None) -> bool:
 
 def _topic_actions(spec: StreamQuery | StreamJoin) -> list[tuple[str, str]]:
     actions = [("consume", source.topic) for source in sources_of(spec)]
-    if spec.into.topic is not None:
-        actions.append(("produce", spec.into.topic))
-    return actions
+    return actions + [("produce", topic) for topic in topics_written(spec)]

@@ -125,6 +125,8 @@ function continuous(text, result) {
   const name = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
   const topic = h("input", { autocomplete: "off", spellcheck: "false" });
   const keys = h("input", { autocomplete: "off", spellcheck: "false" });
+  const late = h("input", { autocomplete: "off", spellcheck: "false" });
+  const maxAhead = h("input", { type: "number", min: 0, step: 1 });
   const dry = h("input", { type: "checkbox", checked: true });
   const parts = h(
     "div.fields",
@@ -132,12 +134,16 @@ function continuous(text, result) {
     field("Name", name),
     field("Output topic", topic),
     field("Output KV namespace", keys),
+    field("Topic for late records", late, "Only with windows or a join"),
+    field("Maximum time ahead (ms)", maxAhead, "A time further in the future closes no window"),
     h("label.switch", {}, dry, "Dry run (preview the output only)"),
   );
   const sheet = form([parts], "Create", async () => {
     result.replaceChildren();
     const into = { ...(topic.value && { topic: topic.value }), ...(keys.value && { kv: keys.value }) };
     const body = { ...(await definition(text.value)), ...(Object.keys(into).length > 0 && { into }) };
+    if (late.value) body.into = { ...body.into, late: late.value };
+    if (maxAhead.value) body.max_ahead_ms = Number(maxAhead.value);
     const options = { body, query: { dry_run: dry.checked ? 1 : null }, exact: true };
     const response = await call("PUT", ["streams", name.value], options);
     if (dry.checked) {

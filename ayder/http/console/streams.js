@@ -8,7 +8,13 @@ import { valueView } from "./values.js";
 export const streamsView = (route) => (route.path.length ? streamView(route) : listView(route));
 
 /** Labels for the counters of records that a query dropped. */
-const DROPPED = { undecodable: "Undecodable", late: "Too late", without_time: "Missing time", without_key: "Missing key" };
+const DROPPED = {
+  undecodable: "Undecodable",
+  late: "Too late",
+  partly_late: "Too late for some windows",
+  without_time: "Missing time",
+  without_key: "Missing key",
+};
 
 const badge = (state) => h("span.badge", { class: { running: "good", failed: "bad" }[state] }, state);
 
@@ -103,7 +109,9 @@ async function streamView({ page, path: [name], signal }) {
 function progress(info) {
   const into = info.definition.into ?? {};
   const table = typeof into.kv === "string" ? into.kv : into.kv?.namespace;
-  const dropped = into.by_record_key ? { without_key: "Key missing or too long" } : DROPPED;
+  const dropped = into.by_record_key ? { ...DROPPED, without_key: "Key missing or too long" } : DROPPED;
+  const maxAhead = info.definition.max_ahead_ms ?? null;
+  const topicLink = (topic) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic);
   return [
     properties([
       ["State", badge(info.state)],
@@ -111,9 +119,11 @@ function progress(info) {
       ["Lag", plural(info.lag, "record")],
       ["Records in", plural(info.records_in, "record")],
       ["Rows out", plural(info.rows_out, "row")],
-      into.topic && ["Output topic", h("a", { href: `#/topics/${encodeURIComponent(into.topic)}` }, into.topic)],
+      into.topic && ["Output topic", topicLink(into.topic)],
+      into.late && ["Topic for late records", topicLink(into.late)],
       table && ["Output KV namespace", h("a", { href: `#/keys/${encodeURIComponent(table)}` }, table)],
       info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms, { exact: true })],
+      maxAhead !== null && ["Ignores times ahead by more than", `${count(maxAhead)} ms`],
       info.stepped_at_ms > 0 && ["Last step", dateTime(info.stepped_at_ms)],
       ...Object.entries(dropped)
         .filter(([kind]) => info[kind])

@@ -99,6 +99,9 @@ def features_of_level_7(definition: dict[str, Any]) -> Iterator[str]:
 
 def features_of_level_8(definition: dict[str, Any]) -> Iterator[str]:
     """Yield the features in a valid specification that need level 8 (release 0.14.0)."""
+    yield from definition.keys() & {"max_ahead_ms"}
+    if "late" in definition.get("into", {}):
+        yield "into.late"
     if definition.get("into", {}).get("by_record_key") and is_upserting(read_stream(definition)):
         yield "by_record_key with a filter, a transform or a topic"
 

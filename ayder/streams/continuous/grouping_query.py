@@ -33,12 +33,15 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregation.grouping import Group, Grouping, release_group
 from ayder.streams.continuous.group_rows import GroupRows
 from ayder.streams.continuous.group_state import GroupState
+from ayder.streams.continuous.late_records import LateRecords
+from ayder.streams.continuous.producer_clocks import ProducerClocks
 from ayder.streams.continuous.query import QueryOperator
-from ayder.streams.continuous.spec import StreamQuery, writes_running_results
+from ayder.streams.continuous.spec import StreamQuery, has_event_time, writes_running_results
 from ayder.streams.continuous.spilling_accumulators import spilling_accumulator_factory
 from ayder.streams.continuous.steps import Effects, StateLimits, StepTooLarge
 from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.fields.elements import elements_of
+from ayder.streams.fields.event_time import is_closed, window_ends
 from ayder.streams.machine import MEMORY_BYTES, Batch
 from ayder.streams.queries.query_machine import WINDOWS_AT_ONCE
 
@@ -63,17 +66,22 @@ class GroupingQuery(QueryOperator):
     ``ContinuousMachine`` (``steps.py``) documents the public interface.
     """
 
-    takes_keys = False  # groups are formed from fields, so record keys need not be read
     merges_by_timestamp = False
 
     def __init__(self, spec: StreamQuery, codec: Codec, limits: StateLimits | None = None) -> None:
         super().__init__(spec, codec)
         window = spec.window
-        self.takes_headers = spec.skip_tombstones
+        copies_late_records = spec.into.late is not None
+        self.takes_keys = copies_late_records  # groups are formed from fields
+        self.takes_headers = spec.skip_tombstones or copies_late_records
+        self.takes_write_times = has_event_time(spec)
         self._limits = limits or StateLimits()
         self._unnest = elements_of(spec.aggregate, window, spec.rules)
         """Copies a record once for each element of the array ``aggregate.each``. ``None`` if the query names no array."""
-        self._has_windows = window is not None and window.type != "all"
+        self._has_windows = has_event_time(spec)
+        self._window_ends = window_ends(window) if window is not None and self._has_windows else None
+        self._is_hopping = window is not None and window.type == "hopping"
+        self._ignores_future_times = spec.max_ahead_ms is not None
         self._session_gap_ms = None if window is None else window.gap_ms
         """``None`` unless the windows are sessions."""
         self._topic_gets_running_results = self._has_topic and writes_running_results(spec)
@@ -83,6 +91,10 @@ class GroupingQuery(QueryOperator):
         self._count_values_skipped_by(self._grouping)  # to warn of values that an aggregate cannot use, such as text in a sum
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._rows = GroupRows(spec)
+        self.clocks = ProducerClocks(self.watermark, self._lateness_ms, spec.max_ahead_ms)
+        self.late_records = LateRecords(
+            self.watermark, self.clocks, lateness_ms=self._lateness_ms, makes_copies=copies_late_records
+        )
 
         self._closed: deque[Group] = deque()
         self._has_backlog = False
@@ -105,6 +117,8 @@ class GroupingQuery(QueryOperator):
 
     # -- records ----------------------------------------------------------------------------------------------------
     def feed(self, batch: Batch) -> int:
+        if self._has_windows:
+            self.clocks.start_batch(batch)
         consumed = super().feed(batch)
         self._collect_closed()
         return consumed
@@ -125,13 +139,27 @@ class GroupingQuery(QueryOperator):
             if time_ms is None:
                 self.counters.without_time += 1
             elif self._has_windows:
-                is_on_time = self._grouping.feed(element, time_ms, self.watermark.value)
-                if not is_on_time:
-                    self.counters.late += 1  # since the query was created
-                    self.late += 1  # since this operator was built
-                self.watermark.observe(_SOURCE, batch.partition, time_ms)
+                watermark_ms = self.watermark.value
+                is_accepted = self._grouping.feed(element, time_ms, watermark_ms)
+                if not is_accepted or (self._is_hopping and watermark_ms is not None and time_ms < watermark_ms):
+                    self._note_if_late(batch, index, time_ms, is_accepted=is_accepted)
+                self.clocks.observe(batch, index, time_ms)
             else:
                 self._grouping.feed(element, time_ms, watermark_ms=None)
+
+    def _note_if_late(self, batch: Batch, index: int, time_ms: int, *, is_accepted: bool) -> None:
+        """Count a record that no window has accepted, or that has missed the first of its hopping windows."""
+        assert self._window_ends is not None
+        first_end_ms, _ = self._window_ends(time_ms)
+        if not is_accepted:
+            self.counters.late += 1
+            self.late_records.add(batch, index, time_ms, late_at_ms=first_end_ms)
+        elif is_closed(first_end_ms, self.watermark.value):
+            self.late_records.add(batch, index, time_ms, late_at_ms=first_end_ms, is_partly_late=True)
+
+    @property
+    def partly_late(self) -> int:
+        return self.late_records.partly_late
 
     def count_non_numeric(self, field: str, value: Any) -> None:
         super().count_non_numeric(field, value)
@@ -140,6 +168,8 @@ class GroupingQuery(QueryOperator):
     def _is_step_full(self) -> bool:
         grouping = self._grouping
         if self._has_backlog:
+            return True
+        if self.late_records.copies and self.late_records.is_full(self.max_changes):
             return True
         if len(grouping.changed) >= self.max_changes or len(self._closed) >= self.max_changes:
             return True
@@ -180,10 +210,24 @@ class GroupingQuery(QueryOperator):
         # While the input is idle, the wall clock may advance the watermark up to ``horizon_ms``. That can make records late,
         # so it is worthwhile only if rows are waiting for their windows to close.
         horizon_ms = None
+        beyond_ms = None
         if self._topic_gets_final_results:
             horizon_ms = self._last_window_end_ms
-        self.watermark.advance_clock(now_ms, reads, horizon_ms)
+            if horizon_ms is not None and self._ignores_future_times:
+                horizon_ms, beyond_ms = self._without_ignored_times(horizon_ms)
+        self.watermark.advance_clock(now_ms, reads, horizon_ms, beyond_ms)
+        self.clocks.advance_clock(now_ms)
         self._collect_closed()
+
+    def _without_ignored_times(self, horizon_ms: int) -> tuple[int, int | None]:
+        """Return the horizon of the times that the watermark has seen, and the end of the next window if that is beyond it."""
+        assert self._window_ends is not None
+        if newest := self.watermark.newest_by_partition():
+            _, last_end_ms = self._window_ends(max(newest.values()))
+            horizon_ms = min(horizon_ms, last_end_ms)
+        next_end_ms = self._grouping.next_end_ms()
+        is_beyond = next_end_ms is not None and next_end_ms > horizon_ms
+        return horizon_ms, next_end_ms if is_beyond else None
 
     def _collect_closed(self) -> None:
         """Move a limited number of closed groups from the grouping to ``_closed``."""
@@ -234,10 +278,10 @@ class GroupingQuery(QueryOperator):
     def has_effects(self) -> bool:
         has_changed_groups = bool(self._grouping.changed or self._grouping.absorbed)
         has_entries_to_delete = bool(self._state.garbage)  # separately stored values of groups that no longer exist
-        return self._is_closing or has_changed_groups or has_entries_to_delete
+        return self._is_closing or has_changed_groups or has_entries_to_delete or bool(self.late_records.copies)
 
     def _take_effects(self) -> Effects:
-        effects = Effects()
+        effects = Effects(late=self.late_records.take_copies())
         self._delete_merged_sessions(effects)
         self._reset_growth()
         self._emit_closed(effects)

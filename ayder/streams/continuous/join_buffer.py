@@ -88,6 +88,9 @@ class JoinBuffer:
         end = bisect_right(events, last_ms, start, key=_time_ms)
         return events[start:end]
 
+    def oldest_ms(self) -> int | None:
+        return self._heap[0].time_ms if self._heap else None
+
     def pop_older(self, time_ms: int) -> BufferedEvent | None:
         """Remove the oldest event from the heap and return it, if it is before ``time_ms``. Pass it to ``forget`` afterwards."""
         if not self._heap or self._heap[0].time_ms >= time_ms:

@@ -16,6 +16,7 @@ JOBS = {"jobs": [{"partition": 0, "offset": 0}]}
 SCHEMA = {"type": "avro", "schema": {"type": "record", "name": "R", "fields": [{"name": "TEAM", "type": "int"}]}}
 COMMIT = {"topic": "TEAM-t", "group": "TEAM-readers", "partition": 0, "offset": 0}
 AS_MEMBER = COMMIT | {"topic": "red-t", "member": "TEAM-m@1.1.1"}
+WINDOWED = {"source": {"topic": "red-t"}, "window": {"size_ms": 1}}
 STREAM = {"source": {"topic": "TEAM-t"}, "into": {"topic": "TEAM-out"}}
 SCHEDULE = {"topic": "TEAM-t", "value": "TEAM", "cron": "@yearly"}
 DECODED = {"topic": "red-t", "decode": {"type": "avro", "schema": "TEAM-s", "encoding": "json"}}
@@ -154,6 +155,7 @@ REQUESTS = {
         ("/streams/red-3", {"source": {"topic": "red-t"}, "into": {"kv": "TEAM-table", "by_record_key": True}}),
         ("/streams/red-4", {"source": DECODED, "into": {"topic": "red-out"}}),
         ("/streams/red-5?dry_run=1", {"source": {"topic": "TEAM-t"}, "into": {"topic": "red-out"}}),
+        ("/streams/red-6", WINDOWED | {"into": {"kv": "red-table", "late": "TEAM-out"}}),
     ],
     "PUT /kv/{ns}/{key*}": ["v"],
     "POST /kv/{ns}/{key*}": ["v"],

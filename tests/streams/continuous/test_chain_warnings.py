@@ -5,7 +5,7 @@ import pytest
 from ayder.streams.continuous.outputs import _topics_of_running_totals
 from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import read_stream
-from ayder.streams.continuous.stream_warnings import why_windows_stay_open
+from ayder.streams.continuous.time_warnings import why_windows_stay_open
 from tests.streams.latest_tables import TOMBSTONE, record, send
 from tests.streams.operator_world import CODEC, WINDOWS, batch
 from tests.streams.stream_requests import COUNT, produce, put, records, until_read

@@ -102,6 +102,9 @@ BY_KEY = {"kv": "out", "by_record_key": True}
         ("by_record_key", {"filter": OLD["filter"], "into": BY_KEY}),
         ("by_record_key", {"transform": {"left_fields": ["a"]}, "into": BY_KEY}),
         ("by_record_key", {"into": {"topic": "out", "by_record_key": True}}),
+        ("max_ahead_ms", OLD | {"max_ahead_ms": 0}),
+        ("max_ahead_ms", OLD | {"max_ahead_ms": None}),
+        ("into.late", OLD | {"into": {"kv": "out", "late": "late"}}),
     ],
 )
 async def test_features_unknown_to_release_0_13_0_need_level_8(monkeypatch, word, part):

@@ -192,4 +192,5 @@ async def test_the_table_and_its_copies_equal_the_model(seeds, run_class, tmp_pa
             await run.check()
 
             assert run.redriven and len(run.model) > 100
-            assert run.readers[0].listings > 1, "no erasure made a reader list again"
+            if run_class is Run:  # with a filter, the erased keys may all be without a row
+                assert run.readers[0].listings > 1, "no erasure made a reader list again"
