@@ -169,6 +169,8 @@ class CallHandler:
 
     handler: Callable[[Any], object]
     argument: object
+    converts_cancellation: bool = False
+    """Whether a ``CancelledError`` from a task that the handler has awaited, and not from its own, becomes an ordinary error."""
 
 
 Effect: TypeAlias = Exchange | Pause | Wait | RunPool | RunConsumer | CallHandler

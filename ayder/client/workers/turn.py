@@ -57,6 +57,7 @@ class Handling:
     batching: Batching | None = None
     is_skipped: Callable[[Record], bool] | None = None
     """Selects the records that are committed without a call."""
+    has_retries: bool = False
     commits_each_page: bool = False
     logs_errors: bool = True
     is_fatal: Callable[[Exception], bool] = lambda _error: False
@@ -187,7 +188,7 @@ class Turn(Generic[R]):
         # The handler may change its list.
         argument = records[0] if function is None and self._handling.batching is None else records.copy()
         try:
-            result = yield CallHandler(function or self._handling.handler, argument)
+            result = yield CallHandler(function or self._handling.handler, argument, self._handling.has_retries)
         except Exception as error:
             self._end_call(())
             return error

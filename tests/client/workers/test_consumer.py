@@ -1,5 +1,6 @@
 """``Group.consume`` in a thread, under Trio and under asyncio. However it ends, exactly the handled records are committed."""
 
+import asyncio
 import contextvars
 import os
 import signal
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import threading
 import uuid
+from functools import partial
 
 import anyio
 import pytest
@@ -225,3 +227,33 @@ def test_a_kill_skips_nothing(scenario):
         finally:
             process.kill()
     assert scenario.unread() == ["2", "3"]
+
+
+def test_with_retries_a_hung_call_is_replaced_and_its_record_becomes_a_dead_letter(scenario, ayder):
+    """A stall can time out any call, so this does not say which records are dead, only that each has an outcome."""
+    released = threading.Event()
+    finished = []
+    actions = {value: partial(finished.append, value) for value in VALUES} | {"1": lambda: released.wait(HANG_S)}
+    retries = {"dead_letter": f"{scenario.name}.dead", "max_attempts": 1}
+    scenario.consume(actions, share=True, handler_timeout=0.2, idle_timeout=0.01, **retries)
+    released.set()
+    dead = [record.text for record in ayder.topic(retries["dead_letter"]).read()]
+    assert "1" in dead
+    assert ({*finished, *dead}, scenario.unread()) == (set(VALUES), [])
+
+
+@only("asyncio")
+def test_with_retries_awaiting_a_cancelled_task_is_a_failed_attempt(scenario, ayder):
+    async def handle(record):
+        if record.text == "1":
+            future = asyncio.Future()
+            future.cancel()
+            await future
+
+    async def main():
+        async with AsyncClient(scenario.url) as client:
+            await client.group(scenario.name).consume(scenario.name, handle, share=True, idle_timeout=0.01, **retries)
+
+    retries = {"dead_letter": f"{scenario.name}.dead", "max_attempts": 1}
+    asyncio.run(main())
+    assert [record.text for record in ayder.topic(retries["dead_letter"]).read()] == ["1"]
