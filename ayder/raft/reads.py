@@ -32,7 +32,7 @@ from ayder.raft.consensus import Consensus
 from ayder.raft.interfaces import Applier
 from ayder.raft.leader import Arrival, Leader
 from ayder.runtime.poller import Poller
-from ayder.runtime.slices import SLICE_SIZE, SlicedEvent, call_in_turn
+from ayder.runtime.slices import SlicedEvent, call_in_turn
 
 MAX_PARKED_S: Final = 0.25
 """A parked read is woken at the first tick after this time."""
@@ -73,8 +73,7 @@ class PendingReads:
         """The batches in step 2, by ascending read index."""
         self._parked: dict[Confirmed, _Parked] = {}
         """The parked reads, oldest first."""
-        self._due: deque[Callable[[], None]] = deque()
-        self._is_call_planned = False
+        self._call_soon = poller.call_in_slice
 
     def add(self, confirmed: Confirmed, timeout_s: float) -> None:
         """Start a read. ``confirmed`` is never called before this method has returned."""
@@ -168,26 +167,6 @@ class PendingReads:
         del self._begun[batch]
         for confirmed, _deadline in batch.reads:
             self._call_soon(partial(confirmed, None if is_confirmed else _leadership_lost()))
-
-    def _call_soon(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` at the end of this poller iteration, or of a later one if the time slice is used up."""
-        self._due.append(callback)
-        if not self._is_call_planned:
-            self._is_call_planned = True
-            self._poller.call_at_end(self._call_due)
-
-    def _call_due(self) -> None:
-        try:
-            for count in range(len(self._due)):
-                # Some reads are served even after the time slice, because busy clients could otherwise starve them.
-                if count >= SLICE_SIZE and self._poller.is_slice_over():
-                    break
-                callback = self._due.popleft()
-                callback()
-        finally:
-            self._is_call_planned = bool(self._due)
-            if self._due:
-                self._poller.call_at_end(self._call_due)
 
 
 def _leadership_lost() -> AyderError:

@@ -1,7 +1,7 @@
 """Ends the pending requests and event streams of a client whose token is removed or loses a scope.
 
 The application puts ``until_revoked`` around every read-only handler, event stream, wait for a leader and forwarded read, and
-calls ``ConfirmedRead.end_with`` for a read without a task. A new endpoint that only reads therefore needs no code of its own. A
+calls ``ParkedRequest.end_with`` for a read without a task. A new endpoint that only reads therefore needs no code of its own. A
 handler that both writes and waits (a queue's ``receive``) puts it around the wait. A write that has begun is never interrupted,
 because a 401 promises that nothing happened.
 """

@@ -153,7 +153,7 @@ async def redrive(
         state, fetcher, coordinator.writer, coordinator.dead_letters, dispatcher, queue.group, topic, progress, dead, chosen,
         cursor, options, moved_keys,
     )  # fmt: skip
-    async with dispatcher.select_lock:  # concurrent redrives would take each other's leases
+    async with dispatcher.redrive_lock:  # concurrent redrives would take each other's leases
         result = await request.run(limit)
     if moved_keys is not None:
         result.order = await moved_keys.check(fetcher, coordinator.dead_letters)

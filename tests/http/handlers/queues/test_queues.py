@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from ayder.broker.queues.coordinator import QueueCoordinator
+from ayder.broker.queues.leasing.waiting_workers import Waiter
 from tests.http.handlers.queues.queue_requests import QUEUE, keyed, put, receipts, receive, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens
@@ -97,8 +98,9 @@ async def test_a_receive_that_times_out_before_it_is_scheduled_still_gets_availa
         async def wait() -> None:
             got.extend(await receive(client, "wait_ms=20"))
 
-        monkeypatch.setattr(QueueCoordinator, "receive_nowait", lambda *_: None)  # as if the record had to be read from the disk
-        async with line.select_lock, trio.open_nursery() as nursery:
+        monkeypatch.setattr(QueueCoordinator, "select_nowait", lambda *_: None)  # as if the record had to be read from the disk
+        line.waiting.join(Waiter("never gives up its turn"))
+        async with trio.open_nursery() as nursery:
             nursery.start_soon(wait)
         assert values(got) == ["1"]
 
