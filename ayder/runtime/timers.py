@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from typing import Final, NoReturn
 
@@ -38,6 +39,10 @@ class Timers:
         if deadline < self._sleep.deadline:
             self._sleep.deadline = deadline
         return number
+
+    def call_after(self, seconds: float, callback: Callable[[], None]) -> Callable[[], None]:
+        """Like ``call_at``, but return a function that cancels the timer."""
+        return partial(self.cancel, self.call_at(trio.current_time() + seconds, callback))
 
     def cancel(self, number: int) -> None:
         """Cancel a timer, unless it has fired. Idempotent."""
