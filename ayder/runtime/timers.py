@@ -31,6 +31,10 @@ class Timers:
         self._numbers = count(1)
         self._sleep = trio.CancelScope()
 
+    @property
+    def pending(self) -> int:
+        return len(self._callbacks)
+
     def call_at(self, deadline: float, callback: Callable[[], None]) -> int:
         """Pass ``callback`` to ``call_in_turn`` once Trio's clock reaches ``deadline``. Return a number for ``cancel``."""
         number = next(self._numbers)

@@ -24,6 +24,10 @@ def live_objects():
     return len(gc.get_objects())
 
 
+def tasks_and_timers(node):
+    return trio.lowlevel.current_statistics().tasks_living + node.served.poller.timers.pending
+
+
 @pytest.fixture
 def only_explicit_collections():
     gc.disable()
@@ -36,11 +40,11 @@ def only_explicit_collections():
 @pytest.mark.parametrize("name", REQUESTS)
 @over_both_protocols
 async def test_a_client_has_the_expected_objects_and_leaves_no_cycle(protocol, name, only_explicit_collections):
-    async with node_with_crowd(protocol=protocol) as (_, crowd):
+    async with node_with_crowd(protocol=protocol) as (node, crowd):
         await crowd.add(REQUESTS[name](0))
-        objects, tasks = live_objects(), trio.lowlevel.current_statistics().tasks_living
+        objects, tasks = live_objects(), tasks_and_timers(node)
         await crowd.add(*map(REQUESTS[name], range(1, COUNT)))
-        new_tasks = trio.lowlevel.current_statistics().tasks_living - tasks
+        new_tasks = tasks_and_timers(node) - tasks
         if new_tasks:  # an HTTP/2 request that has its response leaves no task
             assert live_objects() - objects < 2 * OBJECTS_PER_TASK * new_tasks
 

@@ -84,7 +84,7 @@ async def record_on_disk(node, crowd, monkeypatch):
 
 
 STREAMS = ("topic stream", "topic stream by key", "KV stream by key")
-POLLS = ("topic poll", "topic poll by prefix", "KV poll by key", "receive in partition order")
+POLLS = ("topic poll", "topic poll by prefix", "KV poll by key", "receive", "receive in partition order")
 CASES = [
     *((event, name) for event in (revoke, stop, close) for name in (*STREAMS, *POLLS)),
     *((delete, name) for name in (*STREAMS, *POLLS) if not name.startswith("KV")),
