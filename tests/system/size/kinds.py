@@ -510,6 +510,7 @@ class Jobs(Kind):
         await super().use()
         await self.list_page()
         await self.run_another_job()
+        await self.wake_a_worker()
 
     async def delete_all(self):
         await self.api.delete(self.QUEUE)
@@ -539,6 +540,16 @@ class Jobs(Kind):
     async def run_another_job(self):
         await self.api.post("/broker/topics/jobs/produce?key=another", b"job")
         await self.api.post(f"{self.QUEUE}/ack", {"receipts": await self.receive(1)})
+
+    @fixed
+    async def wake_a_worker(self):
+        async def work():
+            await self.api.post(f"{self.QUEUE}/ack", {"receipts": await self.receive(1)})
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            await trio.sleep(0.01)
+            await self.api.post("/broker/topics/jobs/produce?key=another", b"job")
 
 
 class LeasedJobs(Jobs):

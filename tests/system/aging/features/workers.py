@@ -12,6 +12,7 @@ from tests.system.aging.application import Feature
 
 TOPIC = "chores"
 GROUP = "doers"
+QUEUE = f"/broker/queue/{TOPIC}/{GROUP}"
 LEASE_S = 3600
 
 
@@ -38,13 +39,33 @@ class Workers(Feature):
         await self.api("POST", "/broker/topics", {"name": TOPIC, "partitions": 2})
 
     def steps(self):
-        return {self.send: 2, self.check: 1.5}
+        return {self.send: 2, self.check: 1.5, self.wake_waiting_workers: 0.5}
 
     async def send(self):
         for _ in range(self.random.randint(1, 10)):
             chore = {"id": next(self.app.numbers), "failures": self.random.choice([0, 0, 0, 1, 2])}
             await self.client.topic(TOPIC).send(chore, partition=self.random.randrange(2))
             self.expected += [(chore["id"], attempt) for attempt in range(1, chore["failures"] + 2)]
+
+    async def wake_waiting_workers(self):
+        """Park some receives of a drained queue. Each new job must go to the one that has waited longest."""
+        await self.check()
+        received = {}
+
+        async def work(number):
+            (job,) = (await self.api("POST", f"{QUEUE}/receive", limit=1, wait_ms=30_000))["messages"]
+            await self.api("POST", f"{QUEUE}/receive", {"ack": [job["receipt"]]})
+            received[number] = job["value"]
+
+        count = self.random.randint(1, 3)
+        async with trio.open_nursery() as nursery:
+            for number in range(count):
+                nursery.start_soon(work, number)
+                await trio.sleep(0.5)
+            for number in range(count):
+                await self.client.topic(TOPIC).send(f"job {number}")
+                await trio.sleep(0.5)
+        assert received == {number: f"job {number}" for number in range(count)}
 
     async def check(self):
         """Drain the queue. Every attempt must run exactly once."""
