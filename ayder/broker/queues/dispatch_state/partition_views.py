@@ -90,7 +90,9 @@ class PartitionViews:
 
     # -- due times ------------------------------------------------------------------------------------------------
     def due_times(self, now_ms: int) -> list[int | None]:
-        """Return, for each view, the log time at which a record may next become available."""
+        """Return log times, of which the earliest is when a record may next become available."""
+        if not self.exclusive and self._due_ms is not None and self._due_ms > now_ms:  # saves visiting the partitions
+            return [] if self._due_ms == math.inf else [int(self._due_ms)]
         times = [shared.due_ms() for shared in self.shared.values()]
         times += [exclusive.due_ms(now_ms) for exclusive in self.exclusive.values()]
         return times

@@ -49,6 +49,9 @@ class Selector:
             self._priorities.select(selection, self._order_of_new())
             return None
 
+        if self._is_drained(selection.now_ms):
+            return None  # as in half of the selections of a queue whose workers keep up
+
         new = self._searcher.begin_search(selection.batch, Kind.NEW, self._order_of_new())
         if self._queue.settings.order == BY_PARTITION:
             turns = self._turns_of(selection.options.worker)
@@ -58,6 +61,20 @@ class Selector:
         all_partitions = range(len(self._topic.partitions))
         self._searcher.fill(selection, turns, new, with_redeliveries, all_partitions)
         return new if new.served else None
+
+    def _is_drained(self, now_ms: int) -> bool:
+        """Return true only if no record is unread or due, which is far cheaper to tell than a search."""
+        if self._queue.settings.order == BY_PARTITION:
+            return False
+        partitions = self._topic.partitions
+        in_flight = self._queue.in_flight
+        for number in self._order_of_new():
+            partition = partitions[number]
+            is_fully_read = in_flight[partition.uid].frontier >= partition.next_offset
+            # The view also counts the records whose leases have only been proposed.
+            if not is_fully_read and self._views.shared_at(number).first_unread() < partition.next_offset:
+                return False
+        return not self._views.may_have_due(now_ms)
 
     def first_with_unread(self, now_ms: int) -> tuple[int, SharedPartition] | None:
         """Return the number and view of the partition whose first unread record ``select`` would examine first.
