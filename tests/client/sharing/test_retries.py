@@ -60,6 +60,7 @@ async def dead_letters(world):
         ({"max_attempts": 2}, ValueError, "requires dead_letter"),
         ({"max_attempts": 0, "dead_letter": "dead"}, ValueError, "at least 1"),
         ({"max_attempts": 2.5, "dead_letter": "dead"}, TypeError, "int or math.inf"),
+        ({"dead_letter": ["dead"]}, TypeError, "name of a topic"),
         ({"backoff": [-1]}, ValueError, "backoff"),
         ({"backoff": 5}, TypeError, "list of delays"),
         ({"dead_letter": "t.dead"}, ValueError, "would be consumed"),
@@ -291,7 +292,7 @@ async def test_a_record_that_its_handler_has_committed_is_neither_retried_nor_a_
 
 
 @pytest.mark.parametrize("how", ["plain", "as a cause", "in a group", "hidden"])
-async def test_a_lost_partition_is_no_attempt(how):
+async def test_a_lost_partition_is_no_attempt(how, caplog):
     async def handle(record):
         if len(world.calls) == 1:
             await world.leader.post("/broker/groups/g/reset", {"topic": "t", "to": "earliest"})
@@ -309,6 +310,33 @@ async def test_a_lost_partition_is_no_attempt(how):
         ann = world.member("ann", "t", handle, **{**DEAD, "max_attempts": 1})
         await trio.sleep(5)
         assert (offsets(ann), await dead_letters(world)) == ([0, 0, 1], [])
+        assert ("attempt 1 has failed" in caplog.text) == (how == "hidden")
+        assert "may not have become" not in caplog.text
+
+
+async def test_a_failure_after_the_end_of_the_lease_is_no_attempt():
+    async def handle(_record):
+        if len(world.calls) == 1:
+            ann.link.loses_requests_until = trio.current_time() + 12
+            await trio.sleep(12)
+        raise ValueError
+
+    async with simulated() as world:
+        await world.create(partitions=1, records=1)
+        ann = world.member("ann", "t", handle, **DEAD)
+        await trio.sleep(25)
+        assert (offsets(ann), await dead_letters(world)) == ([0] * 4, [(0, 0)])
+
+
+async def test_a_member_does_not_wait_for_the_retry_of_a_partition_that_has_moved():
+    async with simulated() as world:
+        await world.create(records=1)
+        ann = world.member("ann", "t", failing((1, 0)), backoff=[600], idle_timeout=1)
+        await trio.sleep(3)
+        assert not ann.has_ended
+        bob = world.member("bob")
+        await trio.sleep(6)
+        assert (bob.handled, ann.has_ended) == ([("t", 1, 0)], True)
 
 
 async def test_a_failure_during_a_stop_is_no_attempt():
