@@ -32,6 +32,7 @@ from bench import (
     links,
     live_consumers,
     modes,
+    pipeline,
     produce,
     queries,
     raw_http,
@@ -135,6 +136,25 @@ def consumers(scale: Scale) -> Section:
     for suffix, key in {"": ours, "_synced": synced, "_default": default}.items():
         headlines[f"consumed{suffix}"] = f"{figure(highest[key][0])}/s"
     return Section("\n\n".join(tables), headlines)
+
+
+def workers_and_readers(scale: Scale) -> Section:
+    rows = []
+    with pipeline.systems(scale.root) as loads:
+        for case in pipeline.CASES:
+            for load in loads.values():
+                load(case, scale.seconds(0.4))  # a warm-up
+            found = in_turns(scale.rounds(7), {system: partial(load, case, scale.seconds(1)) for system, load in loads.items()})
+            if case.rate:
+                label = f"Delivery's p50 at {case.rate:,}/s"
+                ours, *others = (p50_ms for _, p50_ms in found.values())
+                shown = ms(ours)
+            else:
+                label = "Highest records/s"
+                ours, *others = (rate for rate, _ in found.values())
+                shown = figure(ours)
+            rows.append((case.consumers, label, shown, *(f"{ours / other:.2f}" for other in others)))
+    return Section(table(("Consumers", "Figure", "ayder", f"÷ {pipeline.BASELINE}", "÷ NATS's default"), rows))
 
 
 def kv_cluster(scale: Scale) -> Section:
@@ -859,6 +879,7 @@ SECTIONS: dict[str, Callable[[Scale], Section]] = {
         key_index,
         key_reconnects,
         consumers,
+        workers_and_readers,
         shared_groups,
         kv_cluster,
         protocols,

@@ -1,0 +1,95 @@
+"""Producers with live readers or workers on three nodes without TLS, driven by ``pipeline.c``.
+
+Unlike ``live_load.py``, that generator needs little CPU time, so it shows how far a saturated leader gets on a small machine.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from bench import live_consumers, nats, produce, three_nodes
+from bench.cluster import Nodes, cluster
+from bench.node import checkout, running
+
+BASELINE = "0.13.0"
+"""The last release in which each waiting receive had a task, and readers were not paced."""
+_BASELINE_COMMIT = "96734e8a"
+_HANG_UP_S = 0.4
+
+
+class Case(NamedTuple):
+    consumers: str
+    mode: str
+    """The name of these consumers in ``pipeline.c``."""
+    rate: int
+    """Records a second, or 0 for as many as the consumers keep up with."""
+
+
+CASES = (
+    Case("Workers", "work", 0),
+    Case("Readers without commits", "tail", 0),
+    Case("Workers", "work", 1000),
+    Case("Readers without commits", "tail", 1000),
+    Case("A commit for each page", "pypage", 4000),
+)
+
+
+class Result(NamedTuple):
+    records_per_s: float
+    delivery_p50_ms: float
+
+
+Load = Callable[[Case, float], Result]
+"""Measures a case for some seconds."""
+
+
+def _run(program: Path, port: int, mode: str, prefix: str, rate: int, seconds: float) -> Result:
+    groups = 1
+    arguments = (port, mode, groups, live_consumers.PRODUCERS, seconds, rate, produce.TOPICS, prefix)
+    output = subprocess.run([program, *map(str, arguments)], input="\n", stdout=subprocess.PIPE, text=True, check=True).stdout
+    figures = json.loads(output.splitlines()[-1])
+    return Result(figures["rate"], figures["delivery50"])
+
+
+def _ayder_load(program: Path, nodes: Nodes) -> Load:
+    # Workers have topics of their own, because they would otherwise get the readers' records too.
+    for prefix in ("jobs", "events"):
+        for number in range(produce.TOPICS):
+            nodes.nodes[nodes.leader()].create_topic(f"{prefix}{number}", 4)
+
+    def load(case: Case, seconds: float) -> Result:
+        prefix = "jobs" if case.mode == "work" else "events"
+        result = _run(program, nodes.nodes[nodes.leader()].port, case.mode, prefix, case.rate, seconds)
+        time.sleep(_HANG_UP_S)  # the receive of a closed connection could still lease the next turn's jobs
+        return result
+
+    return load
+
+
+def _nats_load(program: Path, servers: nats.Servers, case: Case, seconds: float) -> Result:
+    return _run(program, servers.call("STREAM.INFO.t"), "nats", "t", case.rate, seconds)
+
+
+@contextmanager
+def systems(root: Path) -> Iterator[dict[str, Load]]:
+    """Start clusters of this tree, of ``BASELINE`` and of NATS, and yield a load for each."""
+    program = root / "pipeline"
+    subprocess.run(["cc", "-O2", Path(__file__).with_suffix(".c"), "-o", program], check=True)
+    with ExitStack() as stack:
+        ours = stack.enter_context(cluster(root))
+        with running(stack.enter_context(checkout(root, _BASELINE_COMMIT))):
+            baseline = stack.enter_context(cluster(root))
+        servers = stack.enter_context(nats.cluster(root))
+        live_consumers.create_consumers(servers)
+        yield {
+            three_nodes.AYDER: _ayder_load(program, ours),
+            BASELINE: _ayder_load(program, baseline),
+            three_nodes.NATS_DEFAULT: partial(_nats_load, program, servers),
+        }
