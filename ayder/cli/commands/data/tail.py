@@ -24,6 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> None:
     options.start = Position("tail", options.lines) if options.lines > 0 else Position("latest")
     options.end = options.count = options.group = options.default_from = None
+    options.since = options.until = None
     options.follow = True
     options.share = False
     consume.run(options)
