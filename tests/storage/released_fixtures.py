@@ -20,6 +20,7 @@ from tests.storage.write_fixture import (
     level_5_contents,
     level_6_contents,
     level_7_contents,
+    level_8_contents,
 )
 from tests.support.in_process import Client
 from tests.support.releases import version_key
@@ -72,3 +73,5 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert await level_6_contents(client) == expected["level 6"]
     if "level 7" in expected:
         assert await level_7_contents(client) == expected["level 7"]
+    if "level 8" in expected:
+        assert await level_8_contents(client) == expected["level 8"]

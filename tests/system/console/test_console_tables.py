@@ -1,4 +1,4 @@
-"""The console creates a table of each key's latest record, and shows its progress and rows."""
+"""The console creates a table of each key's latest record, and a query with options for wrong clocks."""
 
 import pytest
 
@@ -26,3 +26,21 @@ def test_a_table_is_created_and_shown(browser: Browser, node: Node) -> None:
     go(browser, "#/keys/people")
     browser.see("ann")
     assert "bob" not in browser.text()
+
+
+def test_a_query_is_created_with_a_limit_on_future_times_and_a_late_topic(browser: Browser, node: Node) -> None:
+    node.produce("gauges", {"value": '{"at":1}'})
+    sign_in(browser, node)
+    go(browser, "#/query?topic=gauges")
+    browser.until("document.querySelector('textarea')?.value.includes('gauges')")
+    browser.fill("Query", "gauges window 1m on at")
+    browser.click("summary", "Run continuously")
+    browser.fill("Output topic", "gauges.minutes")
+    browser.fill("Topic for late records", "gauges.late")
+    browser.fill("Maximum time ahead (ms)", "0")
+    browser.click("label.switch", "Dry run")
+    browser.fill("Name", "minutes")
+    browser.press("Enter")
+    browser.see("Ignores times ahead by more than")
+    definition = node.call("GET", "/streams/minutes")["definition"]
+    assert (definition["max_ahead_ms"], definition["into"]["late"]) == (0, "gauges.late")

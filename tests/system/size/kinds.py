@@ -865,10 +865,27 @@ class JoinRecords(Query):
     }
 
 
+class FutureWindows(Query):
+    """Every time is too far ahead to advance event time, so all windows stay open."""
+
+    in_ci, in_soak = 2000, 500_000
+    definition = daily(["user"], "sum") | {"max_ahead_ms": 60_000, "into": {"topic": "output", "late": "late"}}
+
+    def sale(self, number, at_ms=START_MS):
+        return super().sale(number, at_ms=at_ms + 36_500 * DAY_MS)
+
+
 class TableRows(Query):
     in_ci, in_soak = 2000, 500_000
     definition: ClassVar = {"source": {"topic": "sales"}, "into": {"kv": "latest", "by_record_key": True}}
     window_closes = delete_all = None  # the rows are KV keys, which outlast the query
+
+
+class FilteredRows(TableRows):
+    definition: ClassVar = TableRows.definition | {
+        "filter": {"field": "amount", "op": "ge", "value": 100},
+        "into": {"kv": "latest", "topic": "output", "by_record_key": True},
+    }
 
 
 KINDS = (
@@ -876,5 +893,5 @@ KINDS = (
     *(GroupMembers, UnsharedConsumers, Resets),
     *(LeasedJobs, DelayedJobs, WaitingWorkflows, DeadLetters),
     *(KvKeys, KvNamespaces, Schedules),
-    *(QueryGroups, ListGroups, DistinctValues, JoinRecords, TableRows),
+    *(QueryGroups, ListGroups, DistinctValues, JoinRecords, FutureWindows, TableRows, FilteredRows),
 )

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ayder.model.commands import NEWEST_LEVEL
 from tests.support.releases import ROOT, old_code, released_source
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
@@ -37,7 +38,7 @@ def replace_release(cluster, load, code, *, sender, worker):
         ("0.13.0", 7),
     ],
 )
-def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, level, tmp_path):
+def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(release, level, tmp_path):
     (tmp_path / "old").mkdir()
     source = released_source(release, tmp_path / "old")
     with Cluster(tmp_path) as cluster:
@@ -62,10 +63,10 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_level_7(release, level, 
             for name in cluster.names:
                 replace(cluster, name, THIS_CHECKOUT)
                 cluster.wait_founded()
-            assert cluster.call_until_done("POST", "/admin/feature-level/raise").json["feature_level"] == 7
-            wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
-            job = old.enqueue("echo", "at level 7")
+            assert cluster.call_until_done("POST", "/admin/feature-level/raise").json["feature_level"] == NEWEST_LEVEL
+            wait_for(lambda: levels(cluster, cluster.names) == {NEWEST_LEVEL}, "the level did not reach every node")
+            job = old.enqueue("echo", "at the newest level")
             old.drain()
-            assert old.get(job) == "at level 7"
+            assert old.get(job) == "at the newest level"
             load.wait_for_progress()
         load.check()

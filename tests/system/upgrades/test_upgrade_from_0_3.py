@@ -15,7 +15,9 @@ import pytest
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
 from ayder import __version__
+from ayder.broker.state.checkpoint import IMAGE_VERSION
 from ayder.client import Client
+from ayder.model.commands import NEWEST_LEVEL
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.soak import in_soak
@@ -149,7 +151,7 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
         wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began")
         assert levels(cluster, cluster.names) == {0}
         assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 0
-        wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
+        wait_for(lambda: levels(cluster, cluster.names) == {NEWEST_LEVEL}, "the level did not reach every node")
         cluster.stop("n3")
         shutil.rmtree(cluster.nodes["n3"].data)
         cluster.startup_code["n3"] = old
@@ -179,8 +181,8 @@ def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_the_newest_
             assert [value for *_, value in records(client, "t")] == [b"record"], "the attempt did no harm"
             backup.write_bytes(client.api("GET", "/admin/backup").body)
         server.terminate()
-        assert "version 11" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
-        assert "version 11" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
+        assert f"version {IMAGE_VERSION}" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert f"version {IMAGE_VERSION}" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
 
 
 @pytest.mark.soak
@@ -241,7 +243,7 @@ def test_0_3_refuses_an_archive_of_the_newest_level(tmp_path):
     command += ["--set", f"raft.node_id={server.node_id}"]
     done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode != 0 and "Traceback" not in done.stderr, done
-    assert "version 11" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
+    assert f"version {IMAGE_VERSION}" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
     assert not list(restored.glob("log/seg-*")), "a partial restore must not look like a data directory"
 
 

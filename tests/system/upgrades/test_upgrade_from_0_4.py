@@ -1,4 +1,4 @@
-"""A cluster is upgraded from release 0.4.0 under continuous writes, rolled back, and upgraded again to feature level 7."""
+"""A cluster is upgraded from release 0.4.0 under continuous writes, rolled back, and upgraded again to the newest level."""
 
 import base64
 import json
@@ -12,7 +12,9 @@ from http.client import HTTPException
 import pytest
 
 from ayder import __version__
+from ayder.broker.state.checkpoint import IMAGE_VERSION
 from ayder.client import Client
+from ayder.model.commands import NEWEST_LEVEL
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.waiting import HANG_S, wait_for
@@ -68,7 +70,7 @@ def has_the_values(cluster, name):
 
 
 @pytest.mark.soak
-def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_7(tmp_path, source):
+def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_the_newest_level(tmp_path, source):
     old = old_code(source)
     with Cluster(tmp_path, storage__tail_cache_bytes=0) as cluster:
         start_with_packed_values(cluster, old)
@@ -94,14 +96,16 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_7(tmp_pa
                 restart(cluster, load, name, "")
             assert releases(cluster) == [__version__] * 3 and levels(cluster, cluster.names) == {3}
             peers_file = cluster.nodes["n1"].data / "peers"
-            wait_for(lambda: "upgrade_to_7" in json.loads(peers_file.read_bytes()), "the delay did not begin")
+            wait_for(lambda: f"upgrade_to_{NEWEST_LEVEL}" in json.loads(peers_file.read_bytes()), "the delay did not begin")
 
             # Release 0.4.0 opens this release's files, installs its snapshot, and forgets the delay.
             restart(cluster, load, "n1", old)
             register(cluster, "other", "a")  # it also rewrites the registry's index, and validates with a dated version
             cluster.call("POST", "/broker/topics/fares/produce", b"\4\2")
             assert has_the_values(cluster, "n1")
-            wait_for(lambda: "upgrade_to_7" not in json.loads(peers_file.read_bytes()), "the delay was not forgotten")
+            wait_for(
+                lambda: f"upgrade_to_{NEWEST_LEVEL}" not in json.loads(peers_file.read_bytes()), "the delay was not forgotten"
+            )
             cluster.make_leader("n2", 30)
             assert cluster.client("n2").get("/admin/checkup")["feature_level"]["raised_in_ms"] is None
             cluster.stop("n1")
@@ -116,7 +120,7 @@ def test_a_rolling_upgrade_with_damage_a_rollback_and_the_rise_to_level_7(tmp_pa
                 cluster.call("POST", "/broker/query", json.dumps({"query": "fares"}).encode()).json["rows"]
                 == [{"a": 1, "b": 2}] * 2
             )
-            wait_for(lambda: levels(cluster, cluster.names) == {7}, "the level did not reach every node")
+            wait_for(lambda: levels(cluster, cluster.names) == {NEWEST_LEVEL}, "the level did not reach every node")
             damage(cluster, "n1", VALUES[1])
             wait_for(lambda: has_the_values(cluster, "n1"), "the damage was not repaired in place")
             load.wait_for_progress()
@@ -140,7 +144,7 @@ def test_a_follower_of_a_0_4_leader_is_ready_only_when_it_has_caught_up(tmp_path
 
 
 @pytest.mark.soak
-def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_level_7(tmp_path, source):
+def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_the_newest_level(tmp_path, source):
     def refusal(*arguments):
         command = [sys.executable, "-m", "ayder", *arguments, "--set", f"raft.node_id={server.node_id}"]
         done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=HANG_S, check=False)
@@ -152,10 +156,10 @@ def test_release_0_4_refuses_a_log_a_checkpoint_and_a_backup_of_level_7(tmp_path
         with Client(server.start(), token="dev") as client:
             client.topic("t").send("record")
         server.terminate()
-        assert "the log has feature level 7" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert f"the log has feature level {NEWEST_LEVEL}" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
         with Client(server.start(), token="dev") as client:
             assert [record.value for record in client.topic("t").read()] == [b"record"], "the attempt did no harm"
             backup.write_bytes(client.api("GET", "/admin/backup").body)
         server.terminate()
-        assert "version 11" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
-        assert "version 11" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
+        assert f"version {IMAGE_VERSION}" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert f"version {IMAGE_VERSION}" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")

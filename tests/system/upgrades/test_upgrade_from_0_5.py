@@ -1,4 +1,4 @@
-"""A cluster is upgraded from release 0.5.0 under continuous writes, with each release as the leader, and then to level 7."""
+"""A cluster is upgraded from release 0.5.0 under continuous writes, with each release as leader, and then to the newest level."""
 
 import json
 
@@ -30,7 +30,7 @@ def create_query(cluster, name):
     return cluster.call("GET", f"/streams/{name}").json["rules"]
 
 
-def test_a_rolling_upgrade_and_the_rise_to_level_7(tmp_path):
+def test_a_rolling_upgrade_and_the_rise_to_the_newest_level(tmp_path):
     (tmp_path / "old").mkdir()
     old = old_code(released_source("0.5.0", tmp_path / "old"))
     with Cluster(tmp_path) as cluster:

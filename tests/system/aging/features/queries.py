@@ -6,7 +6,9 @@ from collections import Counter
 from tests.system.aging.application import Feature
 
 USERS = ("p", "q", "r")
-STREAMS = ("clicks-by-user", "large-clicks", "daily-clicks")
+STREAMS = ("clicks-by-user", "large-clicks", "daily-clicks", "timed-clicks")
+FUTURE_MS = 10**13
+WINDOW_MS = 10
 
 
 class Queries(Feature):
@@ -14,6 +16,9 @@ class Queries(Feature):
         self.ends, self.retained = [0, 0], [[], []]
         self.large = []
         self.ids = []
+        self.newest_ms = 0
+        self.on_time = Counter()
+        self.late = []
         await self.api("POST", "/broker/topics", {"name": "clicks", "partitions": 2})
         await self.api("POST", "/broker/topics", {"name": "people", "partitions": 1})
         for user in USERS:
@@ -27,6 +32,13 @@ class Queries(Feature):
             "skip_tombstones": True,
         }
         await self.api("PUT", "/streams/daily-clicks", {"source": {"topic": "clicks"}, **daily})
+        timed = {
+            "window": {"size_ms": WINDOW_MS, "time_field": "seen"},
+            "into": {"kv": "clicks.timed", "late": "clicks.late"},
+            "max_ahead_ms": 60_000,
+            "idle_ms": 0,
+        }
+        await self.api("PUT", "/streams/timed-clicks", {"source": {"topic": "clicks", "partition": 0}, **timed})
         await self.create_aggregate()
         await self.produce()
         await self.check()
@@ -50,6 +62,8 @@ class Queries(Feature):
             {"id": next(self.app.numbers), "user": self.random.choice(USERS), "size": self.random.randrange(10), "at": 0}
             for _ in range(self.random.randint(1, 8))
         ]
+        for click in clicks:
+            click["seen"] = self.random.choice([FUTURE_MS, *range(max(0, self.newest_ms - 4), self.newest_ms + 5)])
         for click in clicks[1:]:
             click["day"] = "2026-03-01T00:00:00.000Z"
         await self.api("POST", "/broker/topics/clicks/produce-ndjson", "\n".join(map(json.dumps, clicks)), partition=partition)
@@ -58,10 +72,23 @@ class Queries(Feature):
         return clicks
 
     async def produce(self):
-        clicks = await self.write(self.random.randrange(2))
+        partition = self.random.randrange(2)
+        clicks = await self.write(partition)
+        if partition == 0:
+            self.expect_windows(clicks)
         self.counts.update(click["user"] for click in clicks)
         self.ids += [click["id"] for click in clicks]
         self.large += [click["id"] for click in clicks if click["size"] > 5]
+
+    def expect_windows(self, clicks):
+        for click in clicks:
+            start_ms = click["seen"] - click["seen"] % WINDOW_MS
+            if start_ms + WINDOW_MS <= self.newest_ms:
+                self.late.append(click["id"])
+            else:
+                self.on_time[start_ms] += 1
+            if click["seen"] != FUTURE_MS:
+                self.newest_ms = max(self.newest_ms, click["seen"])
 
     async def overtake(self):
         """Delete records before the queries have read them. The skip over them must hold, whatever happens next."""
@@ -106,6 +133,9 @@ class Queries(Feature):
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
         assert {row["group"]["user"]: row["count"] for row in rows} == self.counts
         assert sorted([record.json()["id"] async for record in self.client.topic("clicks.large").read()]) == self.large
+        windows = [entry.json() async for entry in self.client.kv("clicks.timed").items()]
+        assert {row["window"]["start_ms"]: row["count"] for row in windows} == self.on_time
+        assert sorted([record.json()["id"] async for record in self.client.topic("clicks.late").read()]) == self.late
         changes = [record.json() async for record in self.client.topic("clicks.daily").read()]
         counts = sorted(row["count"] for row in changes)
         assert counts == sorted(set(counts)), "a running result was written twice"

@@ -1,4 +1,7 @@
-"""A table of each key's latest record, on a topic whose time limit waits for it, and a SQL pipeline that joins it."""
+"""A table of each key's latest record, on a topic whose time limit waits for it, and a SQL pipeline that joins it.
+
+A second query by record key filters the topic. It keeps a table of its own, and a third query builds one from its output.
+"""
 
 import json
 from concurrent.futures import Future
@@ -15,6 +18,8 @@ from tests.system.aging.application import HALF_HOUR_MS, Feature
 NAME = "accounts"
 KEYS = [f"account-{number}" for number in range(20)]
 MAX_PARTITIONS = 5
+LARGE = "large-accounts"
+COPY = "large-accounts-copy"
 
 
 def start_inline(_worker, work):
@@ -34,6 +39,11 @@ class Tables(Feature):
         self.partitions = 2
         await self.client.topic(NAME).create(self.partitions, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
         await self.client.kv(NAME).keep_latest(NAME)
+        await self.client.topic(LARGE).create(2, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
+        large = {"filter": {"field": "balance", "op": "contains", "value": "x"}, "transform": {"left_fields": ["balance"]}}
+        into = {"kv": LARGE, "topic": LARGE, "by_record_key": True}
+        await self.api("PUT", f"/streams/{LARGE}", {"source": {"topic": NAME}, **large, "into": into})
+        await self.client.kv(COPY).keep_latest(LARGE)
         await self.write()
 
     def steps(self):
@@ -111,6 +121,10 @@ class Tables(Feature):
         await self.app.wait_for(f"/broker/topics/{topic}", lambda info: info["partitions"][0]["high_watermark"] >= count)
 
     async def check(self):
-        status = await self.app.wait_for(f"/streams/{NAME}", lambda status: status["state"] == "failed" or not status["lag"])
-        assert status["state"] == "running", f"the table's query failed: {status}"
+        for name in (NAME, LARGE, COPY):
+            status = await self.app.wait_for(f"/streams/{name}", lambda status: status["state"] == "failed" or not status["lag"])
+            assert status["state"] == "running", f"a table's query failed: {status}"
         assert {entry.key: entry.text async for entry in self.client.kv(NAME).items()} == self.rows
+        large = {key: json.loads(row) for key, row in self.rows.items() if "x" in row}
+        for name in (LARGE, COPY):
+            assert {entry.key: entry.json() async for entry in self.client.kv(name).items()} == large
