@@ -74,6 +74,10 @@ class SmallCluster(Cluster):
         self.disk_bytes[name] = max(self.disk_bytes[name], size_bytes)
         resize(self.disks / name, str(self.disk_bytes[name]))
 
+    def shrink(self, name, size_bytes):
+        self.disk_bytes[name] = size_bytes
+        resize(self.disks / name, str(size_bytes))
+
     def ensure_free(self, size_bytes):
         """Enlarge all disks by the same amount, so that at least this much is free on each."""
         missing_bytes = size_bytes - min(shutil.disk_usage(self.disks / name).free for name in self.names)
@@ -124,8 +128,8 @@ async def small_cluster(directory, scenario):
     with ExitStack() as on_exit:
         for name, size in disk_bytes.items():
             on_exit.enter_context(mounted([directory / name], str(size)))
-        needs_links = any("a member is emptied" in fill.incidents for fill in scenario.fills)  # they cost CPU time
-        async with (slow_links if needs_links else nullcontext)() as links, trio.open_nursery() as nursery:
+        make_links = slow_links if scenario.needs_links else nullcontext  # they cost CPU time
+        async with make_links() as links, trio.open_nursery() as nursery:
             cluster = SmallCluster(directory, peer_ports(names), nursery=nursery, settings=settings, toml=toml)
             cluster.prepare(disk_bytes, links)
             _count_snapshots(on_exit.enter_context(pytest.MonkeyPatch.context()), cluster)

@@ -16,6 +16,8 @@ ROUND_S = 1
 RESUME_S = 60
 SMALL_JOB_BYTES = 2000
 BYTES_PER_S = 2e6
+BATCH_PRODUCERS = 12
+BATCH_LINK_BYTES_PER_S = 30e6
 ADVICE = {"records": "ayder topic trim", "keys": "ayder kv rm", "results": "ayder kv rm", "another program": "other files"}
 
 
@@ -30,6 +32,9 @@ class Run:
         self.filler = None
         self.crowded = []
         """The members whose disks another program keeps filling."""
+        self.absent = None
+        """The follower that is down while the disks fill."""
+        self.batch_producers = BATCH_PRODUCERS
         self.resumes = 0
         self.rounds = 0
 
@@ -37,11 +42,15 @@ class Run:
         await self.set_up()
         for fill in self.scenario.fills:
             self.filler = fill.filler
+            if fill.absence:
+                await self.stop_follower()
             await self.fill()
             for worker in self.workers:  # large jobs come only now, because they would otherwise be what fills the disks
                 worker.value_bytes = self.choose.choice((SMALL_JOB_BYTES, self.scenario.value_bytes))
             await self.go_on(3)
             await self.check_advice()
+            if fill.absence == "until the disks are full":
+                await self.start_absent_follower()
             for incident in fill.incidents:
                 await self.stage(incident)
             self.check_harm()
@@ -57,6 +66,11 @@ class Run:
         cluster = self.cluster
         for name in ("logs", "jobs", "renders"):
             await cluster.insist("POST", "/broker/topics", {"name": name, "partitions": 1})
+        if self.scenario.has_larger_leader:
+            cluster.enlarge(cluster.leader_name, 2 * max(self.scenario.disk_bytes))
+        if self.scenario.batch_bytes:
+            for name in cluster.names:
+                cluster.links[name].bytes_per_s = BATCH_LINK_BYTES_PER_S
         await cluster.insist("POST", "/broker/topics/jobs/produce-ndjson", b"{}\n" * JOBS)
         await cluster.insist("POST", "/broker/topics/renders/produce-ndjson", b"{}\n" * 2000)
         for worker in (*self.workers, self.renderer):
@@ -73,10 +87,17 @@ class Run:
             return await self.renderer.step()
         if self.filler == "keys":
             return await self.data.put("fill", size_bytes)
-        is_written = await self.data.produce(size_bytes)
+        is_written = await (self.write_batches() if self.scenario.batch_bytes else self.data.produce(size_bytes))
         if is_written and self.scenario.has_small_puts and self.choose.random() < 0.3:
             await self.data.put("progress", 20, key="producer")
         return is_written
+
+    async def write_batches(self):
+        accepted_bytes = self.data.accepted_bytes
+        async with trio.open_nursery() as nursery:
+            for _ in range(self.batch_producers):
+                nursery.start_soon(self.data.produce_batch, self.scenario.batch_bytes)
+        return self.data.accepted_bytes > accepted_bytes
 
     async def fill(self):
         """Write until nothing has fitted for a while, even in the space that the log cleaner has found."""
@@ -120,6 +141,23 @@ class Run:
         return until()
 
     # -- incidents ------------------------------------------------------------------------------------------------
+    async def stop_follower(self):
+        cluster = self.cluster
+        await cluster.settle()
+        self.absent = self.choose.choice([name for name in cluster.names if name != cluster.leader_name])
+        await cluster.stop(self.absent, is_orderly=self.choose.random() < 0.5)
+
+    async def start_absent_follower(self):
+        """Let it catch up over a slow link, as far as its disk allows, while the applications keep trying."""
+        cluster = self.cluster
+        name = self.absent
+        self.absent = None
+        usual_bytes_per_s = cluster.links[name].bytes_per_s
+        cluster.links[name].bytes_per_s = cluster.disk_bytes[name] / 8
+        await cluster.start(name)
+        await self.go_on(30, lambda: cluster.has_caught_up(name))
+        cluster.links[name].bytes_per_s = usual_bytes_per_s
+
     async def stage(self, incident):
         cluster = self.cluster
         if incident == "the queues are resumed":
@@ -219,6 +257,7 @@ class Run:
         self.enlarge_outgrown_disks()
         self.data.sent_to_full_disk.clear()
 
+        self.batch_producers = 1  # a dozen would fill the disks again at once
         wanted_bytes = self.data.accepted_bytes + 500_000
         with trio.move_on_after(RESUME_S) as waiting:
             while self.data.accepted_bytes < wanted_bytes:
@@ -226,6 +265,9 @@ class Run:
                     await trio.sleep(1)
         assert not waiting.cancelled_caught, f"writes of {self.filler} do not resume: {self.data.last_rejection['message']}"
 
+        if self.absent:
+            await cluster.start(self.absent)
+            self.absent = None
         for name in await self.members_behind():  # the runbook's remedy for a follower whose reserve cannot hold the entries
             cluster.enlarge(name, max(cluster.disk_bytes.values()) + 4 * MIB)
         await cluster.settle()

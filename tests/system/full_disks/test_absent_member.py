@@ -6,7 +6,7 @@ import trio
 
 from tests.system.full_disks.applications import Data
 from tests.system.full_disks.cluster import small_cluster
-from tests.system.full_disks.scenario import MIB, draw
+from tests.system.full_disks.scenario import MIB, draw_plain
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +17,7 @@ def no_background_log_cleaning():
 
 
 async def test_the_large_segment_in_which_its_log_ends_is_kept_for_a_minute(tmp_path):
-    scenario = attrs.evolve(draw(0), disk_bytes=(16 * MIB,) * 3, has_archive=False)
+    scenario = attrs.evolve(draw_plain(0), disk_bytes=(16 * MIB,) * 3, has_archive=False)
     async with small_cluster(tmp_path, scenario) as cluster:
         data = Data(cluster)
 

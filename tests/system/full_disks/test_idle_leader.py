@@ -6,7 +6,7 @@ import trio
 
 from tests.system.full_disks.cluster import small_cluster
 from tests.system.full_disks.episodes import Run
-from tests.system.full_disks.scenario import MIB, Fill, draw
+from tests.system.full_disks.scenario import MIB, Fill, draw_plain
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,7 @@ def no_background_log_cleaning():
 
 
 async def test_a_leader_that_cannot_free_space_lets_its_followers_free_theirs(tmp_path):
-    scenario = draw(LEADER_CANNOT_EXPORT)
+    scenario = draw_plain(LEADER_CANNOT_EXPORT)
     async with small_cluster(tmp_path, scenario) as cluster:
         await Run(cluster, scenario, LEADER_CANNOT_EXPORT).run()
 
@@ -28,7 +28,7 @@ async def test_a_leader_that_cannot_free_space_lets_its_followers_free_theirs(tm
 @pytest.mark.parametrize("filler", ["keys", "results"])
 async def test_a_leader_with_space_lets_followers_recover_that_have_long_been_full(tmp_path, filler):
     fill = Fill(filler=filler, incidents=(), deleted_share=1)
-    scenario = attrs.evolve(draw(LEADER_CANNOT_EXPORT), disk_bytes=(14 * MIB,) * 3, workers=(), fills=(fill,))
+    scenario = attrs.evolve(draw_plain(LEADER_CANNOT_EXPORT), disk_bytes=(14 * MIB,) * 3, workers=(), fills=(fill,))
     async with small_cluster(tmp_path, scenario) as cluster:
         run = Run(cluster, scenario, 0)
         run.filler = filler

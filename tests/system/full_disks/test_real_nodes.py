@@ -11,11 +11,12 @@ import pytest
 
 from ayder.client import Client
 from ayder.client.tasks import Tasks
+from ayder.config.loading import token_hash
 from ayder.config.settings import StorageConfig
 from tests.cli.conftest import cli  # noqa: F401 - a fixture
 from tests.support.releases import ROOT, old_code, released_source
 from tests.support.server import Server
-from tests.support.small_disks import mounted
+from tests.support.small_disks import mounted, resize
 from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.exhaustion.harness import Retrier, Site
@@ -25,6 +26,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 SIZES = ("segment_bytes", "segment_blocks", "preallocate_bytes", "reserve_bytes")
 DEFAULTS = {f"storage__{name}": getattr(StorageConfig(), name) for name in SIZES} | {"logging__level": "info"}
 JOBS = 600
+TOKENS = {"dev": "*", "cannot-list-members": "consume"}
 APPLICATION = """
 import time
 from ayder.client.tasks import Tasks
@@ -101,6 +103,29 @@ def test_three_disks_of_1_gb_fill_and_recover_while_clients_run_and_members_rest
         assert "the disk is full" in output
         assert "deleted its log" not in output
         assert "receiving a snapshot" not in output
+
+
+def test_a_follower_that_stores_nothing_is_not_ready(tmp_path, cli):  # noqa: F811
+    disk = tmp_path / "disk"
+    tokens = ",".join(f'{{name="{name}",sha256="{token_hash(name)}",scopes=["{scope}"]}}' for name, scope in TOKENS.items())
+    with mounted([disk], "8m"), Cluster(tmp_path, auth__tokens=f"[{tokens}]", **DEFAULTS) as cluster, ExitStack() as on_exit:
+        cluster.nodes["n3"].data = disk / "data"
+        site = Site(cluster, tmp_path, cli, on_exit)
+        cluster.start()
+        cluster.make_leader("n1", HANG_S)
+        logs = site.client().topic("logs")
+        for _ in range(40):
+            logs.send(os.urandom(300_000))
+
+        for token in TOKENS:
+            (tmp_path / "token").write_text(token)
+            command = f"ayder status --ready --token-file {tmp_path}/token"
+            wait_for(lambda command=command: "stores no log entries" in site.run(command).out.decode())
+        assert site.run("ayder status --ready").code == 1
+        assert cluster.status_of("n3").ready
+
+        resize(disk, "128m")
+        wait_for(lambda: site.run("ayder status --ready").code == 0)
 
 
 @pytest.mark.parametrize("free_bytes", [0, 3 << 20])

@@ -3,6 +3,7 @@
 Nothing that was acknowledged is ever lost. Within the limits that the runbook states, these invariants also hold:
 
 * Deleting what filled the disks lets writes of that kind resume, and the error and the doctor advise that deletion.
+* A trim is committed even after large batches, or after a member was down while the disks filled.
 * A short absence needs no snapshot, and an emptied member whose disk fits the data needs at most two.
 * Waiting jobs keep their attempts and results. Each leader, ``queue resume`` or new fill may cost one round of jobs.
 
