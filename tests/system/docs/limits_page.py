@@ -298,7 +298,7 @@ TABLES = {
         setting("Writes that are batched into one log entry", "raft.max_block_bytes"),
         setting("A message between nodes", "cluster.max_frame_bytes"),
         Row(
-            "Log kept for a member that is [catching up](../operations/full-disk.md#catching-up)",
+            "Log kept for a member that is [catching up](disk-rules.md#catching-up)",
             f"{size(Config().storage.follower_lag_bytes)}, plus {catching_up.SNAPSHOT_FACTOR} times its snapshot's size",
             "storage.follower_lag_bytes",
         ),
