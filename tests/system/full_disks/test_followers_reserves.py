@@ -58,13 +58,13 @@ async def test_uncommitted_data_is_limited_only_while_a_disk_is_nearly_full(tmp_
         await data.produce(100)  # a node measures its disk after a write
         await trio.sleep(5)
 
-        cluster.links[leader].delay_s = 0.5
+        cluster.links[leader].delay_s = 0.1
         node = cluster.leader.node
         before_bytes = node.broker.store.segments()[-1].size_bytes
         async with trio.open_nursery() as nursery:
             for _ in range(5):
                 nursery.start_soon(data.produce_batch, 3_000_000)
-            await trio.sleep(0.4)
+            await trio.sleep(0.15)  # less than a round trip
             assert (
                 sum(info.size_bytes for info in node.broker.store.segments()) - before_bytes
             ) // 3_000_000 == uncommitted_batches
