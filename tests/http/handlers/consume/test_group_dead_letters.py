@@ -39,17 +39,17 @@ async def metric(client, name):
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("value", ["tea", ""])
-async def test_a_dead_letter_is_a_copy_of_the_record_with_its_origin(value):
+@pytest.mark.parametrize(("value", "headers"), [("tea", {"type": "x"}), ("", {"ayder-tombstone": "1"})])
+async def test_a_dead_letter_is_a_copy_of_the_record_with_its_origin(value, headers):
     async with with_dead_letter_topic() as (client, ann):
-        record = {"topic": "t", "partition": 1, "key": "k", "value": value, "headers": {"type": "x"}, "timestamp_ms": 5}
+        record = {"topic": "t", "partition": 1, "key": "k", "value": value, "headers": headers, "timestamp_ms": 5}
         await client.post(TRANSACTION, {"operations": [{"produce": record}]})
         assert (await client.post(TRANSACTION, giving_up(ann, 1, 3)))["results"] == [{"committed_offset": 3}]
 
         (letter,) = await dead_letters(client)
         assert (letter["key"], letter["value"], letter["timestamp_ms"]) == ("k", value, 5)
         origin = {"topic": "t", "partition": "1", "offset": "3", "group": "g", "attempts": "3", "reason": FAILURE["reason"]}
-        assert letter["headers"] == {"type": "x"} | {f"ayder-dead-{name}": text for name, text in origin.items()}
+        assert letter["headers"] == headers | {f"ayder-dead-{name}": text for name, text in origin.items()}
         assert await committed(client) == [None, 3]
 
 
