@@ -184,6 +184,16 @@ class PackedRecords(Kind):
     async def read_last_records(self):
         assert (await self.api.get("/broker/topics/events/records?key=k3&from=last:4"))["count"] == 4
 
+    @fixed
+    async def read_own_partition_backwards(self):
+        target = "/broker/topics/events/records?key=k4&own_partition=1&from=last:6"
+        oldest = (await self.api.get(target))["messages"][0]["offset"]
+        assert (await self.api.get(f"{target}&end_offset={oldest}"))["count"] == 4
+
+    @fixed
+    async def read_a_key_between_times(self):
+        await self.read_history("key=k5&since=2001-01-01&until=2201-01-01")
+
     @linear
     async def erasure(self):
         await self.api.erase("events", "k1")

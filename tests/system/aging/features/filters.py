@@ -4,6 +4,7 @@ import json
 from itertools import groupby
 from urllib.parse import urlencode
 
+from ayder.broker.partitioning.key_hash import partition_for_key
 from tests.support.event_streams import parse_events
 from tests.support.filters import FILTERS, matches, random_record
 from tests.system.aging.application import Feature
@@ -30,7 +31,7 @@ class Filters(Feature):
     def steps(self):
         return {
             self.produce: 5, self.check: 3, self.resume: 1, self.subscribe: 0.5, self.erase: 0.7, self.trim: 1,
-            self.add_partition: 0.3, self.log_out: 1, self.check_last: 1,
+            self.add_partition: 0.3, self.log_out: 1, self.check_last: 1, self.page_backwards: 1, self.check_times: 1,
         }  # fmt: skip
 
     async def cluster_replaced(self):
@@ -125,3 +126,23 @@ class Filters(Feature):
         assert sorted((record.partition, record.offset, record.text) for record in read) == expected
         streamed, _ = await self.stream({**USER, "from": f"last:{count}"})
         assert streamed == expected
+
+    async def page_backwards(self):
+        own = partition_for_key(USER["key"].encode(), len(self.ends))
+        expected = [place for place in self.expected(USER) if place[0] == own]
+        topic = self.client.topic(TOPIC)
+        history = []
+        oldest = None
+        while page := [record async for record in topic.read("last:20", own_partition=True, end_offset=oldest, **USER)]:
+            history[:0] = [(record.partition, record.offset, record.text) for record in page]
+            oldest = page[0].offset
+        assert history == expected
+        streamed, _ = await self.stream({**USER, "own_partition": 1})
+        assert streamed == expected
+
+    async def check_times(self):
+        everything = (await self.api("GET", f"{PATH}/records", limit=10_000, **USER))["messages"]
+        since, until = sorted(self.random.choices([0, *[record["timestamp_ms"] for record in everything]], k=2))
+        read = [record async for record in self.client.topic(TOPIC).read(since=since, until=until, **USER)]
+        expected = places(record for record in everything if since <= record["timestamp_ms"] < until)
+        assert sorted((record.partition, record.offset, record.text) for record in read) == expected
