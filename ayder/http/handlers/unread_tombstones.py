@@ -189,7 +189,7 @@ async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int,
     for group in committed.keys() | uncommitted.keys():
         offsets = committed.get(group, {})
         for topic_id in topic_ids.intersection([*map(topic_of, offsets), *uncommitted.get(group, ())]):
-            if topic_id in topics and (topic_id, group) not in state.queues.by_name:
+            if topic_id in topics and state.queues.for_workers(topic_id, group) is None:
                 backlogs[topic_id].append(_Unread(Reader(False, group, topics[topic_id].name), offsets))
         await time_slice.next_if_over()
 
@@ -209,8 +209,9 @@ async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int,
             if is_redrive_queue(queue):
                 continue
             reader = Reader(False, queue.group, topics[topic_id].name)
-            backlogs[topic_id].append(_Unfinished(reader, queue))
-            if queue.dead and (dead := state.catalogue.by_name.get(queue.settings.dead_letter)) is not None:
+            if not queue.is_for_consumers:
+                backlogs[topic_id].append(_Unfinished(reader, queue))
+            if (dead := state.catalogue.by_name.get(queue.settings.dead_letter)) is not None:
                 progress = state.queues.by_name.get((dead.topic_id, redrive_group(queue.group)))
                 backlogs[dead.topic_id].append(_DeadLetters(reader, progress))
     return backlogs

@@ -147,8 +147,8 @@ async def redrive(
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
     dispatcher = coordinator.dispatcher(progress, dead)
-    is_checked = queue.settings.order != "none" and not options.discard
-    moved_keys = RedrivenKeys(queue, topic, dead) if is_checked else None
+    is_ordered = queue.settings.order != "none" or queue.is_for_consumers
+    moved_keys = RedrivenKeys(queue, topic, dead) if is_ordered and not options.discard else None
     request = _Redrive(
         state, fetcher, coordinator.writer, coordinator.dead_letters, dispatcher, queue.group, topic, progress, dead, chosen,
         cursor, options, moved_keys,
