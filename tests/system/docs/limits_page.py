@@ -14,7 +14,7 @@ from ayder.broker.cleaning import catching_up
 from ayder.broker.queues.dispatch_state import delays
 from ayder.broker.queues.restrictions import throttle
 from ayder.broker.queues.restrictions.limits import MAX_WAITING
-from ayder.broker.reading import record_filter
+from ayder.broker.reading import bounded_search, record_filter
 from ayder.broker.state import erasure, in_flight
 from ayder.broker.writing import idempotency
 from ayder.broker.writing.entry_size import EntryLimits
@@ -207,6 +207,8 @@ TABLES = {
         Row("Shortest interval of a schedule", duration(MIN_INTERVAL_MS)),
         count("[Webhooks](http/webhooks.md) in each direction", webhook_settings._MAX_HOOKS),
         count("Secrets of a webhook", webhook_settings._MAX_SECRETS),
+        count("`key_fields` of a webhook", webhook_settings._MAX_KEY_FIELDS),
+        count("Records that an erasure or a redrive searches for its warning", bounded_search.MAX_RECORDS),
         count("Record keys, and also KV keys, in an [erasure](http/topics.md#erasure)", erase._MAX_KEYS),
         count("Erasures whose status is kept", erasure.MAX_ERASURES),
     ],
