@@ -10,6 +10,7 @@ from tests.system.aging.features.idle_groups import IdleGroups
 from tests.system.aging.features.jobs import Jobs
 from tests.system.aging.features.keys import Keys
 from tests.system.aging.features.lost_files import LostLogFiles
+from tests.system.aging.features.mirror import Mirror
 from tests.system.aging.features.operations import Archive, Maintenance, Members, Restarts, Restores
 from tests.system.aging.features.queries import Queries
 from tests.system.aging.features.records import Records
@@ -25,7 +26,7 @@ from tests.system.aging.features.workers import Workers
 
 WORKLOADS = (
     Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules, Workers, Tables, Filters, Routing, Sharing,
-    GroupDeadLetters,
+    GroupDeadLetters, Mirror,
 )  # fmt: skip
 EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups, Decay, LostDerivedFiles, LostLogFiles)
 FEATURES = (*WORKLOADS, *EVENTS)

@@ -69,15 +69,16 @@ async def _connect(port):
     return trio.SocketStream(client)
 
 
-async def serve(handler, stream):
-    """Answer each request on a connection with the status ``handler(body)``."""
+async def serve(handler, stream, *, with_headers=False):
+    """Answer each request on a connection with the status ``handler(body)``, or ``handler(body, headers)``."""
     connection = h11.Connection(h11.SERVER)
     try:
-        while isinstance(await _next_event(connection, stream), h11.Request):
+        while isinstance(request := await _next_event(connection, stream), h11.Request):
             body = b""
             while isinstance(event := await _next_event(connection, stream), h11.Data):
                 body += event.data
-            head = h11.Response(status_code=handler(body), headers=[("content-length", "0")])
+            status = handler(body, dict(request.headers)) if with_headers else handler(body)
+            head = h11.Response(status_code=status, headers=[("content-length", "0")])
             await stream.send_all(connection.send(head) + connection.send(h11.EndOfMessage()))
             connection.start_next_cycle()
     except (h11.RemoteProtocolError, trio.BrokenResourceError):

@@ -91,7 +91,7 @@ class Webhooks(Feature):
     async def check(self):
         await self.wait_until_delivered()
         assert self.received == Counter(self.sent), "events were lost, or delivered again"
-        (hook,) = (await self.api("GET", "/broker/webhooks"))["out"]
+        (hook,) = [one for one in (await self.api("GET", "/broker/webhooks"))["out"] if one["topic"] == "events"]
         assert hook["state"] in ("active", "no_topic", "standby"), hook
 
 
