@@ -1,32 +1,35 @@
 """A pytest plug-in that divides the cases of parametrized tests among the tiers.
 
-* Of a test marked ``sampled``, ``make test`` runs a tenth of the cases. The others get the mark ``slow``.
-* Of a test marked ``slow`` or ``chaos``, ``make test-slow`` runs a fifth. The others get the mark ``extra``, and ``make soak``
-  runs them. Unlike the tests marked ``soak``, they also run when pytest is given their file. The mark ``all_cases`` exempts
-  a test, or one of its cases, from this.
-* The slow tests in ``costly_tests.txt`` count as the cases of a single test, so that not every one of them runs at each commit.
-  They use more than about a second of CPU time each, which ``--cpu-times`` shows.
+Of a test marked ``sampled``, ``make test`` runs a tenth of the cases, rounded up. The others get the mark ``slow``. That sample
+is drawn at random, because every tenth row of a table could have the same value in one column, and is the same in every run.
 
-Both shares are rounded up. A sample is drawn at random, because every tenth row of a table could have the same value in one
-column, but the cases for the newest release come first.
+The cases of tests marked ``slow`` or ``chaos`` *rotate*:
 
-The sample of ``make test`` depends only on the names of the cases. That of ``make test-slow`` also has a seed, so that CI does
-not always leave out the same cases. The seed is ``TEST_SAMPLE`` if that is set, or else the commit, or without git the version.
+* A hash of its name puts each case in one of five *fifths*, where it stays whichever other cases are added.
+* ``make test-slow`` runs the fifth that the number of commits chooses, so any five consecutive commits run every case.
+  ``TEST_SAMPLE`` replaces that number.
+* A test that has no case in that fifth still runs one, unless it is *costly* (``costly_tests.py``).
+* The other cases get the mark ``extra``, and ``make soak`` runs them. Unlike the tests marked ``soak``, they also run when pytest
+  is given their file.
+
+The mark ``all_cases`` exempts a test, or one of its cases, from the rotation. Both tiers prefer cases for the newest release.
 """
 
+import hashlib
 import math
 import os
 import random
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 
 import ayder
+from tests.support import costly_tests
 from tests.support.releases import NEWEST, ROOT
 
-COSTLY = frozenset(Path(__file__).with_name("costly_tests.txt").read_text().split())
+COSTLY = frozenset(costly_tests.read())
+FIFTHS = 5
 
 
 def pytest_configure(config):
@@ -38,11 +41,16 @@ def pytest_configure(config):
 
 
 def default_seed(root):
-    """Return the commit of the checkout at ``root``, or the version if git cannot name one."""
+    """Return the number of commits of the checkout at ``root``. Without a history, return its commit, or else the version."""
+
+    def git(*words):
+        return subprocess.run(["git", *words], cwd=root, capture_output=True, text=True, check=False).stdout.strip()
+
     if not shutil.which("git"):
         return ayder.__version__
-    done = subprocess.run(["git", "rev-parse", "--verify", "HEAD"], cwd=root, capture_output=True, text=True, check=False)
-    return done.stdout[:12] or ayder.__version__
+    if git("rev-parse", "--is-shallow-repository") == "true":  # the count would always be the same
+        return git("rev-parse", "HEAD")
+    return git("rev-list", "--count", "--first-parent", "HEAD") or ayder.__version__  # a merge then counts as one commit
 
 
 def pytest_report_header():
@@ -51,27 +59,48 @@ def pytest_report_header():
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests by their marks
 def pytest_collection_modifyitems(items):
-    in_ci = [item for item in items if not _has_any(item, "soak", "extra")]
-    slow = [item for item in in_ci if _has_any(item, "slow", "chaos") and not _has_any(item, "smoke", "all_cases")]
-    sampled = [item for item in in_ci if _has_any(item, "sampled") and not _has_any(item, "slow")]
-    for case in _outside_the_sample(slow, one_in=5, seed=os.environ["TEST_SAMPLE"], pooled=COSTLY):
-        case.add_marker(pytest.mark.extra)
-    for case in _outside_the_sample(sampled, one_in=10):
-        case.add_marker(pytest.mark.slow)
+    sampled = [item for item in items if _has_any(item, "sampled") and not _has_any(item, "slow", "soak", "extra")]
+    for test, cases in rotating_tests(items).items():
+        chosen = _in_fifth(test, cases, os.environ["TEST_SAMPLE"])
+        for case in cases:
+            if case not in chosen:
+                case.add_marker(pytest.mark.extra)
+    for cases in _by_test(sampled).values():
+        for case in _outside_the_tenth(cases):
+            case.add_marker(pytest.mark.slow)
+
+
+def rotating_tests(items):
+    """Return the cases that rotate, by the name of their test."""
+    slow = [item for item in items if _has_any(item, "slow", "chaos")]
+    return _by_test([item for item in slow if not _has_any(item, "soak", "extra", "smoke", "all_cases")])
 
 
 def _has_any(item, *marks):
     return any(map(item.get_closest_marker, marks))
 
 
-def _outside_the_sample(items, *, one_in, seed="", pooled=()):
-    tables = {}
-    for item in items:
-        is_pooled = f"{item.parent.nodeid}::{item.originalname}" in pooled
-        tables.setdefault((None, "costly") if is_pooled else (item.parent, item.originalname), []).append(item)
+def _by_test(items):
+    tests = {}
+    for item in sorted(items, key=lambda item: item.name):
+        tests.setdefault(f"{item.parent.nodeid}::{item.originalname}", []).append(item)
+    return tests
 
-    for (_, name), cases in tables.items():
-        cases.sort(key=lambda case: (case.name, case.parent.nodeid))
-        random.Random(seed + name).shuffle(cases)
-        cases.sort(key=lambda case: NEWEST not in case.name)
-        yield from cases[math.ceil(len(cases) / one_in) :]
+
+def _hash(text):
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8])
+
+
+def _in_fifth(test, cases, seed):
+    number = int(seed) if seed.isdecimal() else _hash(seed)
+    chosen = {case for case in cases if _hash(f"{test} {case.name}") % FIFTHS == number % FIFTHS}
+    preferred = [case for case in cases if NEWEST in case.name] or cases
+    if test not in COSTLY and chosen.isdisjoint(preferred):
+        chosen.add(preferred[number % len(preferred)])
+    return chosen
+
+
+def _outside_the_tenth(cases):
+    random.Random(cases[0].originalname).shuffle(cases)
+    cases.sort(key=lambda case: NEWEST not in case.name)
+    return cases[math.ceil(len(cases) / 10) :]

@@ -1,12 +1,14 @@
 """The division of a test's cases among the tiers."""
 
+import subprocess
 from typing import NamedTuple
 
 import pytest
 
 import ayder
-from tests.support import sampling
+from tests.support import costly_tests, sampling
 from tests.support.releases import NEWEST, ROOT
+from tests.support.soak_collection import may_select_soak
 
 
 class Module(NamedTuple):
@@ -55,11 +57,34 @@ def cases_in_ci(cases):
     return {case.name for case in cases if not case.marks & {"extra", "soak"}}
 
 
+@pytest.fixture
+def at_commit(monkeypatch):
+    """Return a function that gives the cases that CI runs after a number of commits."""
+
+    def run(commits, cases):
+        monkeypatch.setenv("TEST_SAMPLE", str(commits))
+        return cases_in_ci(cases)
+
+    return run
+
+
 @pytest.mark.parametrize("mark", ["slow", "chaos"])
-@pytest.mark.parametrize(("size", "expected"), [(1, 1), (5, 1), (6, 2), (50, 10)])
-def test_ci_runs_a_fifth_of_the_slow_cases_but_at_least_one(mark, size, expected):
-    long_cases = [Case(f"long {number}", mark, "soak") for number in range(20)]
-    assert len(cases_in_ci([Case(number, mark) for number in range(size)] + long_cases)) == expected
+@pytest.mark.parametrize(("size", "least", "most"), [(1, 1, 1), (3, 1, 3), (500, 70, 130)])
+def test_ci_runs_about_a_fifth_of_the_slow_cases_but_at_least_one(at_commit, mark, size, least, most):
+    for commits in range(5):
+        long_cases = [Case(f"long {number}", mark, "soak") for number in range(20)]
+        assert least <= len(at_commit(commits, [Case(number, mark) for number in range(size)] + long_cases)) <= most
+
+
+@pytest.mark.parametrize("is_costly", [False, True])
+@pytest.mark.parametrize("size", [1, 7, 50])
+@pytest.mark.parametrize("first", [0, 3803])
+def test_five_consecutive_commits_run_every_case_even_if_each_adds_some(at_commit, monkeypatch, first, size, is_costly):
+    monkeypatch.setattr(sampling, "COSTLY", {"module::test_table"} if is_costly else set())
+    run = set()
+    for added in range(5):
+        run |= at_commit(first + added, [Case(number, "slow") for number in range(-added, size)])
+    assert run >= {Case(number).name for number in range(size)}
 
 
 @pytest.mark.parametrize("marks", [["sampled"], ["slow", "smoke"], ["slow", "all_cases"]])
@@ -67,14 +92,24 @@ def test_ci_runs_every_case_of_a_fast_or_exempt_test(marks):
     assert len(cases_in_ci([Case(number, *marks) for number in range(50)])) == 50
 
 
-def test_ci_runs_a_fifth_of_the_costly_tests_and_all_others(monkeypatch):
-    tests = [Case(number, "slow") for number in range(30)]
-    for number, test in enumerate(tests):
-        test.name = test.originalname = f"test_{number}"
-    monkeypatch.setattr(sampling, "COSTLY", {f"module::{test.name}" for test in tests[:20]})
-    chosen = cases_in_ci(tests)
-    assert len(chosen) == 4 + 10
-    assert chosen >= {test.name for test in tests[20:]}
+@pytest.mark.parametrize(("costly", "runs"), [({"module::test_table"}, 1), (set(), 5)])
+def test_only_a_costly_test_is_left_out_at_some_commits(at_commit, monkeypatch, costly, runs):
+    monkeypatch.setattr(sampling, "COSTLY", costly)
+    assert sum(len(at_commit(commits, [Case(0, "slow")])) for commits in range(5)) == runs
+
+
+def test_the_list_of_costly_tests_follows_the_measured_times():
+    guide = "tests/system/docs/test_guides.py::test_guide"
+    measured = {"new[a]": 3, "new[b]": 1, "now cheap": 0.4, "many[a]": 0.9, "many[b]": 0.9, "fast": 5, guide: 9}
+    times = costly_tests.average_times(f"{seconds:7.2f}\t{case}" for case, seconds in measured.items())
+    listed = {"now cheap": "2.0", "earlier": "7.0", "unmeasured": "", "deleted": "3.0"}
+    rotating = {"new", "now cheap", "many", "earlier", "unmeasured", guide}
+    assert costly_tests.updated(listed, times, rotating) == "earlier 7.0\nnew 2.0\nunmeasured\n"
+
+
+def test_the_tests_that_are_never_listed_exist():
+    places = [name.partition("::") for name in costly_tests.NEVER_LISTED]
+    assert [path for path, _, name in places if f"def {name}" not in (ROOT / path).read_text()] == []
 
 
 def test_every_costly_test_exists():
@@ -89,9 +124,9 @@ def test_the_seed_changes_only_the_slow_sample(monkeypatch):
         slow = cases_in_ci([Case(number, "slow") for number in range(50)])
         return fast, slow
 
-    fast, slow = samples("one")
-    assert samples("one") == (fast, slow)
-    other_fast, other_slow = samples("another")
+    fast, slow = samples("1")
+    assert samples("6") == (fast, slow)
+    other_fast, other_slow = samples("2")
     assert other_fast == fast
     assert other_slow != slow
 
@@ -102,7 +137,40 @@ def test_without_a_commit_the_seed_is_the_version(variable, tmp_path, monkeypatc
     assert sampling.default_seed(tmp_path) == ayder.__version__
 
 
-def test_ci_prefers_the_newest_release():
-    newest = [Case(f"{NEWEST}-{number}", "slow") for number in range(5)]
-    older = [Case(f"0.4.0-{number}", "slow") for number in range(20)]
-    assert cases_in_ci(older + newest) == {case.name for case in newest}
+@pytest.mark.slow
+def test_the_seed_counts_a_merge_as_one_commit_and_needs_the_history(tmp_path):
+    def git(*words):
+        identity = ["-c", "user.name=a", "-c", "user.email=a@example.org"]
+        subprocess.run(["git", *identity, *words], cwd=tmp_path, check=True, capture_output=True)
+
+    git("init", "--initial-branch=main")
+    git("commit", "--allow-empty", "-m", "first")
+    git("switch", "-c", "feature")
+    git("commit", "--allow-empty", "-m", "second")
+    git("switch", "main")
+    git("merge", "--no-ff", "-m", "merge", "feature")
+    assert sampling.default_seed(tmp_path) == "2"
+    git("clone", "--depth=1", tmp_path.as_uri(), "shallow")
+    assert len(sampling.default_seed(tmp_path / "shallow")) >= 40
+
+
+def test_ci_always_runs_a_case_for_the_newest_release(at_commit):
+    for commits in range(5):
+        newest = Case(NEWEST, "slow")
+        assert newest.name in at_commit(commits, [newest, *(Case(f"0.4.0-{number}", "slow") for number in range(20))])
+
+
+@pytest.mark.parametrize(
+    ("expression", "is_collected"),
+    [
+        ("not soak", False),
+        ("not (soak or extra) and (smoke or not (slow or chaos))", False),
+        ("", True),
+        ("slow", True),
+        ("soak and not chaos", True),
+        ("not soak or smoke", True),
+        ("not soak and", True),
+    ],
+)
+def test_soak_cases_are_collected_whenever_one_could_be_selected(expression, is_collected):
+    assert may_select_soak(expression) == is_collected

@@ -22,7 +22,7 @@ from tests.client.sharing.simulated import simulated
 from tests.support.soak import in_soak
 from tests.support.three_nodes import hand_over
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.all_cases]
 
 TOPICS = {"t.a": 4, "t.b": 2}
 MAX_PROCESSES = 4

@@ -24,6 +24,7 @@ def written(topic):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.all_cases
 def test_each_record_gives_a_row_a_tombstone_or_a_dead_letter(pipe, caplog, seed):
     draw = random.Random(seed)
     rows, dead_letters = [], []

@@ -173,6 +173,7 @@ class FilteredRun(Run):
 @pytest.mark.slow
 @pytest.mark.parametrize("run_class", [Run, FilteredRun])
 @short_and_long("seeds", range(1), range(1, 30))
+@pytest.mark.all_cases
 async def test_the_table_and_its_copies_equal_the_model(seeds, run_class, tmp_path):
     for seed in seeds:
         settings = {"storage__preallocate_bytes": 0, "storage__reserve_bytes": 0, "kv__map_bytes": 64 << 20}
