@@ -23,7 +23,7 @@ class Search(NamedTuple):
     more_examples: bool = True
     """Whether property tests try more examples than usual. With frontends they never do."""
     covers: tuple[str, ...] = ()
-    """The packages of ``ayder`` after whose change it runs again, even if it was clean."""
+    """The packages of ``ayder``, and the stems of ``OTHER_PARTS``, whose change ends its verdict. No job may omit this."""
 
     @property
     def can_resume(self) -> bool:
@@ -52,6 +52,11 @@ REPLICATED_STATE = (*CONSENSUS, "broker", "kv", "node")
 SERVER = (*REPLICATED_STATE, "config", "http", "runtime", "supervision")
 REQUESTS = ("formats", "http", "schedules", "schemas", "streams")
 QUERIES = ("broker", "schemas", "streams")
+NODE = (*SERVER, *REQUESTS, "archive")
+OTHER_PARTS = ("constraints", "deploy", "examples", "hatch_build.py", "pyproject.toml", "release")
+"""The code outside ``ayder`` that a job can cover."""
+PACKAGE = (*NODE, "__init__", "__main__", "cli", "client", "deprecated_imports", "py", "spark")
+EVERYTHING = (*PACKAGE, *(name.partition(".")[0] for name in OTHER_PARTS))
 
 IN_ONE_THREAD = (
     Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 4, covers=REPLICATED_STATE),
@@ -61,13 +66,16 @@ IN_ONE_THREAD = (
         "simulated clusters on stale directories", "tests.system.sim --restore --minutes {minutes}", 1, covers=REPLICATED_STATE
     ),
     Search("every branch of the Raft rules", "tests.system.sim.branches", 0, covers=("raft",)),
-    Search("other soak tests", f"{PYTEST} --numprocesses 4 -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0),
-    Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0),
-    Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0),
-    Search("every cell of the damage table", "tests.system.damage", 0),
+    Search("other soak tests", f"{PYTEST} --numprocesses 4 -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0, covers=EVERYTHING),
+    Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0, covers=PACKAGE),
+    Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0, covers=NODE),
+    Search("every cell of the damage table", "tests.system.damage", 0, covers=PACKAGE),
     Search("every cell of the value table", "tests.system.values", 0, covers=("schemas",)),
-    Search("HTTP and aging tests with frontends", f"{PYTEST} {' '.join(HTTP_TESTS)}", 0, frontends=True),
-    *(Search(f"make test on Python {version}, shuffled", f"tests.system.other_python {version}", 0) for version in NEWER_PYTHONS),
+    Search("HTTP and aging tests with frontends", f"{PYTEST} {' '.join(HTTP_TESTS)}", 0, frontends=True, covers=PACKAGE),
+    *(
+        Search(f"make test on Python {version}, shuffled", f"tests.system.other_python {version}", 0, covers=EVERYTHING)
+        for version in NEWER_PYTHONS
+    ),
     Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0, covers=("raft",)),
     Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0, covers=("raft",)),
     Search("disks after power cuts", "tests.storage --minutes {minutes}", 5, covers=LOG),
@@ -75,16 +83,28 @@ IN_ONE_THREAD = (
     Search("malformed requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True, covers=REQUESTS),
 )
 WHOLE_NODES = (
-    Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 0),
-    Search("soak tests with processes", f"{PYTEST} --numprocesses 2 -m 'soak and chaos' --ignore={IMAGE}", 0),
-    Search("the rest of the slow tier, shuffled", f"{PYTEST} --numprocesses 4 {REST_OF_SLOW_TIER}", 0, more_examples=False),
-    Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False),
-    Search("a plain user with an archive", "tests.system.plain_user archive", 0),
-    Search("a plain user with the sdist", "tests.system.plain_user sdist", 0),
-    Search("the previous release's own tests", "tests.system.previous_release", 0),
-    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
-    Search("the single executable", f"{PYTEST} -m soak {EXECUTABLE}", 0),
-    Search("limits and chaos tests with frontends", f"{PYTEST} --numprocesses 2 {' '.join(PROCESS_TESTS)}", 0, frontends=True),
+    Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 0, covers=PACKAGE),
+    Search("soak tests with processes", f"{PYTEST} --numprocesses 2 -m 'soak and chaos' --ignore={IMAGE}", 0, covers=EVERYTHING),
+    Search(
+        "the rest of the slow tier, shuffled",
+        f"{PYTEST} --numprocesses 4 {REST_OF_SLOW_TIER}",
+        0,
+        more_examples=False,
+        covers=EVERYTHING,
+    ),
+    Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False, covers=EVERYTHING),
+    Search("a plain user with an archive", "tests.system.plain_user archive", 0, covers=EVERYTHING),
+    Search("a plain user with the sdist", "tests.system.plain_user sdist", 0, covers=EVERYTHING),
+    Search("the previous release's own tests", "tests.system.previous_release", 0, covers=PACKAGE),
+    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0, covers=EVERYTHING),
+    Search("the single executable", f"{PYTEST} -m soak {EXECUTABLE}", 0, covers=EVERYTHING),
+    Search(
+        "limits and chaos tests with frontends",
+        f"{PYTEST} --numprocesses 2 {' '.join(PROCESS_TESTS)}",
+        0,
+        frontends=True,
+        covers=PACKAGE,
+    ),
     Search(
         "clusters with frontends under faults",
         "tests.system.cluster --minutes {minutes}",
@@ -99,7 +119,7 @@ WHOLE_NODES = (
         True,
         covers=("broker", "client"),
     ),
-    Search("requests at each documented limit", "tests.system.limits --minutes 0 --seed {seed}", 0),
+    Search("requests at each documented limit", "tests.system.limits --minutes 0 --seed {seed}", 0, covers=NODE),
     Search(
         "requests that combine limits", "tests.system.limits --skip-edges --minutes {minutes} --seed {seed}", 1, covers=REQUESTS
     ),

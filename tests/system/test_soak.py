@@ -1,5 +1,7 @@
 """``make soak`` keeps to its time, and the next run continues it."""
 
+import json
+import subprocess
 import threading
 import time
 
@@ -9,8 +11,9 @@ from tests.support.releases import ROOT
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
 from tests.system import soak
-from tests.system.soak import Soak, Source
+from tests.system.soak import Soak
 from tests.system.soak_jobs import PYTEST, SEARCHES, Search
+from tests.system.soak_verdicts import PATH, Source, Verdicts, source_digest
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +64,7 @@ def numbers(workers=0):
 
 def new_run(directory, seconds=3600, source=FIRST):
     (directory / "ran").write_text("")
-    return Soak(directory, time.time() + soak.LAST_TESTS_S + seconds, source)
+    return Soak(directory, time.time() + soak.LAST_TESTS_S + seconds, source, Verdicts(directory / "verdicts"))
 
 
 def ran(directory):
@@ -154,12 +157,12 @@ def test_a_lane_runs_its_searches_first_and_then_the_jobs_of_the_other(tmp_path)
 
 
 def test_progress_belongs_to_the_source_and_not_to_its_bytecode(tmp_path):
-    before = soak.source_digest(tmp_path)
+    before = source_digest(tmp_path)
     (tmp_path / "__pycache__").mkdir()
     (tmp_path / "__pycache__" / "recorder.pyc").touch()
-    assert soak.source_digest(tmp_path) == before
+    assert source_digest(tmp_path) == before
     (tmp_path / "recorder.py").write_text("")
-    assert soak.source_digest(tmp_path) != before
+    assert source_digest(tmp_path) != before
 
 
 def run_after_a_change(directory, jobs, changed):
@@ -180,26 +183,85 @@ def test_a_change_repeats_the_failed_jobs_and_those_that_cover_it(changed, repea
     first = new_run(tmp_path)
     first.run_lane(jobs)
     failed_seed = first.status(jobs[-1]).seed
-    assert first.older_verdicts(jobs) == []
 
     second = run_after_a_change(tmp_path, jobs, changed)
     assert ran(tmp_path).split() == repeated
     assert second.status(jobs[-1]).seed == failed_seed
-    older = second.older_verdicts(jobs)
-    assert [line.split()[0] for line in older] == [job.name for job in jobs if job.name not in repeated]
-    assert all(" at first;" in line for line in older)
+    (line,) = second.verdicts.missing(jobs, second.source)
+    assert line.startswith("fail ")
 
 
-def test_a_verdict_names_each_commit_on_which_its_tests_passed(tmp_path):
+@pytest.mark.parametrize(("changed", "repeated"), [("tests", "2"), ("raft", "0123")])
+def test_the_tests_that_have_passed_are_repeated_only_if_the_code_that_they_cover_has_changed(changed, repeated, tmp_path):
+    job = numbers()._replace(covers=("raft",))
     (tmp_path / "2 fails").touch()
-    new_run(tmp_path).run(numbers())
+    new_run(tmp_path).run(job)
     (tmp_path / "2 fails").unlink()
-    (line,) = run_after_a_change(tmp_path, [numbers()], ["raft"]).older_verdicts([numbers()])
-    assert ran(tmp_path) == "2"
-    assert "clean at first, second;" in line
+    run = run_after_a_change(tmp_path, [job], [changed])
+    assert ran(tmp_path) == repeated
+    assert run.verdicts.missing([job], run.source) == []
 
 
-def test_every_search_covers_packages_and_every_package_of_a_node_is_covered():
-    assert all(job.covers for job in SEARCHES if job.share)
-    outside_a_node = {"__init__", "__main__", "cli", "deprecated_imports", "py", "spark", "tests"}
-    assert {name for job in SEARCHES for name in job.covers} == Source.read(ROOT).digests.keys() - outside_a_node
+def test_a_verdict_holds_until_its_command_or_the_code_that_it_covers_changes(tmp_path):
+    jobs = [Search(name, f"recorder {name}", 0, covers=(name,)) for name in ("raft", "http", "fail")]
+    run = new_run(tmp_path)
+
+    def listed(jobs, *changed):
+        source = Source("second", FIRST.digests | dict.fromkeys(changed, "2"))
+        return [line.split()[0] for line in run.verdicts.missing(jobs, source)]
+
+    assert listed(jobs) == ["raft", "http", "fail"]
+    run.run_lane(jobs)
+    assert listed(jobs) == listed(jobs, "tests") == ["fail"]
+    assert listed(jobs, "http") == ["http", "fail"]
+    assert listed([jobs[0]._replace(words="recorder more")]) == ["raft"]
+
+
+def test_an_unfinished_job_gets_no_verdict(tmp_path, monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 120 * len(ran(tmp_path).splitlines()))
+    new_run(tmp_path, 120).run(Search("search", "recorder {minutes}", 5, covers=("raft",)))
+    assert ran(tmp_path)
+    assert not (tmp_path / "verdicts").exists()
+
+
+def test_a_checkout_without_the_logs_repeats_only_the_jobs_without_a_clean_verdict(tmp_path):
+    jobs = [Search(name, f"recorder {name} {{seed}}", 0, covers=(name,)) for name in ("raft", "http", "fail")]
+    new_run(tmp_path).run_lane(jobs)
+    failed = ran(tmp_path).splitlines()[-1]
+    for path in tmp_path.glob("*.json"):
+        path.unlink()
+    run_after_a_change(tmp_path, jobs, ["http"])
+    http, again = ran(tmp_path).splitlines()
+    assert http.startswith("http ")
+    assert again == failed
+
+
+def test_a_verdict_that_was_discarded_is_written_again_from_the_logs(tmp_path):
+    jobs = [Search("raft", "recorder raft", 0, covers=("raft",))]
+    new_run(tmp_path).run_lane(jobs)
+    (tmp_path / "verdicts").unlink()
+    run = run_after_a_change(tmp_path, jobs, ["http"])
+    assert ran(tmp_path) == ""
+    assert run.verdicts.missing(jobs, run.source) == []
+
+
+def test_neither_verdicts_nor_ignored_files_change_a_digest(tmp_path):
+    subprocess.run(["git", "init", "-q"], check=True)
+    (tmp_path / ".gitignore").write_text("generated")
+    (part := tmp_path / "part").mkdir()
+    (part / "module.py").touch()
+    before = source_digest(part)
+    (part / "generated").touch()
+    (part / PATH.name).touch()
+    assert source_digest(part) == before
+    (part / "uncommitted.py").touch()
+    assert source_digest(part) != before
+
+
+def test_every_job_covers_code_and_all_code_is_covered():
+    assert [job.name for job in SEARCHES if not job.covers] == []
+    assert {name for job in SEARCHES for name in job.covers} == Source.read(ROOT).digests.keys() - {"tests"}
+
+
+def test_every_committed_verdict_belongs_to_a_job():
+    assert json.loads(PATH.read_text()).keys() <= {job.name for job in SEARCHES}
