@@ -17,13 +17,13 @@ from ayder.storage.aof.startup import damage, set_aside
 from ayder.storage.aof.startup.inventory import take_inventory
 from ayder.storage.aof.startup.recovery import Listing
 from ayder.storage.aof.stopped_directory import open_stopped_log
-from ayder.storage.filesystem.files import REAL_FILES, Poison, open_file, pread_readable
+from ayder.storage.filesystem.files import REAL_FILES, Poison
 from ayder.storage.filesystem.read_only import ReadOnlyFiles
 from ayder.storage.metadata.checkpoint_files import newest_valid_index
 from ayder.storage.metadata.meta import META_FILE, DroppedSegments, MetaFile, MetaState
+from ayder.storage.segments.cluster_ids import read_cluster_ids
 from ayder.storage.segments.handles import FileHandles
 from ayder.storage.segments.sealed import SegmentReader
-from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from ayder.storage.segments.verification import verify_sealed
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
@@ -64,10 +64,9 @@ def _read_meta(directory: str) -> tuple[MetaState, list[str]]:
 
 def _cluster_id(directory: str) -> str:
     for path in sorted(Path(directory).glob("seg-*"), reverse=True):
-        with open_file(REAL_FILES, str(path), write=False) as fd:
-            header = SegmentHeader.decode(pread_readable(REAL_FILES, fd, SEGMENT_HEADER_BYTES, 0))
-        if header is not None:
-            return header.cluster_id
+        ids = read_cluster_ids(REAL_FILES, str(path))
+        if cluster_id := ids.owner or ids.writer:
+            return cluster_id
     return "0" * 32
 
 

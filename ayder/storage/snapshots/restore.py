@@ -4,7 +4,7 @@ A ``restoring`` marker is durably written first and durably removed last. In bet
 name and fsynced. A node does not open a directory that contains the marker; the operator must empty it and restore again.
 
 A restore can change the cluster ID, which a sealed segment stores twice. The copy in the header stays as it is, because the frame
-checksums depend on it. Only the copy in the trailer is rewritten, and that is the one that recovery checks.
+checksums depend on it. Only the copy in the trailer is rewritten (see ``storage/segments/cluster_ids.py``).
 
 A restored directory gets a ``clock`` file that makes log time continue from the newest entry. Without that file the first
 start would trust the wall clock, and a clock that is or was wrong would expire data early.

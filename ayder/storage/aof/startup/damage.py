@@ -199,7 +199,10 @@ def _valid_ends(
 
 
 def _scan(reader: SegmentReader, segment_id: int, cluster_id: str) -> _ValidEnd | None:
-    """Return where a segment's valid log frames end, or ``None`` if it has none."""
+    """Return where a segment's valid log frames end, or ``None`` if it has none.
+
+    The header must name this cluster even in a restored segment, because the result becomes the open segment and has no trailer.
+    """
     files = reader.files
     end = _ValidEnd(segment_id=segment_id, is_sealed=False)
     try:

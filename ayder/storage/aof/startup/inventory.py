@@ -14,6 +14,9 @@ of the segment reports damage. Its terms and its last time are upper bounds.
 A trailer is derived only if no restart needs the segment's entries: a checkpoint includes them, or its header says that it is
 compacted. Any other loss is left for ``recovery.py`` to report. Nothing here changes a file.
 
+A derived trailer always names this cluster, because it describes a part of this log, whatever the file contains. A foreign file
+without a trailer (``storage/segments/cluster_ids.py``) is treated like an empty one, so none of its records are used.
+
 Consecutive missing IDs count as one segment, with the last of those IDs. This also covers a lost list of dropped segments: every
 gap becomes a damaged segment, whose repair finds out whether it held any retained record.
 """
@@ -32,6 +35,7 @@ from ayder.storage.filesystem.files import open_file, pread_readable
 from ayder.storage.metadata.checkpoint_files import checkpoint_directory, newest_valid_index
 from ayder.storage.metadata.meta import DroppedSegments, MetaState
 from ayder.storage.segments import footer
+from ayder.storage.segments.cluster_ids import is_foreign
 from ayder.storage.segments.footer import COMPACTED, NO_INDEX, TRAILER_BYTES, Trailer
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
 from ayder.storage.segments.lost_trailer import locate_indexes
@@ -72,7 +76,8 @@ class _File:
     size: int = 0
     trailer: Trailer | None = None
     header: SegmentHeader | None = None
-    """Read only if there is no trailer."""
+    """Read only if there is no trailer, and discarded if the file is foreign."""
+    is_foreign: bool = False
     damage: str = ""
     """The damage in the file, assuming that it was sealed."""
     gap_start: int = 0
@@ -91,6 +96,7 @@ def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSe
     found = _examine_all(reader, ids, dropped, open_id)
     stored = {file.segment_id for file in found if file.trailer is not None}
     if any(file.trailer is None for file in found[:-1]):
+        _mark_foreign_files(reader, found, meta.cluster_id)
         _derive_trailers(reader, found, meta.cluster_id)
 
     inventory = Inventory([file.segment_id for file in found if file.trailer is not None or not file.gap_start])
@@ -99,6 +105,7 @@ def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSe
             continue
         segment = SealedSegment(reader, segment_name(file.segment_id), file.trailer, file.size)
         segment.is_derived = file.segment_id not in stored
+        segment.is_foreign = file.is_foreign
         inventory.sealed[file.segment_id] = segment
         if file.damage:
             inventory.damage[segment.name] = f"{reader.directory}/{segment.name}: {file.damage}"
@@ -153,6 +160,17 @@ def _examine(reader: SegmentReader, segment_id: int, *, is_open: bool) -> _File:
     else:
         file.damage = "the file is empty"
     return file
+
+
+def _mark_foreign_files(reader: SegmentReader, found: list[_File], cluster_id: str) -> None:
+    paths = [f"{reader.directory}/{segment_name(file.segment_id)}" for file in found]
+    for number, file in enumerate(found):
+        if file.trailer is not None or file.header is None:
+            continue
+        if is_foreign(reader.files, paths[number], cluster_id, later_paths=paths[number + 1 :]):
+            file.damage += f", and it was written by cluster {file.header.cluster_id}"
+            file.header = None
+            file.is_foreign = True
 
 
 def _derive_trailers(reader: SegmentReader, found: list[_File], cluster_id: str) -> None:
@@ -279,5 +297,5 @@ def _trailer_between(file: _File, before: _Start, after: _Start, cluster_id: str
         chain_in=own.chain,
         chain_out=after.chain,
         own_chain=0 if file.header is None else file.header.seed,
-        cluster_id=cluster_id if file.header is None else file.header.cluster_id,
+        cluster_id=cluster_id,
     )
