@@ -135,6 +135,8 @@ export interface ReadOptions extends CallOptions {
   until?: Date | number | string;
   /** Only the records before this offset. It needs `partition` or `ownPartition`. `last:10` counts back from it. */
   endOffset?: bigint | number;
+  /** The maximum number of records in one response. Lower it on a slow link. Default: 2,000. */
+  pageSize?: number;
 }
 
 export interface GroupRecord extends StoredRecord {
@@ -174,6 +176,8 @@ export interface ConsumeOptions {
    * read again. Default: 0, which commits after each page.
    */
   commitIntervalMs?: number;
+  /** The maximum number of records in one response. Default: 100, or the size of a larger batch, up to 1,000. */
+  pageSize?: number;
   /** Whether to divide the partitions among the group's running consumers. Default: false. */
   share?: boolean;
   /**

@@ -72,6 +72,21 @@ export async function aFailurePausesOnlyItsPartition() {
   }
 }
 
+export async function aPageWithOnlyPausedRecordsIsNotCommitted() {
+  await create();
+  await fill(["X", "a"]);
+  let pages = 0;
+  async function countPages(url, pass) {
+    if (url.includes("paused=")) pages += 1;
+    return pass(url.replace(/paused=[^&]*&/, "").replace("=5000", "=100"));
+  }
+  const { handle } = failing({ X: errors(1) });
+  const consumer = new Running({ via: await throughProxy(countPages), handle, backoffMs: [NEVER_MS], pageSize: 1 });
+  await until(() => pages >= 2);
+  await consumer.stop();
+  assert.deepEqual(await unread(), ["X", "a"]);
+}
+
 export async function aRecordBecomesADeadLetterAfterFiveAttempts() {
   await create();
   await fill(["a", "X", "Y", "b"]);
@@ -231,7 +246,7 @@ export async function withUnlimitedAttemptsTheThirdHangMakesADeadLetter() {
   assert.match(letter.headers["ayder-dead-reason"], /^TimeoutError/);
 }
 
-export async function aConsumerEndsOnceAHundredAbandonedCallsAreRunning() {
+export async function aConsumerEndsIfACallHangsWhileAHundredOthersAreRunning() {
   const timeOut = manualTimeouts();
   await create();
   await fill(range(200));
@@ -239,7 +254,7 @@ export async function aConsumerEndsOnceAHundredAbandonedCallsAreRunning() {
   const handle = () => ++calls && setImmediate(timeOut) && forever();
   const consumer = new Running({ via: client, handle, deadLetter, maxAttempts: 1, handlerTimeoutMs: MANUAL_TIMEOUT_MS });
   await assert.rejects(consumer.done, { name: "TimeoutError" });
-  assert.equal(calls, 100);
+  assert.equal(calls, 101);
   assert.deepEqual(await members(), []);
 }
 

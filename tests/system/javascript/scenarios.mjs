@@ -214,6 +214,16 @@ export async function nullWithAKeyGetsOneWarningBecauseItDeletesNothing() {
   assert.deepEqual(records.map((record) => record.isTombstone), [false, false, true, false, false]);
 }
 
+export async function aContinuousQueryTakesItsOptionsForWrongClocks() {
+  await create();
+  await fill([1000, 4_000_000_000_000, 2000, 1].map((at) => ({ at })));
+  const late = `${topic}.late`;
+  const window = { type: "tumbling", size_ms: 100, time_field: "at" };
+  const query = { source: { topic }, aggregate: {}, window, max_ahead_ms: 60_000, into: { kv: topic, late } };
+  await api("PUT", `/streams/${topic}`, query);
+  assert.deepEqual((await take(1, late)).map((record) => record.json()), [{ at: 1 }]);
+}
+
 export async function aHeadersObjectWorksAsHeaders() {
   await create();
   const headers = new Headers({ type: "sale" });
@@ -913,6 +923,20 @@ export async function readsOnlyTheKeysOwnPartitionOrANamedOne() {
   for (const options of [{ ownPartition: true }, { ownPartition: true, key: "k", partition }, { key: "k", endOffset: 1 }]) {
     await assert.rejects(readAll(options), TypeError);
   }
+}
+
+export async function aPageHasAtMostPageSizeRecords() {
+  await fill(range(5));
+  const counts = [];
+  async function countRecords(url, pass) {
+    const reply = await pass();
+    if (url.includes("/records")) counts.push(JSON.parse(reply.body).count);
+    return reply;
+  }
+  const counting = await throughProxy(countRecords);
+  await readAll({ pageSize: 2 }, counting);
+  await counting.consume(topic, "g", (record) => record.json() === 4 && stop.abort(), { pageSize: 3, signal });
+  assert.deepEqual(counts, [2, 2, 1, 3, 2]);
 }
 
 export async function readsBetweenTwoTimes() {

@@ -187,6 +187,22 @@ def test_a_member_writes_each_result_once_in_a_transaction(cell):
     assert cell.unread() == []
 
 
+@row(only="/transaction|/topics/")
+def test_a_members_dead_letter_is_written_once(cell):
+    cell.fill()
+    source = """
+        function handle(record) {
+          console.log(record.text());
+          if (record.text() === "1") throw new PermanentError();
+          if (record.text() === "3") stop.abort();
+        }
+        await bus.consume(name, name, handle, { share: true, deadLetter: `${name}.dead`, signal });
+    """
+    assert cell.js(source) == VALUES
+    assert cell.stored(".dead") == ["1"]
+    assert cell.unread() == []
+
+
 @row()
 def test_batches_skip_and_repeat_nothing(cell):
     cell.fill()
