@@ -1,9 +1,9 @@
-// A consumer that shares: `node sharing_member.mjs LEDGER PAUSE_FILE`. sharing.py describes its work.
+// A consumer that shares: `node sharing_member.mjs KIND LEDGER PAUSE_FILE`. sharing.py describes its work.
 import { randomUUID } from "node:crypto";
 import { appendFileSync, existsSync, unlinkSync } from "node:fs";
 import { connect } from "ayder";
 
-const [ledger, pauseFile] = process.argv.slice(2);
+const [ledger, pauseFile] = process.argv.slice(3);
 const bus = connect();
 const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
