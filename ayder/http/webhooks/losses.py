@@ -13,13 +13,16 @@ from collections import Counter
 from enum import Enum
 from typing import Final
 
+import attrs
+
 from ayder.broker.queues.dead_lettering.dead_letters import LeasedRecord
 from ayder.http.bounded_cache import BoundedCache
 
 logger = logging.getLogger("ayder.webhooks")
 
-_REMEMBERED: Final = 2048
-"""The number of recent event ids or record keys that one hook remembers."""
+_REMEMBERED: Final = 1024
+"""The number of recent event ids, or of keys with unaccepted records, that one hook remembers."""
+_REMEMBERED_OF_KEY: Final = 16
 
 
 class Loss(Enum):
@@ -33,6 +36,14 @@ class Loss(Enum):
     REORDERED = "records were delivered after a newer one of their key; order the queue with `ayder queue update --order key`"
 
 
+@attrs.define
+class _Unaccepted:
+    """The records of one key that were sent but not accepted, and the highest offset that has been accepted meanwhile."""
+
+    offsets: set[int] = attrs.Factory(set)
+    newest_accepted: int = -1
+
+
 class Losses:
     """The losses of one hook. ``labels`` identify it in the log."""
 
@@ -40,11 +51,10 @@ class Losses:
         self._labels = labels
         self._counts = Counter[Loss]()
         self._data_by_id = BoundedCache[bytes, bytes](_REMEMBERED)
-        self._newest_offsets = BoundedCache[int, int](_REMEMBERED)
+        self._unaccepted = BoundedCache[int, _Unaccepted](_REMEMBERED)
 
-    @property
-    def hints(self) -> list[str]:
-        return [f"{loss.value} ({count:,} so far)" for loss, count in self._counts.items()]
+    def hints(self, *, without: Loss | None = None) -> list[str]:
+        return [f"{loss.value} ({count:,} so far)" for loss, count in self._counts.items() if loss is not without]
 
     def add(self, loss: Loss) -> bool:
         """Count a loss. Return whether it is the first of its kind, which is also logged."""
@@ -54,9 +64,6 @@ class Losses:
             logger.warning("a webhook has lost information: %s", loss.value, extra=self._labels)
         return is_first
 
-    def forget(self, loss: Loss) -> None:
-        del self._counts[loss]
-
     def reuses_id(self, id_digest: bytes, data_digest: bytes, *, is_duplicate: bool) -> bool:
         """Remember an inbound event, and return whether it was taken for a duplicate of one with other data."""
         if is_duplicate:
@@ -64,10 +71,23 @@ class Losses:
         self._data_by_id.add(id_digest, data_digest)
         return False
 
-    def was_overtaken(self, record: LeasedRecord) -> bool:
-        """Remember that the receiver has accepted a record, and return whether it already had a newer one with that key."""
+    def note_attempt(self, record: LeasedRecord) -> None:
+        """Remember a record that is about to be sent, until the receiver accepts it."""
         key_digest = hash((record.partition, record.key))
-        if record.offset < self._newest_offsets.get(key_digest, record.offset):
-            return True
-        self._newest_offsets.add(key_digest, record.offset)
-        return False
+        if key_digest not in self._unaccepted:
+            self._unaccepted.add(key_digest, _Unaccepted())
+        offsets = self._unaccepted[key_digest].offsets
+        if len(offsets) < _REMEMBERED_OF_KEY:
+            offsets.add(record.offset)
+
+    def was_overtaken(self, record: LeasedRecord) -> bool:
+        """Note that the receiver has accepted a record, and return whether it already had a newer one with that key."""
+        key_digest = hash((record.partition, record.key))
+        unaccepted = self._unaccepted.get(key_digest)
+        if unaccepted is None:
+            return False
+        unaccepted.offsets.discard(record.offset)
+        unaccepted.newest_accepted = max(unaccepted.newest_accepted, record.offset)
+        if not unaccepted.offsets:
+            del self._unaccepted[key_digest]
+        return record.offset < unaccepted.newest_accepted

@@ -131,6 +131,8 @@ async def test_an_unordered_hook_warns_only_once_a_key_was_out_of_order(tmp_path
         last_was_accepted.set()
         await drained(node)
         assert ("--order key" in node.outbound().get("hint", "")) == is_lost
+        await node.client.call("PATCH", "/broker/queue/t/g", {"order": "key"}, ok=200)
+        assert "hint" not in node.outbound()
     assert len(logged_losses(caplog)) == is_lost
 
 
