@@ -16,6 +16,8 @@ ROUND_S = 1
 RESUME_S = 60
 SMALL_JOB_BYTES = 2000
 BYTES_PER_S = 2e6
+EXTRA_PRODUCERS = 6
+"""While a member returns. A single producer would spend that time waiting for one write."""
 BATCH_PRODUCERS = 12
 BATCH_LINK_BYTES_PER_S = 30e6
 ADVICE = {"records": "ayder topic trim", "keys": "ayder kv rm", "results": "ayder kv rm", "another program": "other files"}
@@ -34,7 +36,7 @@ class Run:
         """The members whose disks another program keeps filling."""
         self.absent = None
         """The follower that is down while the disks fill."""
-        self.batch_producers = BATCH_PRODUCERS
+        self.has_deleted = False
         self.resumes = 0
         self.rounds = 0
 
@@ -93,10 +95,22 @@ class Run:
         return is_written
 
     async def write_batches(self):
+        """Let a dozen producers keep the leader's queue full for a while, and return whether any batch was accepted."""
+        if self.has_deleted:  # a dozen would fill the disks again at once
+            return await self.data.produce_batch(self.scenario.batch_bytes)
+
+        async def produce():
+            while trio.current_time() < deadline:
+                if not await self.data.produce_batch(self.scenario.batch_bytes):
+                    if self.data.was_rejected:
+                        return
+                    await trio.sleep(0.3)
+
         accepted_bytes = self.data.accepted_bytes
+        deadline = trio.current_time() + 5
         async with trio.open_nursery() as nursery:
-            for _ in range(self.batch_producers):
-                nursery.start_soon(self.data.produce_batch, self.scenario.batch_bytes)
+            for _ in range(BATCH_PRODUCERS):
+                nursery.start_soon(produce)
         return self.data.accepted_bytes > accepted_bytes
 
     async def fill(self):
@@ -153,9 +167,20 @@ class Run:
         name = self.absent
         self.absent = None
         usual_bytes_per_s = cluster.links[name].bytes_per_s
-        cluster.links[name].bytes_per_s = cluster.disk_bytes[name] / 8
+        cluster.links[name].bytes_per_s = cluster.disk_bytes[name] / 15
         await cluster.start(name)
-        await self.go_on(30, lambda: cluster.has_caught_up(name))
+
+        async def produce():
+            while not is_over:
+                await self.data.produce(self.scenario.value_bytes)
+                await trio.sleep(ROUND_S)
+
+        is_over = False
+        async with trio.open_nursery() as nursery:
+            for _ in range(EXTRA_PRODUCERS if self.filler == "records" else 0):
+                nursery.start_soon(produce)
+            await self.go_on(30, lambda: cluster.has_caught_up(name))
+            is_over = True
         cluster.links[name].bytes_per_s = usual_bytes_per_s
 
     async def stage(self, incident):
@@ -257,7 +282,7 @@ class Run:
         self.enlarge_outgrown_disks()
         self.data.sent_to_full_disk.clear()
 
-        self.batch_producers = 1  # a dozen would fill the disks again at once
+        self.has_deleted = True
         wanted_bytes = self.data.accepted_bytes + 500_000
         with trio.move_on_after(RESUME_S) as waiting:
             while self.data.accepted_bytes < wanted_bytes:
