@@ -141,7 +141,7 @@ async def test_a_segment_that_was_restored_from_an_archive_may_lose_its_trailer(
     await write_log(tmp_path / "old", "native", "packed")
     async with archiving(tmp_path / "old") as client:
         await archived(client)
-    assert command(tmp_path, "new") == 0
+    assert command(tmp_path, "new", "--new-cluster") == 0
     destroy_trailer(segment_path(tmp_path / "new", 2))
     assert await readable_values(tmp_path / "new") == OWN_VALUES
 
