@@ -75,6 +75,8 @@ async def test_a_start_never_undoes_a_seek(to, is_seek_first, is_queued):
     requests = [seek, (START, {"topics": "t", "default_from": "latest"})]
     async with running() as client:
         await create(client, "t")
+        # Transactions and other writes alternate, so after this one a queued seek precedes the start's transaction.
+        await client.post("/broker/transaction", {"operations": [{"produce": {"topic": "out", "value": "x"}}]})
         poller = client.node.driver.poller
         write_entry = poller.iteration_ended
         if is_queued:
