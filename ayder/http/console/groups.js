@@ -286,8 +286,8 @@ function deleteSection(group, latestInfo) {
         `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;
       const sqs = group === "sqs" ? "Every SQS queue belongs to this group and will be deleted. " : "";
       if (!(await confirmDeletion(group, sqs + lost))) return;
-      await call("DELETE", ["broker", "groups", group]);
-      notify(`${group} was deleted.`);
+      const { warning } = await call("DELETE", ["broker", "groups", group]);
+      notify(warning ? `${group} was deleted, but ${warning}.` : `${group} was deleted.`, warning ? "failed" : "done");
       location.hash = "#/groups";
     },
     { kind: "danger", where: outcome },

@@ -50,3 +50,21 @@ def test_a_reset_warns_of_a_consumer_that_does_not_share(browser, node, to):
     browser.see("Consumers that share follow the reset.")
     browser.click("dialog button", "Reset")
     assert "without sharing" in browser.until("document.querySelector('form .notice')?.innerText")
+
+
+def test_a_groups_dead_letter_is_listed_and_redriven(browser, node):
+    node.produce("appraisals", {"value": "vase", "partition": 0})
+    node.call("PUT", "/broker/groups/appraising/topics/appraisals", {"dead_letter": "appraisals.dead"})
+    failure = {"attempts": 3, "reason": "KeyError: price"}
+    commit = {"topic": "appraisals", "group": "appraising", "partition": 0, "offset": 0, "dead_letter": failure}
+    node.call("POST", "/broker/transaction", {"operations": [{"commit": commit}]})
+
+    sign_in(browser, node)
+    browser.click("nav a", "Queues")
+    browser.click("td a", "appraising")
+    browser.see("counted by the group's consumers")
+    browser.click(".tabs a", "Dead letters")
+    browser.see("KeyError: price")
+    browser.fill("Reason prefix", "KeyError")
+    browser.click("form button", "Redrive")
+    browser.see("1 record sent back to the queue.")
