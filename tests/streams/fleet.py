@@ -69,11 +69,15 @@ def old_upload(devices, first):
     return [Reading(8000, device, first + step) for step in range(0, 20_000, TICK) for device in devices]
 
 
-def yesterday(chance, wrong_by):
-    """Yield a day-old recording that is uploaded in parts, in which one reading's time is wrong."""
-    for reading in fleet(chance, sent=lambda device, tick: tick - tick % 1000):
+def yesterday(chance, wrong_by, sent=lambda device, tick: tick - tick % 1000):
+    """Yield a day-old recording that is uploaded in parts, in which one part of the odd device has wrong times."""
+    for reading in fleet(chance, sent=sent):
         is_wrong = reading.device == ODD_DEVICE and reading.sent == 1000
         yield Reading(reading.sent, reading.device, reading.at - 24 * HOUR + wrong_by * is_wrong, not is_wrong)
+
+
+def stalling(device, tick):
+    return 1000 if tick < 4000 else 15_000
 
 
 def at_1970(chance, since):
@@ -106,6 +110,7 @@ SCENARIOS = {
     "replay, all in the past": (4, lambda c: burst(-YEAR)),
     "year fast inside an older upload": (1, lambda c: yesterday(c, YEAR)),
     "10 s ahead inside an older upload": (1, lambda c: yesterday(c, 24 * HOUR + 10_000)),
+    "upload that stalls, with a wrong clock": (1, lambda c: yesterday(c, 24 * HOUR + 5000, stalling)),
     "test, all in the future": (4, lambda c: burst(YEAR)),
     "test, a minute from now on": (1, lambda c: burst(0)),
     "test, flushed by a future time": (1, lambda c: [*(r for r in fleet(c) if r.sent < 3000), Reading(3000, 0, HOUR, False)]),

@@ -111,6 +111,16 @@ def test_with_max_ahead_a_fast_clock_costs_no_other_record(name, kind):
         assert Leader(scenario, with_options(kind)).run(created=created, crashes=crashes).found().keys() >= good
 
 
+@pytest.mark.parametrize("kind", ["tumbling", "session", "join"])
+def test_an_ignored_time_does_not_let_the_clock_close_more_windows_during_a_pause(kind):
+    body = with_options(kind) | ({"join": {"type": "left"}} if kind == "join" else {})
+    name = "upload that stalls, with a wrong clock"
+    with_wrong_clock = Leader(Scenario(name, kind, seed=0), body).run()
+    without = Leader(Scenario(name, kind, seed=0, only_good=True), body).run()
+    assert without.missing()
+    assert with_wrong_clock.missing() == without.missing()
+
+
 @pytest.mark.parametrize("kind", ["tumbling", "session"])
 def test_an_ignored_time_gets_its_row_when_that_time_has_come(kind):
     scenario = Scenario("2 s fast", kind, seed=0)
