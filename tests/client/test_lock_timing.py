@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import random
 from types import SimpleNamespace
 
 import pytest
@@ -9,8 +10,18 @@ import pytest
 from ayder.client import Conflict, Unavailable
 from ayder.client.client import new_session
 from ayder.client.locks import Lock, LockLost
-from ayder.client.requests.plans import Broken, Wait
+from ayder.client.requests.plans import Broken, Pause, Wait
 from tests.client.fake_cluster import LOST, FakeCluster, answer, parameters
+
+
+def backend_of(node):
+    """Return a backend that runs plans against ``node``, and starts no background work."""
+    return SimpleNamespace(
+        is_async=False,
+        run=node.run,
+        event=lambda: SimpleNamespace(set=lambda: None),
+        start=lambda plan, idle_s: SimpleNamespace(join=lambda timeout: None),
+    )
 
 
 class LockNode(FakeCluster):
@@ -26,13 +37,7 @@ class LockNode(FakeCluster):
         self.expires_at = math.inf
         self._results = {}
         self._block_ends_at = math.inf
-        backend = SimpleNamespace(
-            is_async=False,
-            run=self.run,
-            event=lambda: SimpleNamespace(set=lambda: None),
-            start=lambda plan, idle_s: SimpleNamespace(join=lambda timeout: None),
-        )
-        self.lock = Lock(new_session(backend, self.policy()), "/kv/n", "lock", ttl, wait=0)
+        self.lock = Lock(new_session(backend_of(self), self.policy()), "/kv/n", "lock", ttl, wait=0)
 
     @property
     def is_held(self):
@@ -133,3 +138,50 @@ def test_a_released_lock_does_not_become_lost():
         pass
     node.now += 60
     assert not lock.lost
+
+
+class ContendedNode(FakeCluster):
+    """Another program holds the lock. Each watch reports the next of ``events``, and the lock is free after the last."""
+
+    def __init__(self, *events, wait=None):
+        super().__init__(a=self._respond)
+        self.events = list(events)
+        self.pauses = []
+        self.lock = Lock(new_session(backend_of(self), self.policy()), "/kv/n", "lock", 30, wait)
+
+    def _do(self, effect):
+        if isinstance(effect, Pause):
+            self.pauses.append(effect.seconds)
+        return super()._do(effect)
+
+    def _respond(self, exchange):
+        if "watch" in parameters(exchange):
+            return answer(200, {"changes": [{"revision": 2, "type": self.events.pop(0), "key": "lock"}], "next_since": 2})
+        if self.events:
+            return answer(409, {"error": "cas_mismatch", "current": 1})
+        return answer(200, {"cas": 3, "deleted": True})
+
+
+@pytest.mark.parametrize(
+    ("events", "pauses"),
+    [
+        (["put"] * 9 + ["delete"], []),
+        (["put"] * 9 + ["expire"], []),
+        (["delete"] * 6, [0.05, 0.2, 0.8, 2, 2]),
+        (["delete", "expire", "put", "delete", "delete"], [0.05, 0.2, 0.05]),
+    ],
+)
+def test_a_waiter_backs_off_only_after_losing_a_race(monkeypatch, events, pauses):
+    monkeypatch.setattr(random, "uniform", lambda _least, most: most)
+    node = ContendedNode(*events)
+    with node.lock:
+        assert node.pauses == pauses
+
+
+def test_backing_off_does_not_exceed_the_time_limit(monkeypatch):
+    monkeypatch.setattr(random, "uniform", lambda _least, most: most)
+    node = ContendedNode(*["delete"] * 9, wait=0.5)
+    began = node.now
+    with pytest.raises(Conflict), node.lock:
+        pass
+    assert node.now - began == pytest.approx(0.5, abs=0.01)
