@@ -133,6 +133,7 @@ class _Client:
         if url.scheme == "https":
             context = ssl._create_default_https_context()  # noqa: SLF001 - as in http.client; a program may replace it (PEP 476)
             if ssl._create_default_https_context is ssl.create_default_context:  # noqa: SLF001
+                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
                 context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on; many private CAs fail it
             connection = http.client.HTTPSConnection(url.hostname or "", url.port, timeout=_TIMEOUT_S, context=context)
         else:

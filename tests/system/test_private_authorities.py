@@ -1,4 +1,7 @@
-"""Every TLS client accepts a CA as ``openssl req -x509`` makes it, which the default context rejects from Python 3.13 on."""
+"""Every TLS client accepts a CA as ``openssl req -x509`` makes it, which the default context rejects from Python 3.13 on.
+
+They also accept an intermediate CA without its root, which the default context rejects before Python 3.13.
+"""
 
 import datetime
 import http.server
@@ -31,9 +34,9 @@ class Responder(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def certificate(name, key, issuer_key, extension):
+def certificate(name, key, issuer_key, extension, issuer_name="authority"):
     """Return a certificate in PEM, without the key usage and the key identifiers that RFC 5280 requires."""
-    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={one}") for one in (name, "authority"))
+    subject, issuer = (x509.Name.from_rfc4514_string(f"CN={one}") for one in (name, issuer_name))
     validity = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC), datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
     builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), *validity)
     return (
@@ -45,23 +48,27 @@ def certificate(name, key, issuer_key, extension):
 
 @pytest.fixture(autouse=True)
 def strict_by_default(monkeypatch):
-    """Give every version the default of Python 3.13."""
+    """Give every version the stricter of the defaults of Python 3.11 and 3.13."""
     create = ssl.create_default_context
 
     def create_strict(*arguments, **options):
         context = create(*arguments, **options)
         context.verify_flags |= ssl.VERIFY_X509_STRICT
+        context.verify_flags &= ~ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
     monkeypatch.setattr(ssl, "create_default_context", create_strict)
     monkeypatch.setattr(ssl, "_create_default_https_context", create_strict)
 
 
-@pytest.fixture
-def server(tmp_path):
+@pytest.fixture(params=["root", "intermediate"])
+def server(request, tmp_path):
     """The URL of a server and the file of its CA."""
-    ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-    (tmp_path / "ca.pem").write_bytes(certificate("authority", ca_key, ca_key, x509.BasicConstraints(True, None)))
+    root_key, ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(3))
+    issuer_key, issuer_name = (ca_key, "authority") if request.param == "root" else (root_key, "root")
+    (tmp_path / "ca.pem").write_bytes(
+        certificate("authority", ca_key, issuer_key, x509.BasicConstraints(True, None), issuer_name)
+    )
     own = certificate("node", key, ca_key, x509.SubjectAlternativeName([x509.DNSName("localhost")]))
     own += key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     (tmp_path / "node.pem").write_bytes(own)

@@ -228,9 +228,10 @@ def split_origin(origin: str) -> tuple[str, int, bool]:
 
 
 def default_context(*, cafile: str | None = None, capath: str | None = None) -> ssl.SSLContext:
-    """Return Python's default TLS context, without the strict checks of Python 3.13 and later, which many private CAs fail."""
+    """Return Python's default TLS context, adjusted to accept the same certificates on every version of Python."""
     context = ssl.create_default_context(cafile=cafile, capath=capath)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on; many private CAs fail it
     return context
 
 
