@@ -112,11 +112,14 @@ def test_the_three_consumers_of_the_readme_share_its_topic(tmp_path: Path) -> No
                 wait_for(lambda: shares() == [2, 3, 3])
                 run(Example(0, "sh", write), server.url, tmp_path)
                 wait_for(lambda: len(printed()) >= 9, output.read_text)
+                partitions = {record.text: record.partition for record in ayder.topic("greetings").read()}
             finally:
                 os.killpg(shell.pid, signal.SIGKILL)
 
     assert sorted(value for _, value in printed()) == [*"12345678", "hello"]
-    assert {consumer for consumer, _ in printed()} == {"1", "2", "3"}
+    # Records without a key get random partitions, so a consumer may get none. Any consumer may have printed the first record.
+    readers = {(partitions[value], consumer) for consumer, value in printed() if value != "hello"}
+    assert len(readers) == len({partition for partition, _ in readers})
 
 
 @pytest.mark.slow
