@@ -6,13 +6,11 @@ spread among those of 5,000 other keys. No key is read twice in a case.
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import json
 import random
 import re
 import resource
-import signal
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,9 +23,9 @@ from typing import Any, NamedTuple
 import trio
 
 from ayder.client import Client
-from bench import baselines, nats, page
+from bench import baselines, nats
 from bench.cluster import cluster
-from bench.node import AUTH, REPOSITORY, Node, free_port, fresh_directory
+from bench.node import AUTH, Node, free_port, fresh_directory
 from bench.waiting_clients import PATIENCE_S, RAISED_LIMITS
 from tests.support.waiting import wait_for
 
@@ -331,7 +329,8 @@ def beside_a_large_topic(root: Path, scaled: Callable[[int], int]) -> list[Row]:
                 ayder.absent(topic, 0)
             nodes.append(ayder)
         if large.size == FLEET_SIZES[1]:
-            assert json.loads(node.call("GET", "/admin/checkup")[0])["is_key_index_full"]
+            checkup = json.loads(node.call("GET", "/admin/checkup")[0])
+            assert checkup.get("is_key_index_full"), (checkup["memory"], node.log)
 
         alone, crowded = nodes
         beside = _costs("last_of_device", [(alone, small), (crowded, small)])
@@ -393,19 +392,3 @@ def reconnects(root: Path, records: int) -> list[float]:
             nodes.wait_healthy(name)
         catch_up = partial(trio.run, _catch_up, list(survivors.values()), urls)
         return [*catch_up(cursor, topic.history // 5), *catch_up("", topic.history)]
-
-
-def main() -> None:
-    from bench.sections import SECTIONS, Scale
-
-    parser = argparse.ArgumentParser(description="Measure reads by key beside a large topic, and rewrite that table.")
-    parser.add_argument("--data-root", type=Path, default=Path("data"))
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the nodes must be stopped
-    with fresh_directory(parser.parse_args().data_root.resolve()) as directory:
-        text = SECTIONS["key_index"](Scale(directory, is_trial=False)).text
-    page.fill(REPOSITORY / page.DETAILS, {"key_index": text})
-    print(text)
-
-
-if __name__ == "__main__":
-    main()

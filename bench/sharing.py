@@ -1,14 +1,12 @@
-"""Consumers that share a group's partitions: ``python -m bench.sharing`` measures their section, and rewrites only that.
+"""Consumers that share a group's partitions.
 
 Every consumer is the Python client's ``consume``, in a process that ``workers/group_consumer.py`` runs.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import random
-import signal
 import subprocess
 import sys
 import threading
@@ -21,11 +19,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ayder.client import Client
-from bench import nats, page, timed_node
+from bench import nats, timed_node
 from bench.baselines import process
 from bench.cluster import NAMES
 from bench.node import REPOSITORY, Node, free_port, fresh_directory
-from bench.requirements import require
 from bench.workers.progress import Progress
 from tests.support.waiting import wait_for
 
@@ -269,20 +266,3 @@ def longest_steps(root: Path, topics: int, steady_s: float) -> Steps:
                 group.remove_oldest(subprocess.Popen.terminate)
 
         return Steps(step_during(begin), step_during(lambda: time.sleep(steady_s)), step_during(leave))
-
-
-def main() -> None:
-    from bench.sections import SECTIONS, Scale
-
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--data-root", type=Path, default=Path("data"))
-    require("nats-server")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the nodes and consumers must be stopped
-    with fresh_directory(parser.parse_args().data_root.resolve()) as directory:
-        text = SECTIONS["shared_groups"](Scale(directory, is_trial=False)).text
-    page.fill(REPOSITORY / page.PAGE, {"shared_groups": text})
-    print(text)
-
-
-if __name__ == "__main__":
-    main()

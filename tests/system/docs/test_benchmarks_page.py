@@ -1,9 +1,11 @@
 """The benchmarks can write every table of their page, and the README's."""
 
+import graphlib
 import itertools
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
+import grimp
 import pytest
 
 from ayder.client import AyderError, Client
@@ -69,3 +71,9 @@ def test_the_production_case_sends_what_the_python_client_sends():
                 connection.sendall(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
                 assert isinstance(sending.exception(), AyderError)
     assert request == three_nodes.client_request(port, "t1", 7, b"value", "abc")
+
+
+@pytest.mark.slow
+def test_the_benchmarks_have_no_import_cycle():
+    graph = grimp.build_graph("bench", cache_dir=None)
+    graphlib.TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
