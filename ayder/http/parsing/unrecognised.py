@@ -58,7 +58,7 @@ class KnownParameters:
 
         name_warnings = []  # reported only in the header
         value_warnings = []  # reported in the header and in the body
-        seen = []
+        seen: list[bytes] = []
         for name, value in _first_pairs(query):
             parameter = self._by_name.get(name)
             if parameter is None:

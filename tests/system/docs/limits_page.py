@@ -14,7 +14,7 @@ from ayder.broker.cleaning import catching_up
 from ayder.broker.queues.dispatch_state import delays
 from ayder.broker.queues.restrictions import throttle
 from ayder.broker.queues.restrictions.limits import MAX_WAITING
-from ayder.broker.reading import bounded_search, record_filter
+from ayder.broker.reading import bounded_search, key_index, record_filter
 from ayder.broker.state import erasure, in_flight
 from ayder.broker.writing import idempotency
 from ayder.broker.writing.entry_size import EntryLimits
@@ -189,6 +189,7 @@ TABLES = {
         count("Values in a filter's `header`", matching.MAX_HEADER_VALUES),
         count("Records scanned for one filtered page", record_filter._MAX_SCANNED_RECORDS),
         Row("Data scanned for one filtered page", size(record_filter._MAX_SCANNED_BYTES)),
+        Row("Memory of a node's [key index](http/reading.md#the-key-index)", size(key_index.MAX_BYTES)),
         count("Different prefix and header filters among a topic's event streams", MAX_FILTERS_PER_TOPIC),
         Row("Key of a row in a [table](stream-rules.md#continuous-queries)", size(steps.MAX_TABLE_KEY_BYTES)),
     ],
