@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import random
 from types import SimpleNamespace
 
 import pytest
@@ -171,15 +170,13 @@ class ContendedNode(FakeCluster):
         (["delete", "expire", "put", "delete", "delete"], [0.05, 0.2, 0.05]),
     ],
 )
-def test_a_waiter_backs_off_only_after_losing_a_race(monkeypatch, events, pauses):
-    monkeypatch.setattr(random, "uniform", lambda _least, most: most)
+def test_a_waiter_backs_off_only_after_losing_a_race(events, pauses):
     node = ContendedNode(*events)
     with node.lock:
         assert node.pauses == pauses
 
 
-def test_backing_off_does_not_exceed_the_time_limit(monkeypatch):
-    monkeypatch.setattr(random, "uniform", lambda _least, most: most)
+def test_backing_off_does_not_exceed_the_time_limit():
     node = ContendedNode(*["delete"] * 9, wait=0.5)
     began = node.now
     with pytest.raises(Conflict), node.lock:
