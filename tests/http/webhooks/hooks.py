@@ -17,10 +17,12 @@ from standardwebhooks import Webhook
 from ayder.config import launch
 from ayder.http.serve import ServedNode
 from tests.support.in_process import Client, flags_of, scoped_tokens, started
+from tests.support.waiting import until
 
 SECRET = "whsec_" + base64.b64encode(b"the first secret of the tests").decode()
 OTHER_SECRET = "whsec_" + base64.b64encode(b"the second secret of the tests").decode()
 URL_SECRET = "s3cret-in-the-url-0123456789"
+TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 
 
 def secret_file(directory: Path, name: str, secret: str) -> str:
@@ -84,6 +86,17 @@ async def configured(directory: Path, toml: str, **settings: object) -> AsyncIte
         await parts.node.wait_ready()
         yield Configured(parts.client, parts.served, file)
         nursery.cancel_scope.cancel()
+
+
+async def prepare(node, typed, partitions=1, **queue):
+    await node.client.post("/broker/topics", {"name": "t", "partitions": partitions})
+    await node.client.call("PUT", "/broker/queue/t/g", queue, ok=200)
+    body = "\n".join(json.dumps(one if isinstance(one, dict) else {"value": str(one)}) for one in typed).encode()
+    await node.client.call("POST", "/broker/topics/t/produce-ndjson", body, headers=TYPED, ok=200)
+
+
+async def drained(node, number=0):
+    await until(lambda: node.outbound(number)["state"] != "standby" and node.outbound(number)["pending"] == 0)
 
 
 @attrs.frozen

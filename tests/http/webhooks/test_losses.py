@@ -7,8 +7,18 @@ import json
 import pytest
 import trio
 
-from tests.http.webhooks.hooks import SECRET, URL_SECRET, configured, entry, receiving, records, secret_file, send
-from tests.http.webhooks.test_outbound import drained, prepare
+from tests.http.webhooks.hooks import (
+    SECRET,
+    URL_SECRET,
+    configured,
+    drained,
+    entry,
+    prepare,
+    receiving,
+    records,
+    secret_file,
+    send,
+)
 from tests.support.waiting import until
 
 URL = f"/hooks/in/{URL_SECRET}"

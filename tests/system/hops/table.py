@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from ayder.client import Message, PermanentError
 from tests.http.webhooks.hooks import URL_SECRET
+from tests.support.event_streams import read_events
 from tests.support.sqs import signed_headers
 from tests.support.waiting import wait_for
 from tests.system.hops.scene import DELETED, EMPTY_TOMBSTONE, LATE, VALUED_TOMBSTONE, Change, Scene, messages
@@ -354,7 +355,7 @@ def out_export_with_metadata(scene):
 @hop()
 def out_event_stream(scene):
     with scene.open("GET", f"{TOPICS}/{scene.topic}/records?from=earliest", headers={"Accept": "text/event-stream"}) as stream:
-        events = (json.loads(line.removeprefix(b"data:")) for line in stream if line.startswith(b"data:"))
+        events = (json.loads(event["data"]) for event in read_events(stream) if "data" in event)
         return list(map(Change.of_json, islice(events, len(scene.changes))))
 
 

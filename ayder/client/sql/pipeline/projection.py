@@ -131,7 +131,7 @@ def _path_of(expression: Node) -> list[_Step]:
         return [name.lower() for name in expression["column_names"]]
     if expression.get("class") not in ("OPERATOR", "FUNCTION") or method_receiver(expression):
         return []
-    operation = expression.get("function_name", expression["type"]).lower()
+    operation = str(expression.get("function_name", expression["type"])).lower()
     if operation not in _EXTRACTS or len(arguments := arguments_of(expression)) != 2:
         return []
 
