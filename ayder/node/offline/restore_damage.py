@@ -119,7 +119,7 @@ def _rewrite_segments(target: SegmentReader, source: Source, image: StateImage, 
         if segment.segment_id not in source.problems:
             continue
         found = survey(segment, log_starts, view, end_offsets)
-        data = readable_bytes(f"{source.path}/{LOG}/{segment.name}") if found.lost and not segment.is_foreign else b""
+        data = readable_bytes(f"{source.path}/{LOG}/{segment.name}") if found.lost else b""
         filled, missing = fill_gaps(found, data, view.sealed[number - 1] if number else None)
         lost += missing
 

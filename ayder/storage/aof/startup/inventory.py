@@ -15,7 +15,7 @@ A trailer is derived only if no restart needs the segment's entries: a checkpoin
 compacted. Any other loss is left for ``recovery.py`` to report. Nothing here changes a file.
 
 A derived trailer always names this cluster, because it describes a part of this log, whatever the file contains. A foreign file
-without a trailer (``storage/segments/cluster_ids.py``) is treated like an empty one, so none of its records are used.
+without a trailer (``storage/segments/cluster_ids.py``) is treated like an empty one by a node that will serve the log.
 
 Consecutive missing IDs count as one segment, with the last of those IDs. This also covers a lost list of dropped segments: every
 gap becomes a damaged segment, whose repair finds out whether it held any retained record.
@@ -77,7 +77,6 @@ class _File:
     trailer: Trailer | None = None
     header: SegmentHeader | None = None
     """Read only if there is no trailer, and discarded if the file is foreign."""
-    is_foreign: bool = False
     damage: str = ""
     """The damage in the file, assuming that it was sealed."""
     gap_start: int = 0
@@ -89,14 +88,17 @@ class _File:
         return described is not None and bool(described.flags & COMPACTED)
 
 
-def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSegments, meta: MetaState) -> Inventory:
+def take_inventory(
+    reader: SegmentReader, ids: Sequence[int], dropped: DroppedSegments, meta: MetaState, *, will_serve: bool = True
+) -> Inventory:
     """Examine the segments ``ids``, which are those on disk. Raises ``OSError``, or ``CorruptLog`` for a newer format."""
     # The open segment may end with a client's bytes that look like a trailer. It is the newest file, unless it is lost.
     open_id = ids[-1] if ids and 0 < meta.watermark.segment_id <= ids[-1] else None
     found = _examine_all(reader, ids, dropped, open_id)
     stored = {file.segment_id for file in found if file.trailer is not None}
     if any(file.trailer is None for file in found[:-1]):
-        _mark_foreign_files(reader, found, meta.cluster_id)
+        if will_serve:
+            _mark_foreign_files(reader, found, meta.cluster_id)
         _derive_trailers(reader, found, meta.cluster_id)
 
     inventory = Inventory([file.segment_id for file in found if file.trailer is not None or not file.gap_start])
@@ -105,7 +107,6 @@ def take_inventory(reader: SegmentReader, ids: Sequence[int], dropped: DroppedSe
             continue
         segment = SealedSegment(reader, segment_name(file.segment_id), file.trailer, file.size)
         segment.is_derived = file.segment_id not in stored
-        segment.is_foreign = file.is_foreign
         inventory.sealed[file.segment_id] = segment
         if file.damage:
             inventory.damage[segment.name] = f"{reader.directory}/{segment.name}: {file.damage}"
@@ -170,7 +171,6 @@ def _mark_foreign_files(reader: SegmentReader, found: list[_File], cluster_id: s
         if is_foreign(reader.files, paths[number], cluster_id, later_paths=paths[number + 1 :]):
             file.damage += f", and it was written by cluster {file.header.cluster_id}"
             file.header = None
-            file.is_foreign = True
 
 
 def _derive_trailers(reader: SegmentReader, found: list[_File], cluster_id: str) -> None:

@@ -135,9 +135,12 @@ class Listing:
         return listing
 
 
-def recover_log(reader: SegmentReader, listing: Listing, dropped: DroppedSegments, meta: MetaState) -> Recovered:
+def recover_log(
+    reader: SegmentReader, listing: Listing, dropped: DroppedSegments, meta: MetaState, *, will_serve: bool = True
+) -> Recovered:
     """Read all segments, complete interrupted operations and return the log. ``LostBytes`` leaves the files unchanged."""
-    return _Recovery(reader, dropped, meta).run(listing)
+    inventory = take_inventory(reader, listing.segments, dropped, meta, will_serve=will_serve)
+    return _Recovery(reader, dropped, meta).run(listing, inventory)
 
 
 class _Recovery:
@@ -162,8 +165,7 @@ class _Recovery:
         the old ones out, so recovery must find the replacements.
         """
 
-    def run(self, listing: Listing) -> Recovered:
-        inventory = take_inventory(self._reader, listing.segments, self._dropped, self._meta)
+    def run(self, listing: Listing, inventory: Inventory) -> Recovered:
         self._log.damage.update(inventory.damage)
         ids = inventory.ids
         newest = ids[-1] if ids else 0
