@@ -279,6 +279,9 @@ class Run:
             if self.keys_exceed_a_reserve():
                 await self.data.delete_keys(namespace, 1)
 
+        if self.absent:
+            await cluster.start(self.absent)
+            self.absent = None
         self.enlarge_outgrown_disks()
         self.data.sent_to_full_disk.clear()
 
@@ -290,9 +293,6 @@ class Run:
                     await trio.sleep(1)
         assert not waiting.cancelled_caught, f"writes of {self.filler} do not resume: {self.data.last_rejection['message']}"
 
-        if self.absent:
-            await cluster.start(self.absent)
-            self.absent = None
         for name in await self.members_behind():  # the runbook's remedy for a follower whose reserve cannot hold the entries
             cluster.enlarge(name, max(cluster.disk_bytes.values()) + 4 * MIB)
         await cluster.settle()

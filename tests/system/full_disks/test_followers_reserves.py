@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 EMPTIED_MEMBER_COUNTED = 88_011_107
 """A seed with which the leader and a follower both counted an emptied member as having space."""
 RECORDS = Fill(filler="records", incidents=(), deleted_share=1)
+RETURN = attrs.evolve(RECORDS, absence="until the disks are full")
 FOLLOWERS_FILL = Scenario(
     disk_bytes=(16 * MIB,) * 3,
     has_larger_leader=True,
@@ -29,7 +30,8 @@ FOLLOWERS_FILL = Scenario(
 )
 SCENARIOS = {
     "large batches": with_batches(FOLLOWERS_FILL, 4_000_000),
-    "a member returns": attrs.evolve(FOLLOWERS_FILL, fills=(attrs.evolve(RECORDS, absence="until the disks are full"),)),
+    "a member returns": attrs.evolve(FOLLOWERS_FILL, fills=(RETURN,)),
+    "a member returns to large batches": attrs.evolve(with_batches(FOLLOWERS_FILL, 1_000_000), fills=(RETURN,)),
     "a member is emptied": draw_plain(EMPTIED_MEMBER_COUNTED),
 }
 
