@@ -7,7 +7,7 @@ So if the trailer is lost and the header names another cluster, the file may be 
 a later segment was restored from that same cluster. An earlier one proves nothing, because the old cluster may have written more
 after the backup. The newest restored segment therefore counts as foreign once it has lost its trailer, and no node serves it.
 
-``restore --skip-damaged`` still salvages such a file if the checkpoint needs its records, because it may be their last copy.
+``restore --skip-damaged`` still salvages such a file if it is packed or precedes the checkpoint: it may be the last copy.
 """
 
 from __future__ import annotations

@@ -165,10 +165,12 @@ async def test_another_clusters_file_without_a_trailer_is_not_served(tmp_path, f
     assert await readable_values(data) == without_segment(segment_id)
 
 
-@pytest.mark.parametrize("has_trailer", [True, False])
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(("form", "has_trailer"), [("plain", True), ("plain", False), ("packed", True)])
 async def test_what_the_old_cluster_wrote_after_the_backup_is_not_salvaged(tmp_path, form, has_trailer):
-    """This file continues the checksum chain, and its header has the same ID as those of the restored segments."""
+    """This file continues the checksum chain, and its header has the same ID as those of the restored segments.
+
+    Packed and without a trailer, it cannot be told from the newest restored segment, which must be salvaged.
+    """
     data = await new_cluster(tmp_path, form)
     async with node(tmp_path / "old") as client:
         await write_segment(client, "alien!", SEGMENTS, form)
