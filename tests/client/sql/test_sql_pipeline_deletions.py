@@ -111,6 +111,14 @@ def test_a_query_warns_that_deleted_keys_still_have_rows(pipe, ayder, caplog, op
     assert caplog.text.count("deleted keys still appear") == warnings
 
 
+@pytest.mark.parametrize("deletions", [[], [Message(b"", "a", tombstone=True)], [Message({"n": 1}, "a", tombstone=True)]])
+def test_a_pipeline_warns_if_it_joins_the_deleted_rows_of_a_topic(pipe, ayder, caplog, deletions):
+    ayder.topic(f"{pipe.name}_names").send_batch([Message({"n": 1}, "a"), *deletions])
+    pipe.send({"n": 1})
+    pipe.run("select n from SRC join SRC_names using (n)")
+    assert ["delete no rows" in warning for warning in caplog.messages] == [True] * len(deletions)
+
+
 def test_sql_over_a_table_warns_once_it_has_skipped_a_key(ayder, caplog):
     lookup = Lookup(ayder)
     lookup.add_writer()

@@ -245,6 +245,18 @@ def through_join(scene):
     return [change._replace(value=json.dumps(json.loads(change.value)["left"])) for change in scene.read(scene.out)]
 
 
+@hop(lacks="deletion")  # an empty tombstone has no time, so it is never late
+def through_late_records(scene):
+    source = scene.ayder.topic(f"{scene.topic}.late")
+    source.create(1)
+    source.send_batch([Message({"id": "future", "n": 1_000_000}), *messages(scene.changes)])
+    window = {"type": "tumbling", "size_ms": 1000, "time_field": "n"}
+    into = {"topic": f"{scene.topic}.counts", "late": scene.out}
+    scene.query(source={"topic": source.name}, window=window, aggregate={"group_by": ["id"]}, into=into)
+    scene.warnings[:] = [warning for warning in scene.warnings if "late records" not in warning]
+    return scene.read(scene.out)
+
+
 @hop(warns="deletion valued trace")
 def through_pipeline(scene):
     return pipeline(scene, "select * from {}")
