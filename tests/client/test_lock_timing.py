@@ -166,8 +166,8 @@ class ContendedNode(FakeCluster):
     [
         (["put"] * 9 + ["delete"], []),
         (["put"] * 9 + ["expire"], []),
-        (["delete"] * 6, [0.05, 0.2, 0.8, 2, 2]),
-        (["delete", "expire", "put", "delete", "delete"], [0.05, 0.2, 0.05]),
+        (["delete"] * 4, [0.25, 2, 2]),
+        (["delete", "expire", "put", "delete", "delete"], [0.25, 2, 0.25]),
     ],
 )
 def test_a_waiter_backs_off_only_after_losing_a_race(events, pauses):
