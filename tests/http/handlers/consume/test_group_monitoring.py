@@ -44,6 +44,7 @@ async def test_the_metrics_follow_the_members():
 
 @pytest.mark.parametrize("shares", [True, False])
 @pytest.mark.parametrize("offset", [0, 2])
+@pytest.mark.slow
 async def test_a_partition_is_stuck_after_a_minute_in_which_another_advances(shares, offset):
     async with running() as client:
         await create(client, "t")
