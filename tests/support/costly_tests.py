@@ -8,11 +8,11 @@ tests, so the others keep their lines.
 """
 
 import argparse
+import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from statistics import mean
-
-import pytest
 
 PATH = Path(__file__).with_suffix(".txt")
 MIN_CPU_S = 1.0
@@ -53,26 +53,19 @@ def updated(listed, times, rotating):
     return "".join(f"{test} {costly[test]}".rstrip() + "\n" for test in names)
 
 
-class _RotatingTests:
-    """A plug-in that notes the tests whose cases rotate."""
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_collection_modifyitems(self, config, items):
-        # The marks must be read before the rotation adds its own.
-        self.names = set(config.pluginmanager.get_plugin("tests.support.sampling").rotating_tests(items))
-        return (yield)
+def _rotating_tests():
+    with tempfile.NamedTemporaryFile("r") as names:
+        command = [sys.executable, "-m", "pytest", "--collect-only", "-qqq", f"--rotating-tests={names.name}"]
+        subprocess.run(command, cwd=PATH.parents[2], check=True)
+        return set(names.read().splitlines())
 
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.support.costly_tests", description=__doc__)
     parser.add_argument("files", nargs="+", type=Path, help="such as build/cpu-times/slow.tsv")
     lines = [line for path in parser.parse_args().files for line in path.read_text().splitlines()]
-    rotating = _RotatingTests()
-    if pytest.main(["--collect-only", "-qqq", "--no-summary"], plugins=[rotating]) != pytest.ExitCode.OK:
-        sys.exit("the tests could not be collected, so the list was not changed")
-
     before = read()
-    PATH.write_text(updated(before, average_times(lines), rotating.names))
+    PATH.write_text(updated(before, average_times(lines), _rotating_tests()))
     after = read()
     unmeasured = list(after.values()).count("")
     print(f"{len(after)} costly tests: {len(after.keys() - before)} added, {len(before.keys() - after)} removed")

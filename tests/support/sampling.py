@@ -21,6 +21,7 @@ import os
 import random
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +31,10 @@ from tests.support.releases import NEWEST, ROOT
 
 COSTLY = frozenset(costly_tests.read())
 FIFTHS = 5
+
+
+def pytest_addoption(parser):
+    parser.addoption("--rotating-tests", type=Path, metavar="FILE", help="write the names of the tests that rotate to this file")
 
 
 def pytest_configure(config):
@@ -58,9 +63,15 @@ def pytest_report_header():
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects tests by their marks
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
+    if path := config.getoption("rotating_tests"):
+        path.write_text("\n".join(_rotating_tests(items)))
+    assign_tiers(items)
+
+
+def assign_tiers(items):
     sampled = [item for item in items if _has_any(item, "sampled") and not _has_any(item, "slow", "soak", "extra")]
-    for test, cases in rotating_tests(items).items():
+    for test, cases in _rotating_tests(items).items():
         chosen = _in_fifth(test, cases, os.environ["TEST_SAMPLE"])
         for case in cases:
             if case not in chosen:
@@ -70,7 +81,7 @@ def pytest_collection_modifyitems(items):
             case.add_marker(pytest.mark.slow)
 
 
-def rotating_tests(items):
+def _rotating_tests(items):
     """Return the cases that rotate, by the name of their test."""
     slow = [item for item in items if _has_any(item, "slow", "chaos")]
     return _by_test([item for item in slow if not _has_any(item, "soak", "extra", "smoke", "all_cases")])

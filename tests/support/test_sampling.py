@@ -33,7 +33,7 @@ class Case:
 
 
 def fast_cases(cases):
-    sampling.pytest_collection_modifyitems(cases)
+    sampling.assign_tiers(cases)
     return {case.name for case in cases if "slow" not in case.marks}
 
 
@@ -53,7 +53,7 @@ def test_an_unmarked_table_stays_whole():
 
 
 def cases_in_ci(cases):
-    sampling.pytest_collection_modifyitems(cases)
+    sampling.assign_tiers(cases)
     return {case.name for case in cases if not case.marks & {"extra", "soak"}}
 
 

@@ -69,6 +69,14 @@ def assert_holds_nothing(served):
     assert served.application.bodies.held == 0
 
 
+def trio_tasks(task=None):
+    task = task or trio.lowlevel.current_root_task()
+    yield task
+    for nursery in task.child_nurseries:
+        for child in nursery.child_tasks:
+            yield from trio_tasks(child)
+
+
 @contextlib.contextmanager
 def writes_held(client):
     poller = client.node.driver.poller
@@ -110,7 +118,7 @@ async def test_a_receive_waits_and_ends_without_a_task(protocol, acknowledges, e
         page = json.loads(crowd.received()[0].partition(b"\r\n\r\n")[2])
         assert values(page) == (["job"] if ending == "record" else [])
         assert page.get("acked", 0) == acknowledges
-        assert not [name for name in work.steps if "work" in name or "spawn" in name or "guard" in name]
+        assert work.steps.keys() <= {task.name for task in trio_tasks()}, "a task has run and ended"
         assert_holds_nothing(node.served)
 
 

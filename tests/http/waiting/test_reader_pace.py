@@ -10,6 +10,7 @@ from ayder.broker.writing import reader_pace
 from ayder.broker.writing.reader_pace import BLOCKS_PER_WAKE, BLOCKS_TO_SATURATE, LARGE_BLOCK, MAX_HOLD_S, ReaderPace
 from tests.http.waiting.subscribers import send
 from tests.http.waiting.test_parked_polls import for_each_path, poll_at_end, values
+from tests.support.in_process import running
 from tests.support.three_nodes import hand_over, three_nodes
 from tests.support.waiting import until
 
@@ -82,6 +83,38 @@ def test_a_held_poll_is_woken_once(cause):
     assert (poll.wakes, other.wakes) == (1, cause != "full page")
     pace.end_saturation()
     assert (poll.wakes, other.wakes, timers) == (1, 1, [])
+
+
+@pytest.mark.parametrize("load", ["bursts", "writes during each block"])
+async def test_large_blocks_alone_are_no_saturation(monkeypatch, load):
+    async with running() as client:
+        await client.produce("t", b"first")
+        proposals = client.node.broker.proposals
+        block_applied = proposals.reader_pace.block_applied
+        proposed = proposals.proposed
+        large_blocks = []
+
+        def write():
+            for _ in range(LARGE_BLOCK):
+                client.submit("POST", "/broker/topics/t/produce?partition=0", b"x")
+
+        def write_meanwhile(entry):
+            proposed(entry)
+            if len(large_blocks) < 2 * BLOCKS_TO_SATURATE:
+                write()
+
+        def note_saturation(requests, later_requests):
+            block_applied(requests, later_requests)
+            if requests >= LARGE_BLOCK:
+                large_blocks.append(proposals.reader_pace.is_saturated)
+
+        monkeypatch.setattr(proposals.reader_pace, "block_applied", note_saturation)
+        if load != "bursts":
+            monkeypatch.setattr(proposals, "proposed", write_meanwhile)
+        while len(large_blocks) < 2 * BLOCKS_TO_SATURATE:
+            write()
+            await trio.sleep(0.01)
+        assert not any(large_blocks)
 
 
 # -- in a cluster -------------------------------------------------------------------------------------------------
