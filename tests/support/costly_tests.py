@@ -56,7 +56,9 @@ def updated(listed, times, rotating):
 def _rotating_tests():
     with tempfile.NamedTemporaryFile("r") as names:
         command = [sys.executable, "-m", "pytest", "--collect-only", "-qqq", f"--rotating-tests={names.name}"]
-        subprocess.run(command, cwd=PATH.parents[2], check=True)
+        done = subprocess.run(command, cwd=PATH.parents[2], stdout=subprocess.PIPE, text=True, check=False)
+        if done.returncode:
+            sys.exit(f"{done.stdout}\nThe tests could not be collected, so the list was not changed.")
         return set(names.read().splitlines())
 
 

@@ -17,34 +17,19 @@ from ayder.raft.messages import AppendReply, HeartbeatReply
 from tests.http.access.route_requests import grant
 from tests.http.frontends.nodes import request
 from tests.http.waiting.clients import CROWDS, over_both_protocols
+from tests.http.waiting.polls import PATHS, for_each_path, poll_at_end, values
 from tests.http.waiting.subscribers import send
 from tests.support.frontends import frontends_bypassed
 from tests.support.three_nodes import eligible, hand_over, three_nodes
 from tests.support.waiting import until
 from tests.system.sim.parked_reads_scenario import confirm_by_any_commit
 
-PATHS = {
-    "partition": "/broker/consume/t/g/0?limit=9",
-    "topic": "/broker/topics/t/records?group=g",
-    "several topics": "/broker/records?topics=t&group=g",
-}
 RARE_HEARTBEATS = {"raft__heartbeat_interval_ms": 2000, "raft__election_timeout_ms": 10_000, "raft__tick_ms": 500}
 pytestmark = pytest.mark.slow
-for_each_path = pytest.mark.parametrize("path", PATHS.values(), ids=PATHS)
-
-
-async def poll_at_end(cluster, path, wait_ms=20_000):
-    await send(cluster, "0")
-    cursor = (await cluster.leader.get(path)).get("next_cursor")
-    return f"{path}&wait_ms={wait_ms}&" + (f"cursor={cursor}" if cursor else "offset=1")
 
 
 def parked(client):
     return len(client.node.driver.reads._parked)
-
-
-def values(page):
-    return [message["value"] for message in page["messages"]]
 
 
 class Pollers:

@@ -16,6 +16,7 @@ from ayder.http.handlers.queues.parked_receives import ParkedReceive, Receive
 from tests.http.access.route_requests import grant
 from tests.http.frontends.nodes import request
 from tests.http.waiting.clients import CROWDS, node_with_crowd, over_both_protocols
+from tests.http.waiting.polls import values
 from tests.support.frontends import frontends_bypassed
 from tests.support.in_process import running, scoped_tokens
 from tests.support.server import Server, by_hypercorn, by_serve
@@ -30,10 +31,6 @@ RECEIVE = f"{QUEUE}/receive?wait_ms=20000&limit=2"
 HALF_CLOSE = "ayder.http.connection.response_queue._HALF_CLOSE_SECONDS"
 pytestmark = pytest.mark.usefixtures("virtual_time")
 with_and_without_ack = pytest.mark.parametrize("acknowledges", [False, True], ids=["plain", "ack"])
-
-
-def values(page):
-    return [message["value"] for message in page["messages"]]
 
 
 async def response(crowd):

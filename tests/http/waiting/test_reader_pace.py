@@ -8,8 +8,8 @@ import trio
 
 from ayder.broker.writing import reader_pace
 from ayder.broker.writing.reader_pace import BLOCKS_PER_WAKE, BLOCKS_TO_SATURATE, LARGE_BLOCK, MAX_HOLD_S, ReaderPace
+from tests.http.waiting.polls import for_each_path, poll_at_end, values
 from tests.http.waiting.subscribers import send
-from tests.http.waiting.test_parked_polls import for_each_path, poll_at_end, values
 from tests.support.in_process import running
 from tests.support.three_nodes import hand_over, three_nodes
 from tests.support.waiting import until
