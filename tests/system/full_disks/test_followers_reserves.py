@@ -73,6 +73,17 @@ async def test_uncommitted_data_is_limited_only_while_a_disk_is_nearly_full(tmp_
         assert len(data.records) == 1 + 5 * 30
 
 
+async def test_a_leader_that_only_warns_of_its_disk_holds_no_write_back_for_one_full_follower(tmp_path):
+    async with small_cluster(tmp_path, FOLLOWERS_FILL) as cluster:
+        await cluster.insist("POST", "/broker/topics", {"name": "logs", "partitions": 1})
+        follower = next(node for node in cluster.nodes if node is not cluster.leader.node)
+        for node in (cluster.leader.node, follower):
+            node.driver.is_disk_full = lambda: True
+            node.driver.report_disk()
+        await trio.sleep(1)
+        assert await Data(cluster).produce(100)
+
+
 async def test_full_followers_are_a_problem_and_get_ever_fewer_entries(tmp_path):
     async with small_cluster(tmp_path, FOLLOWERS_FILL) as cluster:
 
