@@ -315,7 +315,12 @@ def consume(scene, failing=()):
             raise PermanentError(HANDLER_FAILED)
         done.append(Change.of_record(record))
 
-    scene.ayder.group(scene.topic).consume(scene.topic, handle, share=True, dead_letter=scene.out, idle_timeout=0.1)
+    def has_consumed_all():
+        scene.ayder.group(scene.topic).consume(scene.topic, handle, share=True, dead_letter=scene.out, idle_timeout=0.1)
+        partitions = scene.ayder.api("GET", f"/broker/groups/{scene.topic}").json()["partitions"]
+        return partitions and not any(partition["lag"] for partition in partitions)
+
+    wait_for(has_consumed_all)
     return done
 
 

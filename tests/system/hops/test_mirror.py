@@ -85,6 +85,7 @@ def send(cluster, draw, secret, event, message_id):
 
 
 @pytest.mark.slow
+@pytest.mark.all_cases
 @pytest.mark.parametrize(
     ("seed", "changes"), [(1, 200), *(in_soak(seed, 1500) for seed in range(FIRST_SOAK_SEED, FIRST_SOAK_SEED + 3))]
 )
