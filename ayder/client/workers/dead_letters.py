@@ -24,8 +24,8 @@ class DeadLetters:
         self._dead_letter = dead_letter
         self._commit_fields = commit_fields
         self._checked: set[str] = set()
-        self._configured: set[str] = set()
-        """The topics in which the group is known to have this dead-letter topic."""
+        self._configured: dict[str, object] = {}
+        """By name, the IDs of the topics in which the group is known to have this dead-letter topic."""
 
     def check_setting(self, topics: Iterable[str]) -> Plan[None]:
         """Configure the topics that are new, so that a wrong setting or token raises now, and not at the first dead letter."""
@@ -40,15 +40,17 @@ class DeadLetters:
 
     def write(self, record: Record, failure: Failure) -> Plan[None]:
         """Copy and commit a record in one transaction. It needs no idempotency key: the node refuses a committed record."""
-        if record.topic not in self._configured:
-            yield from self._configure(record.topic)
         commit = {**self._commit_fields(record), "dead_letter": {"attempts": failure.attempts, "reason": failure.reason}}
+        if self._configured.get(record.topic) != commit["topic_id"]:  # a recreated topic has lost the setting
+            yield from self._configure(record.topic)
+            self._configured[record.topic] = commit["topic_id"]
+
         body = as_bytes({"operations": [{"commit": commit}]})
         try:
             yield from self._policy.execute(Call("POST", "/broker/transaction", json_of, body=body, timeout=REQUEST_S))
         except AyderError as error:
             if not _is_committed(record, error):
-                self._configured.discard(record.topic)  # an operator may have deleted the setting
+                del self._configured[record.topic]  # an operator may have deleted the setting
                 raise
 
     def _configure(self, topic: str) -> Plan[None]:
@@ -60,7 +62,6 @@ class DeadLetters:
             if error.code != "not_found":
                 raise
             raise NotFound("dead letters of a group need nodes of release 0.14.0 or later", code=error.code) from None
-        self._configured.add(topic)
 
 
 def _is_committed(record: Record, error: AyderError) -> bool:

@@ -64,6 +64,15 @@ def test_a_third_timeout_makes_a_dead_letter_despite_unlimited_attempts(cli, cli
 
 
 @pytest.mark.slow
+def test_an_erased_record_is_skipped_as_in_a_queue(cli, client):
+    for key in ("gone", "kept"):
+        client.topic("erasing").send("x", key=key, partition=0)
+    client.erase("gone", "erasing")
+    assert cli("work", "erasing", "skipping", "--share", "--drain", "--", "true").err == "ayder: 1 record done, 0 failed\n"
+    assert client.group("skipping").info()["lag"] == 0
+
+
+@pytest.mark.slow
 def test_a_program_that_cannot_start_makes_no_dead_letter(cli, client):
     client.topic("unstarted").send("x")
     result = cli("work", "unstarted", "g", "--share", "--dead-letter", "unstarted.dead", "--attempts", "1", "--", "./missing")

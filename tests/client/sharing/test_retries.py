@@ -375,6 +375,17 @@ async def test_a_partition_waits_while_its_dead_letter_cannot_be_written(caplog)
         assert (offsets(ann), await dead_letters(world)) == ([0, 1], [(0, 0)])
 
 
+async def test_a_recreated_topic_gets_its_dead_letters_without_a_pause(caplog):
+    async with simulated() as world:
+        await world.create(partitions=1, records=1)
+        world.member("ann", "t", failing((0, 0), error=PermanentError), **DEAD)
+        await trio.sleep(1)
+        await world.leader.call("DELETE", "/broker/topics/t", ok=200)
+        await world.create(partitions=1, records=1)
+        await trio.sleep(3)
+        assert (await dead_letters(world), "may not have become" in caplog.text) == ([(0, 0)] * 2, False)
+
+
 async def test_a_dead_letter_does_not_commit_a_record_whose_output_is_still_in_a_producer():
     async def handle(record):
         await failing((0, 1), error=PermanentError)(record)

@@ -113,7 +113,7 @@ class Member:
         """The offset of each partition's last record, and how often its program has been run."""
 
         default_from = options.default_from or "earliest"
-        read = reading.Options(None, True, None, None, group.name, idle_timeout, default_from=default_from)
+        read = reading.Options(None, True, None, None, group.name, idle_timeout, default_from=default_from, skip_erased=True)
         handling = Handling(self._run_program, _COMMIT_S, grace=math.inf, logs_errors=False, is_fatal=_is_fatal)
         retries = RetrySettings.of(options.dead_letter, options.attempts, options.backoff or DEFAULT_BACKOFF_S)
         try:

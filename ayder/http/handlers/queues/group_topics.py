@@ -111,7 +111,7 @@ def remove_topic(context: Context, request: Request, parameters: tuple[bytes, ..
         is_stored = has_commit(context, topic, group) or context.queues.find(topic, group) is not None
         was_read = topic.topic_id in activity.uncommitted.get(group, ())
         response = api.GroupTopicDeleted(ok=True, group=group, topic=name, deleted=is_stored or was_read)
-        if warning := _reader_warning(context, group, topic):
+        if warning := _removal_warning(context, group, topic):
             response["warning"] = warning
 
         if topic.storage == ROCKET:
@@ -126,12 +126,18 @@ def remove_topic(context: Context, request: Request, parameters: tuple[bytes, ..
     return linearizable(context, lambda: Work(run))  # a deposed leader must not say that there is nothing to delete
 
 
-def _reader_warning(context: Context, group: str, topic: Topic) -> str:
-    """Return a warning if something other than a member may still read the topic as this group, or ``""``."""
+def _removal_warning(context: Context, group: str, topic: Topic) -> str:
+    """Return a warning if something other than a member may still read the topic, or dead letters may remain, or ``""``."""
     if consumer := context.broker.group_activity.unshared.running(group, topic.topic_id, now_ms()):
         return f"the consumer {consumer} still reads {topic.name}, and its next commit will add the topic to the group again"
     queue = context.queues.find(topic, group)
-    return LIVE_WORKER if queue is not None and context.queues.has_live_worker(queue) else ""
+    if queue is None:
+        return ""
+    if context.queues.has_live_worker(queue):
+        return LIVE_WORKER
+    if queue.settings.dead_letter:
+        return f"any dead letters stay in {queue.settings.dead_letter}, but the queue that could redrive them was deleted"
+    return ""
 
 
 ROUTES = (

@@ -44,6 +44,7 @@ from ayder.http.handlers.queues.routes import (
     QUEUE_PATH,
     QUEUE_READ_ERRORS,
     existing,
+    require_workers,
     target,
 )
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
@@ -129,13 +130,6 @@ def queue_in_path(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topi
     return topic, existing(context, topic, group)
 
 
-def _require_workers(queue: Queue, advice: str) -> None:
-    """Raise ``AyderError`` for a request that consumers would not obey, because they read by offsets."""
-    if queue.is_for_consumers:
-        text = f"this queue only tracks the dead letters of the consumers of {queue.group!r}, so nothing happened; {advice}"
-        raise AyderError(ErrorCode.INVALID_REQUEST, text, group=queue.group)
-
-
 # -- pause and resume ---------------------------------------------------------------------------------------------
 def pause(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     return _set_paused(context, request, parameters, is_paused=True)
@@ -150,7 +144,7 @@ def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...
     topic, queue = queue_in_path(context, parameters)
     require_no_fields(request.body)
     if is_paused:
-        _require_workers(queue, "stop them instead")
+        require_workers(queue, "stop them instead")
 
     async def run() -> Response:
         await context.queues.set_paused(queue, topic, is_paused=is_paused)
@@ -185,7 +179,7 @@ def _change(
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     positions = positions_of(decode_struct(JobsBody, request.body).jobs)
-    _require_workers(queue, "to skip a record, use `ayder group seek`")
+    require_workers(queue, "to skip a record, use `ayder group seek`")
 
     async def run() -> Response:
         refused = rejected_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
@@ -200,7 +194,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
     body = decode_struct(DeadLetterBody, request.body)
     if (body.receipts is None) == (body.jobs is None):
         raise invalid("receipts", "give either receipts or jobs")
-    _require_workers(queue, "they dead-letter a record themselves, after its last attempt")
+    require_workers(queue, "they dead-letter a record themselves, after its last attempt")
     if not can_dead_letter(queue, context.broker.state.catalogue, context.config.topics):
         raise invalid("dead_letter", "this queue has no usable dead-letter topic; set dead_letter in the queue's settings")
     if body.jobs is not None:  # an operator's request, which is audited; a worker sends receipts instead

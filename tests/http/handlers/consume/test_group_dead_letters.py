@@ -235,7 +235,38 @@ async def test_the_setting_does_not_take_a_queue_from_its_workers():
 @pytest.mark.parametrize(("changes", "max_attempts"), [({"backoff_ms": [1]}, None), ({"dead_letter": "dead"}, 5)])
 async def test_the_queue_becomes_one_for_workers_only_with_their_settings(changes, max_attempts):
     async with with_dead_letter_topic() as (client, _):
+        await client.call("DELETE", "/broker/groups/g/members/ann", ok=200)
         assert (await client.call("PATCH", QUEUE, changes, ok=200)).json()["max_attempts"] == max_attempts
+
+
+@pytest.mark.parametrize(("method", "changes"), [("PATCH", {"max_attempts": 2}), ("PATCH", {"dead_letter": None}), ("PUT", {})])
+async def test_the_queue_stays_the_consumers_while_they_run(method, changes):
+    async with with_dead_letter_topic() as (client, _):
+        assert (await client.call(method, QUEUE, changes, ok=409)).json()["error"] == "queue_busy"
+        settings = await client.get(QUEUE)
+        assert (settings["dead_letter"], settings["max_attempts"]) == ("dead", None)
+
+
+@pytest.mark.parametrize(
+    ("method", "action", "body"),
+    [("POST", "hold", {"for_ms": 9}), ("PUT", "limits", {"rate": 1}), ("PUT", "filter", {"key_prefix": "a"})],
+)
+async def test_a_restriction_that_consumers_would_ignore_is_refused(method, action, body):
+    async with with_dead_letter_topic() as (client, _):
+        assert "only tracks the dead letters" in (await client.call(method, f"{QUEUE}/{action}", body, ok=400)).json()["message"]
+
+
+async def test_deleting_a_workers_queue_warns_of_the_members_that_lose_their_offsets():
+    async with one_member() as (client, _):
+        await client.call("PUT", QUEUE, {}, ok=200)
+        assert "running members" in (await client.call("DELETE", QUEUE, ok=200)).json()["warning"]
+
+
+async def test_removing_a_topic_warns_that_its_dead_letters_can_no_longer_be_redriven():
+    async with with_dead_letter_topic() as (client, ann):
+        await client.post(TRANSACTION, giving_up(ann))
+        await client.call("DELETE", "/broker/groups/g/members/ann", ok=200)
+        assert "redrive" in (await client.call("DELETE", SETTING, ok=200)).json()["warning"]
 
 
 # -- operators --------------------------------------------------------------------------------------------------------
