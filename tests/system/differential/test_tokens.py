@@ -18,7 +18,7 @@ TOKENS = [
     "produce:red-*", "consume:red-*", DATA, f"{DATA},admin", f"{DATA},schemas:read", f"{DATA},schemas:write",
 ]  # fmt: skip
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
-ADDED = re.compile(r"""/broker/groups/[^/]+/(start|topics/)|["']attempts["']""")
+ADDED = re.compile(r"""/broker/groups/[^/]+/(start|topics/)|["'](attempts|late)["']""")
 """Matches the requests that use a route, parameter or field that the newest release does not have."""
 
 
