@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import http.server
 import json
 import os
@@ -248,3 +249,12 @@ def test_files_that_the_owner_of_the_data_directory_cannot_use_are_named(tmp_pat
     (finding,) = (one for one in findings(inputs) if one.subject == "files")
     assert finding.state == "warning" and finding.text.endswith(f"cannot use {tmp_path}/log")
     assert f"chown -R 54321 {tmp_path}" in finding.mend
+
+
+def test_a_disk_that_is_too_full_to_time_a_sync_is_still_examined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_directory: str) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("ayder.node.monitoring.host_info.sync_times", fail)
+    inputs = _inspect_machine(argparse.Namespace(data=str(tmp_path), config=None))
+    assert "space" in {finding.subject for finding in findings(inputs)}

@@ -47,11 +47,12 @@ def _describe_failure(failure: Mapping[str, Any], arguments: str) -> tuple[str, 
     if failure["used_attempt"]:
         advice = (
             f"If its jobs write to ayder, run `ayder queue pause {arguments}` until there is space, and then `ayder queue "
-            f"redrive {arguments}`. Upgrade that worker, or make it send `Ayder-Failure-Cause: disk_full`"
+            f"redrive {arguments}`. Upgrade that worker, or make it send `Ayder-Failure-Cause: disk_full`. Under `ayder work`, "
+            "exit with 4"
         )
         return f"job {job} has used an attempt, because {worker} did not blame the disk for its failure", advice
     advice = (
-        f"If that job always fails, it may keep the disk full, so run `ayder queue cancel {arguments} {job}`. Give the workers "
-        "a token that no producer uses"
+        f"If that job always fails, it may keep the disk full, so run `ayder queue cancel {arguments} {job}` between its "
+        "attempts. Give the workers a token that no producer uses"
     )
     return f"job {job} has failed in {worker} without a known cause, so its attempts do not count", advice

@@ -12,6 +12,7 @@ Examples:
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import time
 from contextlib import suppress
@@ -87,9 +88,8 @@ def _inspect_machine(options: Options) -> dict[str, Any]:
         try:
             data["sync_s"] = sync_times(config.storage.data_dir)
         except OSError as error:
-            raise CommandExit(
-                REFUSED, f"{config.storage.data_dir}: {error.strerror}; run this command as the node's user"
-            ) from None
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # the other findings matter most when the disk is full
+                raise CommandExit(REFUSED, f"{directory}: {error.strerror}; run this command as the node's user") from None
     return data
 
 
