@@ -1,6 +1,7 @@
 """Warns of the groups and continuous queries that have yet to read a tombstone which an erasure is about to remove.
 
 An erased record has no key, so such a reader never learns of the deletion, and a copy that it keeps elsewhere keeps the row.
+A query with ``by_record_key`` and an output topic can turn any record into a tombstone, so for it any unread record counts.
 
 The search runs just before the erasure, while the readers go on. It notes the offsets of all groups and queries first, and only
 then reads records. So if a query passes a tombstone on meanwhile, it is found in the query's input or in its output.
@@ -33,13 +34,17 @@ from ayder.model.records import TOMBSTONE_HEADER, topic_of
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS, decode_headers
 from ayder.schemas.errors import SpecRefused
-from ayder.streams.continuous.plan import stored_inputs
+from ayder.streams.continuous.plan import decode_spec, stored_inputs
 
 logger = logging.getLogger("ayder.eraser")
 
 _MAX_NAMED: Final = 100
 _IS_TOMBSTONE: Final = HeaderCondition(TOMBSTONE_HEADER.encode(), values=frozenset(), prefixes=(b"",))
 _UNREAD: Final = "an erased tombstone had not been read by {}; delete the key from any copy that they keep outside ayder"
+_UNCONVERTED: Final = (
+    "an erased key's last record had not been read by {}, so their output may lack a tombstone; "
+    "delete the key from any copy of that output outside ayder"
+)
 _UNCHECKED: Final = (
     "an erased tombstone may not have been read by {}, whose backlog could not be searched to its end; "
     "check any copy that they keep outside ayder"
@@ -52,6 +57,8 @@ class Reader(NamedTuple):
     is_query: bool
     name: str
     topic: str
+    makes_tombstones: bool = False
+    """Whether it is a query that writes a tombstone to a topic for each record that gives no row."""
 
     def __str__(self) -> str:
         return f"query {self.name!r}" if self.is_query else f"group {self.name!r} of topic {self.topic!r}"
@@ -59,7 +66,7 @@ class Reader(NamedTuple):
 
 class Lagging(NamedTuple):
     unread: set[Reader]
-    """The readers that have yet to read a tombstone."""
+    """The readers that have yet to read a tombstone, or a record that they could turn into one."""
     unchecked: set[Reader]
     """The other readers whose backlog could not be searched completely."""
 
@@ -156,9 +163,14 @@ async def find_lagging(context: Context, topic_ids: Collection[int], keys: set[b
     backlogs = await _backlogs_by_topic(context, set(topic_ids))
 
     def note_tombstones(partition: Partition, piece: Slice, indexes: list[int]) -> bool:
-        waiting = [backlog for backlog in backlogs[topic_of(partition.uid)] if backlog.reader not in lagging.unread]
-        for index in indexes:
-            record = Slice(piece.cached, index, index + 1)
+        records = [Slice(piece.cached, index, index + 1) for index in indexes]
+        of_topic = backlogs[topic_of(partition.uid)]
+        for backlog in of_topic:
+            if backlog.reader.makes_tombstones and any(backlog.has(partition, record) for record in records):
+                lagging.unread.add(backlog.reader)
+
+        waiting = [backlog for backlog in of_topic if backlog.reader not in lagging.unread]
+        for record in records:
             if _IS_TOMBSTONE.matches(_headers(record)):
                 lagging.unread.update(backlog.reader for backlog in waiting if backlog.has(partition, record))
                 waiting = [backlog for backlog in waiting if backlog.reader not in lagging.unread]
@@ -201,7 +213,10 @@ async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int,
                 offsets = last_read[topic_of(uid)]
                 offsets[uid] = min(source.next_offset - 1, offsets.get(uid, source.next_offset))  # a join may read it twice
         for topic_id in topic_ids.intersection(last_read):
-            backlogs[topic_id].append(_Unread(Reader(True, stream.name, topics[topic_id].name), last_read[topic_id]))
+            into = decode_spec(stream.spec).into
+            makes_tombstones = into.by_record_key and into.topic is not None
+            reader = Reader(True, stream.name, topics[topic_id].name, makes_tombstones)
+            backlogs[topic_id].append(_Unread(reader, last_read[topic_id]))
         await time_slice.next_if_over()
 
     for topic_id in topic_ids.intersection(topics):
@@ -236,7 +251,8 @@ async def _ranges_to_search(context: Context, backlogs: Mapping[int, Sequence[_B
 
 def lagging_warnings(context: Context, principal: Principal, lagging: Lagging) -> Iterator[str]:
     """Yield the warnings for an erasure's response. They are logged too, because a retry could not find the tombstones again."""
-    for text, readers in ((_UNREAD, lagging.unread), (_UNCHECKED, lagging.unchecked)):
+    converting = {reader for reader in lagging.unread if reader.makes_tombstones}
+    for text, readers in ((_UNREAD, lagging.unread - converting), (_UNCONVERTED, converting), (_UNCHECKED, lagging.unchecked)):
         if not readers:
             continue
         logger.warning("%s", text.format(_listed(readers)))

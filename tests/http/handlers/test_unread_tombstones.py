@@ -8,6 +8,7 @@ import pytest
 
 from ayder.broker.reading import bounded_search
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receipts, receive, send
+from tests.streams.stream_requests import until_read
 from tests.support.in_process import running, scoped_tokens
 
 ANN = {"key": "ann", "value": "{}", "partition": 0}
@@ -29,8 +30,8 @@ async def commit(client, group, offset, topic="t"):
     await client.post("/broker/commit", {"topic": topic, "group": group, "partition": 0, "offset": offset})
 
 
-async def paused_copy(client, name, into):
-    await client.call("PUT", f"/streams/{name}", {"source": {"topic": "t"}, "into": {"topic": into}}, ok=200)
+async def paused_copy(client, name, into, **options):
+    await client.call("PUT", f"/streams/{name}", {"source": {"topic": "t"}, "into": {"topic": into, **options}}, ok=200)
     await client.post(f"/streams/{name}/pause")
 
 
@@ -59,6 +60,23 @@ async def test_an_erasure_without_a_tombstone_of_its_key_has_no_warning(node):
         await send(client, ANN, ANN, BOB | DELETION)
         await commit(client, "behind", 0)
         assert await erase(client) == ""
+
+
+async def test_a_query_that_could_turn_the_last_record_into_a_tombstone_is_named(node):
+    async with node(scoped_tokens(team="admin:t")) as client:
+        await create(client)
+        await paused_copy(client, "mirror", into="out", by_record_key=True)
+        await paused_copy(client, "copy", into="copies")
+        await paused_copy(client, "table", into=None, kv="table", by_record_key=True)
+        await send(client, ANN, BOB, ANN | {"key": "cyd"})
+        await client.post("/streams/mirror/resume")
+        await until_read(client, "mirror")
+        await client.post("/streams/mirror/pause")
+        await send(client, ANN, BOB)
+
+        assert await erase(client, "cyd") == ""
+        assert "last record had not been read by query 'mirror', so" in await erase(client, "ann")
+        assert "last record had not been read by groups or queries that are hidden" in await erase(client.holding("team"), "bob")
 
 
 async def test_a_tombstone_that_is_a_dead_letter_is_unread_until_it_is_delivered(node):

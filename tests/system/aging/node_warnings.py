@@ -49,7 +49,7 @@ EXPLANATIONS = (
     Explanation("skipped occurrences", "pass_time|set_the_clock"),
     Explanation("written as text", "Schemas"),
     Explanation("failing webhook receiver", "Webhooks", math.inf),
-    Explanation("an erased tombstone", "Mirror.erase|Tables.erase|Tables.join"),
+    Explanation("an erased (tombstone|key's last record)", "Mirror.erase|Tables.erase|Tables.join"),
     Explanation("continuous quer.* dropped records", "Queries|Schemas|Tables", math.inf),
     Explanation("work queues? (is|are) ", QUEUE_USERS, math.inf),  # the application lets its queues fall behind
 )
