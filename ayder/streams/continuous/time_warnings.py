@@ -34,24 +34,25 @@ _Operator = GroupingQuery | ContinuousJoin
 def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
     """Yield a warning for each cause of late records, and one about the times that ``max_ahead_ms`` has ruled out."""
     late = operator.late_records
+    recreate = _recreate(spec)
     if late.future_time is not None:
         max_ahead_ms = _advised_max_ahead_ms(spec, operator)
         yield (
             f"max_ahead_ms: {_describe_late(spec, late.by_future_time)}, because a time in the future had closed their windows: "
-            f"{_describe_future(spec, late.future_time)}. To recover, delete the query and create it again with "
+            f"{_describe_future(spec, late.future_time)}. To recover, {recreate} with "
             f'"max_ahead_ms":{max_ahead_ms} (--max-ahead), from the oldest record; {_GUIDE} says what that repeats'
         )
     if late.by_pause.first is not None:
         idle_ms = _with_margin(max(late.by_pause.needed_ms, spec.idle_ms))
         yield (
             f"idle_ms: {_describe_late(spec, late.by_pause)}, because their partition had paused and counted as idle; to include "
-            f'such records, recreate the query with "idle_ms":{idle_ms} (--idle)'
+            f'such records, {recreate} with "idle_ms":{idle_ms} (--idle)'
         )
     if late.by_disorder.first is not None:
         lateness_ms = _with_margin(max(late.by_disorder.needed_ms, _lateness_ms(spec)))
         yield (
             f"window.allowed_lateness_ms: {_describe_late(spec, late.by_disorder)}, because newer records came first; to include "
-            f'such records, recreate the query with "allowed_lateness_ms":{lateness_ms} (--lateness), which delays its rows'
+            f'such records, {recreate} with "allowed_lateness_ms":{lateness_ms} (--lateness), which delays its rows'
         )
     if late.by_age.first is not None:
         advice = "a one-off query includes them"
@@ -61,6 +62,11 @@ def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
             f"window.allowed_lateness_ms: {_describe_late(spec, late.by_age)}; they would need a lateness of "
             f"{late.by_age.needed_ms:,} ms, which would delay all rows by as much; {advice}"
         )
+    if 0 < late.late < operator.counters.late:
+        yield (
+            "late: the reasons given cover only the time since the query last started, "
+            f"and so {late.late} of its {operator.counters.late} late records"
+        )
 
     clocks = operator.clocks
     if clocks.first_ignored is not None:
@@ -69,6 +75,13 @@ def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
             f"max_ahead_ms: {records} a time in the future, whose window stays open until event time reaches it; the first is "
             f"{_describe_future(spec, clocks.first_ignored)}"
         )
+
+
+def _recreate(spec: _Spec) -> str:
+    """Return the advice to recreate the query. Its late topic would keep the old copies, which a repair would then count too."""
+    if spec.into.late is None:
+        return "recreate the query"
+    return "choose a new late topic (--late-into) and recreate the query"
 
 
 def _describe_late(spec: _Spec, cause: Cause) -> str:
@@ -125,7 +138,7 @@ def why_windows_stay_open(spec: _Spec, operator: ContinuousMachine) -> str:
     if _has_only_ignored_times(spec, operator):
         return (
             f"windows stay open, because the records' times are further in the future than max_ahead_ms ({spec.max_ahead_ms:,}); "
-            "correct the producers' clocks, or recreate the query with a higher limit or none"
+            f"correct the producers' clocks, or {_recreate(spec)} with a higher limit or none"
         )
     reasons = [_filtered_records(spec, operator), silent_partitions(spec, operator), _slow_partitions(spec, operator)]
     return "; ".join(filter(None, reasons))
@@ -145,7 +158,7 @@ def _filtered_records(spec: _Spec, operator: _Operator) -> str:
     remedy = "group by the filtered field instead, and filter the output with a second query"
     if spec.idle_ms:
         return f"{problem}; wait until idle_ms ({spec.idle_ms:,}) and the rest of the window have passed, or {remedy}"
-    return f"{problem}; recreate the query with an idle_ms above 0 (--idle), or {remedy}"
+    return f"{problem}; {_recreate(spec)} with an idle_ms above 0 (--idle), or {remedy}"
 
 
 def silent_partitions(spec: _Spec, operator: ContinuousMachine) -> str:
@@ -157,7 +170,7 @@ def silent_partitions(spec: _Spec, operator: ContinuousMachine) -> str:
     waiting = f"windows stay open until {records} arrive in {_describe_inputs(spec, list(silent))}"
     if spec.idle_ms:
         return f"{waiting}, or until idle_ms ({spec.idle_ms:,}) has passed"
-    return f"{waiting}; recreate the query with an idle_ms above 0, or list only the partitions that are in use"
+    return f"{waiting}; {_recreate(spec)} with an idle_ms above 0, or list only the partitions that are in use"
 
 
 def _slow_partitions(spec: _Spec, operator: _Operator) -> str:
@@ -176,7 +189,7 @@ def _slow_partitions(spec: _Spec, operator: _Operator) -> str:
         remedies.append(f"with {selection}, which leaves out all those records")
     if not remedies:
         return f"{problem}; correct the producer's clock or the time unit"
-    return f"{problem}; if a clock is wrong, correct it, or recreate the query {' or '.join(remedies)}"
+    return f"{problem}; if a clock is wrong, correct it, or {_recreate(spec)} {' or '.join(remedies)}"
 
 
 def _condition_on_time(spec: _Spec) -> str:

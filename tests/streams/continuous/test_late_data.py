@@ -49,6 +49,27 @@ async def test_a_copy_has_the_key_headers_timestamp_and_position_of_its_record()
         assert "1 late record was dropped (copied to 'late'), first at offset 2 of partition 0" in status["warnings"][0]
 
 
+@pytest.mark.parametrize("definition", [PLAIN, KEEPS_LATE], ids=["plain", "keeps late"])
+@pytest.mark.parametrize("newest_ms", [250, FUTURE_MS])
+async def test_the_advice_to_recreate_a_query_with_a_late_topic_asks_for_a_new_one(definition, newest_ms):
+    async with running(**ONE_PARTITION) as client:
+        await produce(client, "clicks", *clicks(50, newest_ms, 60))
+        await put(client, "q", definition)
+        [warning] = (await until_read(client, "q"))["warnings"]
+        assert ("choose a new late topic" in warning) == (definition is KEEPS_LATE)
+
+
+async def test_the_status_says_if_its_reasons_cover_only_some_of_the_late_records():
+    async with running(**ONE_PARTITION) as client:
+        await produce(client, "clicks", *clicks(250, 50, 60))
+        await put(client, "q", PLAIN)
+        assert len((await until_read(client, "q"))["warnings"]) == 1
+        async with suspended(client):
+            await produce(client, "clicks", *clicks(70))
+        _reason, note = (await until_read(client, "q"))["warnings"]
+        assert "only the time since the query last started, and so 1 of its 3 late records" in note
+
+
 async def test_a_record_with_several_late_elements_is_copied_once():
     window = COUNT["window"] | {"time_field": "items.at"}
     async with running(**ONE_PARTITION) as client:

@@ -74,6 +74,16 @@ def test_serial_dates_and_seconds_get_the_warning_about_1970(operator, times, un
     assert ("early 1970" in warnings_of(operator, body, [{"at": at} for at in times])) == warns
 
 
+@pytest.mark.parametrize(
+    "body",
+    [{"window": {"type": "day", "time_field": "at"}}, {"filter": {"field": "at", "op": "since", "value": "2026-01-01"}}],
+)
+def test_a_clock_in_1970_among_correct_ones_is_not_taken_for_serial_dates(body):
+    warning = warnings_of("page", body, [{"at": 30_000}, {"at": 1_772_323_200_000}])
+    assert "correct the clock" in warning
+    assert "serial dates" not in warning
+
+
 async def test_serial_dates_in_a_filter_or_a_join_get_it_too():
     since = {"filter": {"field": "at", "op": "since", "value": "2026-01-01"}}
     assert "serial dates" in warnings_of("page", since, [{"at": 46082}])
