@@ -116,7 +116,7 @@ export interface StoredRecord extends Content {
 
 export interface ReadOptions extends CallOptions {
   /** Where to start in each partition. `last:10` needs `key`, and means its last ten records. Default: `earliest`. */
-  start?: "earliest" | `last:${number}` | `tail:${number}` | `time:${string}`;
+  start?: "earliest" | `last:${number}` | `tail:${number}` | `time:${string}` | Date;
   /** Only the records with this key. */
   key?: string;
   keyPrefix?: string;
@@ -130,11 +130,11 @@ export interface ReadOptions extends CallOptions {
    */
   ownPartition?: boolean;
   /** Only the records whose timestamp is at least this. A number is in milliseconds, and a string in the form of RFC 3339. */
-  since?: Date | number | string;
+  since?: Date | number | string | null;
   /** Only the records whose timestamp is before this. */
-  until?: Date | number | string;
+  until?: Date | number | string | null;
   /** Only the records before this offset. It needs `partition` or `ownPartition`. `last:10` counts back from it. */
-  endOffset?: bigint | number;
+  endOffset?: bigint | number | null;
   /** The maximum number of records in one response. Lower it on a slow link. Default: 2,000. */
   pageSize?: number;
 }

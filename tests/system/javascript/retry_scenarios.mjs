@@ -72,6 +72,22 @@ export async function aFailurePausesOnlyItsPartition() {
   }
 }
 
+export async function theReasonForAFailureIncludesTheErrorsThatItWraps() {
+  await create();
+  await fill(["X", "a"]);
+  const refusals = [new Error("refused on ::1"), new Error("refused on 127.0.0.1", { cause: { password: "secret" } })];
+  const error = new TypeError("fetch failed", { cause: new AggregateError(refusals) });
+  const { calls, handle } = failing({ X: [error] });
+  const consumer = new Running({ handle, ...QUICKLY, maxAttempts: 1 });
+  await until(() => calls.includes("a"));
+  await consumer.stop();
+
+  const reason = "TypeError: fetch failed; caused by AggregateError; Error: refused on ::1; Error: refused on 127.0.0.1";
+  assert.equal((await letters())[0].headers["ayder-dead-reason"], reason);
+  await assert.rejects(client.consume(topic, "unshared", () => Promise.reject(error)), error);
+  assert.equal(warnings.filter((warning) => warning.endsWith(reason)).length, 2);
+}
+
 export async function aPageWithOnlyPausedRecordsIsNotCommitted() {
   await create();
   await fill(["X", "a"]);

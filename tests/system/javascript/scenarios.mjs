@@ -919,6 +919,7 @@ export async function readsOnlyTheKeysOwnPartitionOrANamedOne() {
     assert.deepEqual(await readAll({ ...place, key: "k", start: "last:2", endOffset: 60n }), [58, 59]);
     assert.deepEqual(await readAll({ ...place, key: "k", endOffset: 2050 }), range(2050));
     assert.deepEqual(await readAll({ ...place, key: "k", endOffset: 0 }), []);
+    assert.deepEqual(await readAll({ ...place, key: "k", start: "last:1", endOffset: null, since: null, until: null }), [2099]);
   }
   for (const options of [{ ownPartition: true }, { ownPartition: true, key: "k", partition }, { key: "k", endOffset: 1 }]) {
     await assert.rejects(readAll(options), TypeError);
@@ -948,6 +949,13 @@ export async function readsBetweenTwoTimes() {
   }
   assert.deepEqual(await readAll({ key: "k", start: "last:1", until: timeOf(2) }), [1]);
   await assert.rejects(readAll({ since: new Date(NaN) }), RangeError);
+  await assert.rejects(readAll({ since: timeOf(1) / 1000 }), { code: "invalid_request", message: /milliseconds/ });
+}
+
+export async function aReadStartsAtADate() {
+  await fill([0]);
+  assert.deepEqual(await readAll({ start: new Date("2020-01-01") }), [0]);
+  assert.deepEqual(await readAll({ start: new Date("2100-01-01") }), []);
 }
 
 export async function anOlderNodeThatIgnoresTheBoundsOfAReadIsNoticed() {
