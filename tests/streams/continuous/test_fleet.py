@@ -133,6 +133,7 @@ def test_an_ignored_time_gets_its_row_when_that_time_has_come(kind):
 def test_a_future_time_is_still_blamed_after_a_restart(kind):
     scenario = Scenario("year fast once, 1 partition", kind, seed=0)
     leader = Leader(scenario, definition(kind)).run(crashes=random.Random(0))
-    [warning] = leader.status()
+    warning, note = leader.status()
     assert "a record in partition 0 of readings, read before the last restart" in warning
     assert '"max_ahead_ms":60000' in warning
+    assert "since the query last started" in note
