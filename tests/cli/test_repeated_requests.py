@@ -140,6 +140,8 @@ NOT_SENT_TWICE = {
     "erasures.erase_request": "a retry starts a second erasure of the same keys, as API-1 says",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
     "output._describe_or_create": "the same request as Topic.create",
+    "dead_letters._configure": "it sets the same topic again",
+    "dead_letters.write": "the node refuses a committed record, and tests/client/sharing/test_retries.py loses its responses",
     "runner._send": "a transaction whose condition fails the second time",
 }
 """The functions whose writes this file leaves out, with the reasons."""

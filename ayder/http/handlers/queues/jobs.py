@@ -35,7 +35,7 @@ from ayder.http.api import queues as api
 from ayder.http.api.errors import Refusal
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.encoding.large_pages import join_messages
-from ayder.http.handlers.queues.failure_cause import FAILURE_CAUSE, failure_of
+from ayder.http.handlers.queues.failure_cause import FAILURE_CAUSE, failure_of, warn_of_unknown_cause
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import (
     CONSUME,
@@ -189,6 +189,7 @@ def _change(
 
 
 def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
+    warn_of_unknown_cause(request)
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     body = decode_struct(DeadLetterBody, request.body)
