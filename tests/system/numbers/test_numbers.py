@@ -149,6 +149,7 @@ def expected_metrics(cluster):
         "topic_bytes_out_total": SOME,
         "group_lag_records": sum(LAG.values()) + 1,  # the redrive group has one dead letter left
         "group_lag_seconds": SECONDS, "group_removed_records_total": 4,
+        "group_members": 0, "group_unowned_partitions": 3,  # one for each topic of a group that is not a queue
         "queue_ready_records": 3 + 4 + 1, "queue_in_flight_records": 1, "queue_delayed_records": 1, "queue_paused": 1,
         "queue_acked_attempts_total": 5 + 1, "queue_failed_attempts_total": 3,  # the redrive group acknowledged one
         "queue_dead_records_total": 2, "queue_removed_records_total": 5,
@@ -160,6 +161,7 @@ def expected_metrics(cluster):
         "webhook_events_total": 4, "webhook_deliveries_total": 3, "schedules": 1, "schedule_occurrences_total": fired(cluster),
         "schemas": 1, "schema_versions": 2, "schema_mismatches_total": 1,
         "streams": 1, "streams_running": 1, "stream_records_total": 100, "stream_steps_total": between(1, 100),
+        "stream_lag_records": 0, "stream_late_records_total": 0, "stream_partly_late_records_total": 0,
 
         "kv_user_keys": 30, "kv_user_bytes": kv_bytes, "kv_ttl_keys": 4, "kv_keys": between(30 + 2 * 25, 120),
         "kv_watchers": 2, "kv_changes_sent_total": 0, "kv_live_bytes": between(kv_bytes, 1e5), "kv_fill_ratio": between(0, 0.01),
