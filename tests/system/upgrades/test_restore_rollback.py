@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 
 import pytest
 
@@ -25,16 +26,18 @@ def has_one_state(cluster):
 
 @pytest.mark.parametrize("older", ["n1", in_soak("n3")], ids=["leader", "wiped member"])
 def test_a_restored_cluster_with_an_older_member_refills_a_wiped_one(tmp_path, older):
-    with Server(tmp_path / "source") as source, Client(source.start(), token="dev") as client:
+    (tmp_path / "old").mkdir()
+    old = old_code(released_source("0.10.0", tmp_path / "old"))
+    command = [sys.executable, "-c", old]  # a new node of this release would start at a level that 0.10.0 lacks
+    with Server(tmp_path / "source") as source, Client(source.start(command=command), token="dev") as client:
         client.kv("prices").put("tea", "1")
         client.topic("jobs").send("a job")
 
-    (tmp_path / "old").mkdir()
     with Cluster(tmp_path) as cluster:
         toml = members_toml({name: port for name, (_, port) in cluster.addresses.items()})
         for name, node in cluster.nodes.items():
             restored(source.data, node.data, toml, new_cluster=True, **{"raft.node_id": name})
-        cluster.startup_code[older] = old_code(released_source("0.10.0", tmp_path / "old"))
+        cluster.startup_code[older] = old
         cluster.start()
         cluster.wait_founded()
         cluster.make_leader("n1", HANG_S)
