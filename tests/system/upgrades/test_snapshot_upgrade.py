@@ -21,6 +21,8 @@ def test_a_snapshot_crosses_a_long_link_once(tmp_path, older):
         cluster.startup_code[older] = old_code(released_source("0.9.0", tmp_path / "old"))
         cluster.start()
         cluster.wait_founded()
+        # A cluster with an older member does not raise its level by itself. Packing needs level 3, as a schedule does.
+        cluster.call_until_done("PUT", "/schedules/daily", b'{"topic":"filler","value":"x","every_ms":86400000}')
         store_packed(cluster, MEGABYTES)
         cluster.make_leader("n1", HANG_S)
         empty_disk(cluster, "n3")
