@@ -194,7 +194,9 @@ class GroupTopicDeletion(Deletion):
         return [group, "topics", topic]
 
     def _request(self) -> Call[dict[str, Any]]:
-        return replace(super()._request(), is_new_route=True)
+        request = super()._request()
+        # Any other 404 means that the node is too old for this route, so the others are tried.
+        return replace(request, is_new_route=True, final_codes=(*request.final_codes, "topic_not_found"))
 
     def _read(self, deadline: float) -> Plan[_State]:
         topic = self._names["topic"]

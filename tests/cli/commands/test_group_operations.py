@@ -6,7 +6,7 @@ import pytest
 
 from ayder.cli.commands.admin.diagnosis import WARNING, findings
 from ayder.cli.exit_codes import DONE, REFUSED
-from ayder.client import Client, Conflict
+from ayder.client import Client, Conflict, NotFound
 
 
 @pytest.fixture
@@ -21,6 +21,13 @@ def send(client, method, path, **fields):
 
 def topics_of(client, group):
     return [each["topic"] for each in client.group(group).info()["topics"]]
+
+
+def test_a_misspelt_topic_is_not_taken_for_a_node_that_lacks_the_route(client, caplog):
+    caplog.set_level("DEBUG", "ayder.client")
+    with pytest.raises(NotFound, match="misspelt"):
+        client.group("narrowing").delete_topic("misspelt")
+    assert [message for message in caplog.messages if "will be retried" in message and "no topic" in message] == []
 
 
 def test_rm_with_a_topic_keeps_the_groups_other_topics(cli, client):
