@@ -35,6 +35,9 @@ END_OFFSET: Final = Integer(
     only_for_pages=True,
 )
 BOUND_PARAMETERS: Final = (SINCE, UNTIL, END_OFFSET)
+STRICT_BOUNDS: Final = Flag(
+    "strict_bounds", "1: reject an invalid since, until or end_offset instead of ignoring them", only_for_pages=True
+)
 
 
 class Bounds(NamedTuple):

@@ -5,21 +5,27 @@ from __future__ import annotations
 import msgspec
 
 from ayder.broker.reading.record_filter import RecordFilter
+from ayder.broker.state.topics import Partition
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import wants_local
 from ayder.http.handlers.consume.filters import (
     BOUND_PARAMETERS,
+    END_OFFSET,
     FILTER_PARAMETERS,
     NO_BOUNDS,
+    OWN_PARTITION,
+    STRICT_BOUNDS,
     Bounds,
     bound_parameters,
     filter_parameters,
 )
+from ayder.http.handlers.consume.start_offsets import require_stored
 from ayder.http.handlers.consume.tail import LAST_EVENT_ID
 from ayder.http.messages import Request
 from ayder.http.parsing.parameter_types import Integer, Limit, Text
 from ayder.http.parsing.params import Query, invalid, parse_query, wants_stream
 from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, START_EVENT, TOPIC_ID
+from ayder.model.errors import AyderError
 from ayder.model.matching import NO_CONDITIONS, Matcher
 
 DEFAULT_LIMIT = 100
@@ -50,6 +56,7 @@ READ_PARAMETERS = (
     TOPIC_ID,
     *FILTER_PARAMETERS,
     *BOUND_PARAMETERS,
+    STRICT_BOUNDS,
     START_EVENT,
     LAST_EVENT_ID,
 )
@@ -74,6 +81,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
     names_bounds: bool = False
     """Whether the query has ``since``, ``until`` or ``end_offset``. They are parsed only for a page."""
     bounds: Bounds = NO_BOUNDS
+    has_strict_bounds: bool = False
     start_event: bool = False
     has_offset: bool = False
     """Whether the request has an ``offset`` parameter. If that is -1, the read is the same as with ``from=earliest``."""
@@ -88,24 +96,53 @@ class ReadOptions(msgspec.Struct, frozen=True):
     def is_bounded(self) -> bool:
         return self.names_bounds and self.bounds != NO_BOUNDS
 
+    def end_in(self, partition: Partition) -> int | None:
+        """Return the offset at which ``end_offset`` ends a read of ``partition``. Raises ``AyderError`` (offset_beyond_end)."""
+        end_offset = self.bounds.end_offset
+        if end_offset is None:
+            return None
+        if self.has_strict_bounds:
+            require_stored(partition, end_offset)
+        return min(end_offset, partition.next_offset)
+
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
 """Parsed options, by raw query string."""
 
 
-def read_options(request: Request) -> ReadOptions:
+def read_options(request: Request, *, names_partition: bool = False) -> ReadOptions:
     """Parse the read options of a request. Raise ``AyderError`` (invalid_request) if one is invalid."""
     options = _cached_options.get(request.query) or _parse(request.query)
     if options.names_bounds and not wants_stream(request.header(b"accept") or b""):
-        return _with_bounds(options, bound_parameters(Query(request.query)))
+        return _with_bounds(options, request, names_partition)
     return options
 
 
-def _with_bounds(options: ReadOptions, bounds: Bounds) -> ReadOptions:
+def _with_bounds(options: ReadOptions, request: Request, names_partition: bool) -> ReadOptions:
+    """Add the bounds of a page. Pages have always ignored invalid ones, so only ``strict_bounds`` makes them an error."""
+    query = Query(request.query)
+    is_strict = STRICT_BOUNDS.read(query)
+    try:
+        bounds = _page_bounds(query, names_partition)
+    except AyderError:
+        if is_strict:
+            raise
+        request.warn(b"since, until and end_offset were ignored, because one is invalid here; add strict_bounds=1 to see why")
+        return options
     if bounds == NO_BOUNDS:
         return options
-    wait_ms = options.wait_ms if bounds.end_offset is None else 0  # all records before ``end_offset`` exist already
-    return msgspec.structs.replace(options, matcher=options.matcher or NO_CONDITIONS, bounds=bounds, wait_ms=wait_ms)
+
+    wait_ms = options.wait_ms if bounds.end_offset is None else 0  # ``end_offset`` selects among the stored records
+    matcher = options.matcher or NO_CONDITIONS
+    return msgspec.structs.replace(options, matcher=matcher, bounds=bounds, has_strict_bounds=is_strict, wait_ms=wait_ms)
+
+
+def _page_bounds(query: Query, names_partition: bool) -> Bounds:
+    bounds = bound_parameters(query)
+    has_one_partition = names_partition or OWN_PARTITION.read(query)
+    if bounds.end_offset is not None and not has_one_partition:
+        raise invalid(END_OFFSET.name, "needs one partition; name it in the path, or add key and own_partition=1")
+    return bounds
 
 
 def _parse(raw: bytes) -> ReadOptions:

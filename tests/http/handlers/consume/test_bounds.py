@@ -64,18 +64,30 @@ async def test_a_bounded_page_says_so_in_every_format_and_keeps_the_high_waterma
         assert (await client.get(f"{PARTITION}&end_offset=1"))["high_watermark"] == 11
 
 
-async def test_invalid_bounds_are_rejected():
+@pytest.mark.parametrize(
+    ("target", "bounds", "parameter"),
+    [
+        (f"{WHOLE_TOPIC}&key=ann", "end_offset=1", "end_offset"),
+        ("/broker/records?topics=t", "end_offset=1", "end_offset"),
+        (PARTITION, "end_offset=-1", "end_offset"),
+        (PARTITION, "since=yesterday", "since"),
+        (f"{PARTITION}&encoding=b64", f"since={T + 5}&until=soon", "until"),
+        (WHOLE_TOPIC, "until=1700000000", "until"),
+    ],
+)
+async def test_invalid_bounds_are_ignored_with_a_warning_unless_they_are_strict(target, bounds, parameter):
     async with with_history() as client:
-        for target, parameter in [
-            (f"{WHOLE_TOPIC}&key=ann&end_offset=3", "end_offset"),
-            ("/broker/records?topics=t&end_offset=3", "end_offset"),
-            (f"{PARTITION}&end_offset=-1", "end_offset"),
-            (f"{PARTITION}&since=yesterday", "since"),
-            (f"{WHOLE_TOPIC}&until=1700000000", "until"),
-        ]:
-            assert (await client.get(target, ok=400))["parameter"] == parameter
-        for target in (PARTITION, OWN):
-            assert (await client.get(f"{target}&end_offset=12", ok=409))["error"] == "offset_out_of_range"
+        reply = await client.call("GET", f"{target}&{bounds}", ok=200)
+        assert reply.json() == await client.get(target)
+        assert reply.headers[b"ayder-warning"].count(b"were ignored") == 1
+        assert (await client.get(f"{target}&{bounds}&strict_bounds=1", ok=400))["parameter"] == parameter
+
+
+@pytest.mark.parametrize("target", [f"{PARTITION}&key=ann", OWN])
+async def test_an_end_offset_past_the_end_is_an_error_only_if_it_is_strict(target):
+    async with with_history() as client:
+        assert await offsets(client, f"{target}&end_offset=12", "from=last:3") == [6, 8, 10]
+        assert (await client.get(f"{target}&end_offset=12&strict_bounds=1", ok=409))["error"] == "offset_out_of_range"
 
 
 async def test_an_event_stream_still_ignores_the_bounds_and_warns():
