@@ -235,7 +235,8 @@ class Run:
         await self.check_majority()
         cluster.empty(name)
         cluster.enlarge(name, cluster.disk_bytes[cluster.leader_name])
-        self.crowded = [other for other in self.crowded if other != name]
+        crowded = self.crowded
+        self.crowded = [other for other in crowded if other != name]
         cluster.snapshots[name].clear()
         cluster.links[name].bytes_per_s = 1.5e6
         await cluster.start(name)
@@ -243,6 +244,7 @@ class Run:
         cluster.links[name].bytes_per_s = math.inf
         assert len(cluster.snapshots[name]) <= 2, f"the emptied {name} needed too many snapshots"
         assert has_caught_up, f"the emptied {name} does not catch up"
+        self.crowded = crowded  # otherwise a majority could have space, and records would be what fills it
 
     async def check_majority(self):
         """Send the write with which the runbook checks that the others are a majority."""
@@ -307,8 +309,12 @@ class Run:
     def keys_exceed_a_reserve(self):
         """Return whether some member has no space for a copy of the keys. The runbook then says to delete more of them."""
         key_bytes = sum(len(value) for value in self.data.keys.values() if value is not None)
-        reserves = [node.broker.store.reserve for node in self.cluster.nodes]
-        return any(key_bytes + MIB > reserve.held_bytes + reserve.free_bytes for reserve in reserves)
+        for node in self.cluster.nodes:
+            reserve = node.broker.store.reserve
+            flush_bytes = max(MIB, node.broker.state.kv.dirty_bytes)  # the flush that precedes the copy takes at least this
+            if key_bytes + flush_bytes > reserve.held_bytes + reserve.free_bytes:
+                return True
+        return False
 
     def check_harm(self):
         chances = len(self.cluster.terms) + self.resumes + self.data.recoveries
