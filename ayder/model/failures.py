@@ -1,4 +1,4 @@
-"""What a worker says about a failed attempt, and what a node concludes from it on a full disk."""
+"""The causes that a worker reports for a failed attempt, and their effect on a full disk."""
 
 from __future__ import annotations
 

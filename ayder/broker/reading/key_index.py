@@ -10,9 +10,9 @@ The key at an offset changes only by erasure, so a block never becomes wrong. It
   rewrites, and these are dropped before it is reported as complete.
 * A block of unpacked records has an entry for each record. It is dropped when an erasure covers its partition, and when its
   records are packed, because a chunk needs only one entry for each distinct key.
-* The index is full, and a read needs room for another block.
+* The index is full, and a read needs space for another block.
 
-A full index makes room with the first of these that exists:
+A full index makes space with the first of these that exists:
 
 1. All blocks of a partition that has been idle.
 2. The oldest block of a large partition in a topic that has clearly more than the reader's topic.
@@ -262,7 +262,7 @@ class KeyIndex:
         start = blocks[following - 1].end if following else 0
         return range(start, blocks[following].start if following < len(blocks) else end)
 
-    def make_room(self, uid: int, offset: int) -> bool:
+    def make_space(self, uid: int, offset: int) -> bool:
         """Evict blocks if the index is full, and return whether one for a partition's records at ``offset`` is likely to fit."""
         while self._is_full:
             least_used, partition = next(iter(self._partitions.items()))

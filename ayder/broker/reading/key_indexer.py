@@ -20,7 +20,7 @@ _PRUNED_AT_ONCE: Final = 500
 
 
 class PackedRead(NamedTuple):
-    """What ``KeyIndexer.read_packed`` found at some offset."""
+    """The result of ``KeyIndexer.read_packed`` at some offset."""
 
     end: int
     """The offset up to which the records are in ``block``. Without a block, those up to here must be read whole."""

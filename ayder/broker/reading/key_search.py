@@ -5,7 +5,7 @@ Each step starts at some offset, and does the first of these that applies:
 1. If the index covers the offset, it takes the next candidates from there.
 2. If the log store is a plug-in that can skip records without the key, it lets the store do so.
 3. If the record is packed, it indexes the keys of the next chunks, without reading their values.
-4. It fetches the next records, and indexes them if the index has room.
+4. It fetches the next records, and indexes them if the index has space.
 
 A rocket topic is never indexed, because its offsets restart in each epoch.
 """
@@ -146,14 +146,14 @@ class KeySearch:
         gap = self._index.gap_at(partition.uid, offset, partition.next_offset)
         page = self._fetcher.from_memory(partition, offset, min(gap.stop, within.stop) - offset, self._step_bytes)
         follows_block = 0 < gap.start == offset
-        if page is not None and follows_block and self._index.make_room(partition.uid, offset):
+        if page is not None and follows_block and self._index.make_space(partition.uid, offset):
             return self._indexed(page)
         return page
 
     async def _index_from_disk(self, partition: Partition, within: range, limit: int) -> _Step:
-        """Index the next records of a gap, if the index has room."""
+        """Index the next records of a gap, if the index has space."""
         uid = partition.uid
-        if within.start < partition.log_start_offset or not self._index.make_room(uid, within.start):
+        if within.start < partition.log_start_offset or not self._index.make_space(uid, within.start):
             return _Step.unknown(within)
         gap = self._index.gap_at(uid, within.start, partition.next_offset)
         packed = await self._indexer.read_packed(uid, within.start, gap)

@@ -1,4 +1,4 @@
-"""A plan that runs beside a consumer's supervisor, in a thread or task that the backend starts."""
+"""A plan that runs concurrently with a consumer's supervisor, in a thread or task that the backend starts."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class Recovery(Protocol[R]):
 
 
 class CommitState:
-    """What the turns of a consumer share with its supervisor."""
+    """The state that the turns of a consumer share with its supervisor."""
 
     def __init__(self, session: Session) -> None:
         self.sends = BufferedSends()

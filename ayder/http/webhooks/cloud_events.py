@@ -24,7 +24,7 @@ class _Structured(msgspec.Struct):
 
 
 class Identity(NamedTuple):
-    """What tells an event from others. Both fields are empty for a request that is not a CloudEvent."""
+    """The identity of an event. Both fields are empty for a request that is not a CloudEvent."""
 
     delivery_id: bytes = b""
     data_digest: bytes = b""

@@ -8,7 +8,7 @@ record's *lead* is how far its event time is ahead of its write time. There are 
   therefore make other records late, and is remembered so that a warning can name it.
 * *Ignored*: its lead exceeds the query's ``max_ahead_ms``. The record keeps its window, but the watermark never learns of it.
 
-Only the choice to ignore a time affects a query's output. Everything else here serves its status, and starts anew whenever the
+Only the choice to ignore a time affects a query's output. Everything else here serves its status, and restarts whenever the
 operator is built.
 """
 
@@ -72,7 +72,7 @@ class ProducerClocks:
         self.ignored_count = 0
         self.first_ignored: FutureTime | None = None
         self.has_only_ignored_times = False
-        """Whether event time stands still although records arrive, as of the last ``advance_clock``."""
+        """Whether event time has stopped although records arrive, as of the last ``advance_clock``."""
         self._count_at_last_ignored: int | None = None
         """The number of plausible and future times before the last ignored one."""
         self._used_count = 0

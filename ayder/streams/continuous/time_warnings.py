@@ -21,7 +21,7 @@ from ayder.streams.continuous.watermark import SourcePartition
 from ayder.streams.spec import MAX_DURATION_MS
 
 _MAX_LISTED_PARTITIONS: Final = 20
-_USUAL_MAX_AHEAD_MS: Final = 60_000
+_ADVISED_MAX_AHEAD_MS: Final = 60_000
 _MARGIN: Final = 1.25
 _YEAR_2000_MS: Final = 946_684_800_000
 _GUIDE: Final = '`ayder docs --search "late data"`'
@@ -114,9 +114,9 @@ def _describe_future(spec: _Spec, future: FutureTime) -> str:
 
 def _advised_max_ahead_ms(spec: _Spec, operator: _Operator) -> int:
     """Return the usual limit if it rules out the harmful times, and otherwise one that the allowed lateness makes up for."""
-    if _USUAL_MAX_AHEAD_MS < operator.clocks.least_harmful_lead_ms < math.inf:
-        return _USUAL_MAX_AHEAD_MS
-    advised_ms = min(_lateness_ms(spec) // 2, _USUAL_MAX_AHEAD_MS)
+    if _ADVISED_MAX_AHEAD_MS < operator.clocks.least_harmful_lead_ms < math.inf:
+        return _ADVISED_MAX_AHEAD_MS
+    advised_ms = min(_lateness_ms(spec) // 2, _ADVISED_MAX_AHEAD_MS)
     return advised_ms if spec.max_ahead_ms is None else min(advised_ms, spec.max_ahead_ms // 2)
 
 

@@ -66,7 +66,7 @@ class Readers:
             for block in range(blocks):
                 if not self.is_indexed(uid, block):
                     missing += 1
-                    if self.index.make_room(uid, 100 * block):
+                    if self.index.make_space(uid, 100 * block):
                         self.index.add(uid, block_of(100 * block, records=100))
         assert self.index.size_bytes <= key_index.MAX_BYTES
         return missing
