@@ -4,7 +4,7 @@ A slow test is *costly* if its average case uses more than ``MIN_CPU_S``. CI run
 only the cases of a costly one that are in its fifth (``sampling.py``).
 
 Each line of the list has a test's name and, once it has been measured, that average in seconds. A run of CI measures only some
-tests, so the others keep their lines.
+tests, so the others keep their lines. The list must suit the slowest machine that runs CI, so scale the times of a faster one.
 """
 
 import argparse
@@ -65,9 +65,12 @@ def _rotating_tests():
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.support.costly_tests", description=__doc__)
     parser.add_argument("files", nargs="+", type=Path, help="such as build/cpu-times/slow.tsv")
-    lines = [line for path in parser.parse_args().files for line in path.read_text().splitlines()]
+    parser.add_argument("--scale", type=float, default=1.0, help="multiply the measured times by this")
+    options = parser.parse_args()
+    lines = [line for path in options.files for line in path.read_text().splitlines()]
+    times = {test: options.scale * seconds for test, seconds in average_times(lines).items()}
     before = read()
-    PATH.write_text(updated(before, average_times(lines), _rotating_tests()))
+    PATH.write_text(updated(before, times, _rotating_tests()))
     after = read()
     unmeasured = list(after.values()).count("")
     print(f"{len(after)} costly tests: {len(after.keys() - before)} added, {len(before.keys() - after)} removed")
