@@ -65,7 +65,7 @@ def _time(query: Query, parameter: Text) -> int | None:
             return int(text)
     except ValueError:
         pass
-    forms = "a time with a zone (2026-01-31T12:00:00Z; write + as %2B), a date, or milliseconds since the Unix epoch"
+    forms = "a time with a zone (2026-01-31T12:00:00Z; write + as %2B), a date, or Unix time in milliseconds, not seconds"
     raise invalid(parameter.name, f"must be {forms}")
 
 
