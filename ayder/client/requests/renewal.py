@@ -17,26 +17,26 @@ class Renewal:
         self.renewed_at = now()
         """When the last successful renewal was sent. The node cannot have started counting earlier."""
         self._now = now
-        self._duration = duration
+        self.duration = duration
 
     @property
     def due_in(self) -> float:
         """The seconds until the next renewal; 0 if it is due."""
-        return max(0.0, self.renewed_at + self._duration / 6 - self._now())
+        return max(0.0, self.renewed_at + self.duration / 6 - self._now())
 
     @property
     def expires_in(self) -> float:
         """The seconds for which the lock or lease is still certain to last."""
-        return max(0.0, self.renewed_at + self._duration - self._now())
+        return max(0.0, self.renewed_at + self.duration - self._now())
 
     @property
     def has_expired(self) -> bool:
-        return self._now() >= self.renewed_at + self._duration
+        return self._now() >= self.renewed_at + self.duration
 
     @property
     def timeout(self) -> float:
         """The time limit of a renewal that starts now. It is at least a third of the duration, even if the renewal is late."""
-        return max(self.renewed_at + self._duration * 2 / 3 - self._now(), self._duration / 3)
+        return max(self.renewed_at + self.duration * 2 / 3 - self._now(), self.duration / 3)
 
 
 def first_silence_s(timeout: float, duration: float) -> float:

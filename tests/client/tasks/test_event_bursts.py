@@ -5,6 +5,7 @@ from contextlib import contextmanager
 import pytest
 
 from ayder.client import Unavailable
+from ayder.client.tasks import current_job, events
 from ayder.client.tasks.events import WAKE_TASK
 from tests.client.tasks.workers import drain, end_delays
 
@@ -36,8 +37,8 @@ def lease(tasks, *positions, lease_ms=HOUR * 1000):
     return lambda: tasks.client.api("POST", f"{queue.path}/release", {"receipts": [job["receipt"]], "delay_ms": HOUR * 1000})
 
 
-@pytest.mark.parametrize("events", [1, 10], ids=["one event for all", "an event for each"])
-def test_a_wake_job_is_delivered_once(tasks, order, events):
+@pytest.mark.parametrize("event_count", [1, 10], ids=["one event for all", "an event for each"])
+def test_a_wake_job_is_delivered_once(tasks, order, event_count):
     deliveries = []
 
     @tasks.around
@@ -46,14 +47,14 @@ def test_a_wake_job_is_delivered_once(tasks, order, events):
         deliveries.append(job.task_name)
         yield
 
-    results = [order.enqueue(f"paid:{number % events}") for number in range(10)]
+    results = [order.enqueue(f"paid:{number % event_count}") for number in range(10)]
     drain(tasks, "orders")
-    for number in range(events):
+    for number in range(event_count):
         tasks.send_event(f"paid:{number}", 7)
     drain(tasks, "default")
     assert wake_jobs(tasks) == []
     drain(tasks, "orders")
-    assert deliveries.count(WAKE_TASK) == events
+    assert deliveries.count(WAKE_TASK) == event_count
     assert [result.get(0) for result in results] == [7] * 10
 
 
@@ -97,6 +98,28 @@ def test_a_wake_job_reaches_a_workflow_whose_worker_is_lost_after_the_release(ta
     requests.fail(b"orders/workers/run-now", Unavailable("the worker is lost"), skip=1, times=1)
     drain(tasks, "orders")
     end_delays(tasks)
+    drain(tasks, "default")
+    drain(tasks, "orders")
+    assert result.get(0) == 7
+
+
+def test_a_worker_that_has_lost_its_lease_leaves_the_registration_to_the_wake_job(tasks, order, monkeypatch):
+    result = order.enqueue("paid")
+    drain(tasks, "orders")
+    queue = tasks.queue("orders")
+    read = events.read
+
+    def read_after_a_pause(store, name):
+        """Meanwhile another worker takes the job and delays it, and then the event is sent."""
+        monkeypatch.setattr(events, "read", read)
+        tasks.client.api("POST", f"{queue.path}/release", {"receipts": [current_job().receipt]})
+        lease(tasks)()
+        tasks.send_event("paid", 7)
+        return read(store, name)
+
+    monkeypatch.setattr(events, "read", read_after_a_pause)
+    queue.run_now((0, 0))
+    drain(tasks, "orders")
     drain(tasks, "default")
     drain(tasks, "orders")
     assert result.get(0) == 7
