@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ayder.broker.reading.record_filter import RecordFilter
-from ayder.broker.state.topics import Partition
+from ayder.broker.state.partition import Partition
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import wants_local
 from ayder.http.handlers.consume.filters import (
