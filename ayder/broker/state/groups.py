@@ -55,6 +55,10 @@ class ConsumerGroups:
         offset = None if offsets is None else offsets.get(uid)
         return None if offset == AT_START else offset
 
+    def of_topic(self, topic_id: int) -> Collection[str]:
+        """Return the groups that have an offset in a topic."""
+        return self._of_topic.get(topic_id, {}).keys()
+
     def commit(self, group: str, uid: int, offset: int, log_time_ms: int, *, reset: bool, remembers_start: bool = True) -> bool:
         """Commit an offset. Return False if it is lower than the committed offset and was ignored.
 

@@ -198,7 +198,7 @@ async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int,
 
     committed, _ = state.groups.share()
     uncommitted = context.broker.group_activity.uncommitted
-    for group in committed.keys() | uncommitted.keys():
+    for group in set(uncommitted).union(*map(state.groups.of_topic, topic_ids)):
         offsets = committed.get(group, {})
         for topic_id in topic_ids.intersection([*map(topic_of, offsets), *uncommitted.get(group, ())]):
             if topic_id in topics and state.queues.for_workers(topic_id, group) is None:
