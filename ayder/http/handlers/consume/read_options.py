@@ -120,12 +120,10 @@ def read_options(request: Request, *, names_partition: bool = False) -> ReadOpti
 
 def _with_bounds(options: ReadOptions, request: Request, names_partition: bool) -> ReadOptions:
     """Add the bounds of a page. Pages have always ignored invalid ones, so only ``strict_bounds`` makes them an error."""
-    query = Query(request.query)
-    is_strict = STRICT_BOUNDS.read(query)
     try:
-        bounds = _page_bounds(query, names_partition)
+        bounds = _page_bounds(Query(request.query), names_partition)
     except AyderError:
-        if is_strict:
+        if options.has_strict_bounds:
             raise
         request.warn(b"since, until and end_offset were ignored, because one is invalid here; add strict_bounds=1 to see why")
         return options
@@ -134,7 +132,7 @@ def _with_bounds(options: ReadOptions, request: Request, names_partition: bool) 
 
     wait_ms = options.wait_ms if bounds.end_offset is None else 0  # ``end_offset`` selects among the stored records
     matcher = options.matcher or NO_CONDITIONS
-    return msgspec.structs.replace(options, matcher=matcher, bounds=bounds, has_strict_bounds=is_strict, wait_ms=wait_ms)
+    return msgspec.structs.replace(options, matcher=matcher, bounds=bounds, wait_ms=wait_ms)
 
 
 def _page_bounds(query: Query, names_partition: bool) -> Bounds:
@@ -160,6 +158,7 @@ def _parse(raw: bytes) -> ReadOptions:
         topic_id=TOPIC_ID.read(query),
         matcher=filter_parameters(raw) or None,
         names_bounds=not _BOUND_NAMES.isdisjoint(parse_query(raw)),
+        has_strict_bounds=STRICT_BOUNDS.read(query),
         start_event=START_EVENT.read(query),
         has_offset=offset is not None,
     )
