@@ -34,14 +34,16 @@ async def long_poll(
 ) -> P:
     """Long-poll: call ``read`` until it returns a non-empty page, and return that page.
 
-    Return an empty page if ``wait_ms`` passes, the partition ceases to exist or the node shuts down. ``wait`` is called with
-    the deadline and returns when another read may find more records. Raises ``AyderError`` (overloaded) if too many are waiting.
+    Return an empty page if ``wait_ms`` passes, the partition has reached ``end_offset`` or ceases to exist, or the node shuts
+    down. ``wait`` is called with the deadline and returns when another read may find more records. Raises ``AyderError``
+    (overloaded) if too many are waiting.
     """
     deadline = trio.current_time() + min(options.wait_ms, context.config.http.max_long_poll_ms) / 1000
     while True:
+        is_last_read = options.excludes_new_records(partition)
         page = await read()
         finished = trio.current_time() >= deadline or not context.fetcher.is_live(partition) or context.broker.shutting_down
-        if finished or not page.is_empty:
+        if finished or is_last_read or not page.is_empty:
             return page
         with context.stream_limiter.long_poll(is_admitted=options.is_admitted):
             await wait(deadline)

@@ -105,6 +105,11 @@ class ReadOptions(msgspec.Struct, frozen=True):
             require_stored(partition, end_offset)
         return min(end_offset, partition.next_offset)
 
+    def excludes_new_records(self, partition: Partition) -> bool:
+        """Return whether ``partition`` has reached ``end_offset``, so that there is nothing to wait for."""
+        end_offset = self.bounds.end_offset
+        return end_offset is not None and end_offset <= partition.next_offset
+
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
 """Parsed options, by raw query string."""
@@ -129,10 +134,7 @@ def _with_bounds(options: ReadOptions, request: Request, names_partition: bool) 
         return options
     if bounds == NO_BOUNDS:
         return options
-
-    wait_ms = options.wait_ms if bounds.end_offset is None else 0  # ``end_offset`` selects among the stored records
-    matcher = options.matcher or NO_CONDITIONS
-    return msgspec.structs.replace(options, matcher=matcher, bounds=bounds, wait_ms=wait_ms)
+    return msgspec.structs.replace(options, matcher=options.matcher or NO_CONDITIONS, bounds=bounds)
 
 
 def _page_bounds(query: Query, names_partition: bool) -> Bounds:

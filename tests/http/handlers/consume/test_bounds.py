@@ -3,6 +3,8 @@
 from contextlib import asynccontextmanager
 
 import pytest
+import trio
+import trio.testing
 
 from tests.broker.reading.keyed_topics import TOPIC, export, send, stream
 from tests.http.event_collector import EVENT_STREAM
@@ -88,6 +90,26 @@ async def test_an_end_offset_past_the_end_is_an_error_only_if_it_is_strict(targe
     async with with_history() as client:
         assert await offsets(client, f"{target}&end_offset=12", "from=last:3") == [6, 8, 10]
         assert (await client.get(f"{target}&end_offset=12&strict_bounds=1", ok=409))["error"] == "offset_out_of_range"
+
+
+@pytest.mark.parametrize("target", [f"{PARTITION}&key=ann", OWN])
+@pytest.mark.parametrize(("keys", "expected"), [(["ann"], [11]), (["bob", "ann", "ann"], [12]), (["bob", "bob", "ann"], [])])
+async def test_a_long_poll_waits_for_records_below_an_end_offset_that_is_past_the_end(target, keys, expected):
+    pages = []
+
+    async def poll(client):
+        pages.append(await client.get(f"{target}&offset=11&end_offset=13&wait_ms=60000"))
+
+    async with with_history() as client:
+        with trio.fail_after(20):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(poll, client)
+                await trio.testing.wait_all_tasks_blocked()
+                assert not pages
+                await send(client, [{"key": key, "json": 0} for key in keys])
+    [page] = pages
+    assert [record["offset"] for record in page["messages"]] == expected
+    assert not page["truncated"]
 
 
 async def test_an_event_stream_still_ignores_the_bounds_and_warns():
