@@ -20,6 +20,8 @@ __all__ = ["Watcher"]
 
 _PAUSE_S = 0.1
 _POLL_MS = 500
+_END_REASONS = ("shutting_down", "no_quorum")
+"""A node also ends its watches if it has had no leader for two seconds, which a slow election can take."""
 
 
 @attrs.define
@@ -79,7 +81,7 @@ class Watcher:
                     continue
                 data = json.loads(event["data"])
                 if "event" in event:
-                    assert event["event"] == "end" and data["reason"] == "shutting_down", event
+                    assert event["event"] == "end" and data["reason"] in _END_REASONS, event
                     return
                 assert data["revision"] == self.since, event
                 self._took(node, [data])
