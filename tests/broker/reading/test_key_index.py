@@ -153,6 +153,7 @@ def test_blocks_are_dropped_once_all_their_records_are_deleted():
 @pytest.mark.parametrize(("partitions", "batches", "records"), [(100, 1, 1), (1, 1000, 1), (1, 20, 400)])
 @pytest.mark.parametrize("uid_step", [1, partition_uid(1, 0)])
 def test_the_reported_size_covers_the_memory(partitions, batches, records, uid_step):
+    block_of(0)  # the first block of a process imports a codec
     tracemalloc.start()
     try:
         before, _ = tracemalloc.get_traced_memory()
