@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from tests.support.virtual_time import VirtualTime
+from tests.support.waiting import HANG_S
 
 SCRIPT = r"""
 GET /health
@@ -223,6 +224,7 @@ class Exchange(NamedTuple):
 def run(scripts):
     clock = VirtualTime(pytest.MonkeyPatch())
     clock.rate_while_threads_run = 1e-9
+    clock.lockstep_s = clock.patience_s = HANG_S  # a slow thread could otherwise change the number of log entries
 
     def now_ns(*_clock_id):
         return round((1_800_000_000 + clock.current_time()) * 1000) * 1_000_000
