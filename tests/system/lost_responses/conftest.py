@@ -1,6 +1,8 @@
 import pytest
 
+from ayder.client.requests import retry_policy
 from tests.support.server import Server
+from tests.support.waiting import HANG_S
 
 pytest.register_assert_rewrite("tests.system.lost_responses.cell")
 
@@ -12,3 +14,10 @@ def node(tmp_path_factory):
     with Server(tmp_path_factory.mktemp("node"), **settings) as server:
         server.start()
         yield server
+
+
+@pytest.fixture(autouse=True)
+def patient_clients(request, monkeypatch):
+    """Keep a client from giving up on a response during a stall of the machine, which would be a second lost response."""
+    if "fault" in request.fixturenames and request.getfixturevalue("fault") != "silence":
+        monkeypatch.setattr(retry_policy, "SILENCE_S", HANG_S)
