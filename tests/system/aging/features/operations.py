@@ -154,7 +154,9 @@ class Members(Feature):
         await nodes.start_all()
         await nodes.settle()
         name = nodes.leader_name
-        with hung_disk(nodes.running[name].node):
+        node = nodes.running[name].node
+        node.driver._next_transfer_ns = 0  # the pause after an earlier transfer is in real time, which hardly passes here
+        with hung_disk(node):
             await until(lambda: nodes.leader_name not in (None, name), "a leader with a hung disk was not replaced")
         await nodes.settle()
         self.app.leader_changed()
