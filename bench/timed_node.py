@@ -55,16 +55,21 @@ class _Timer(trio.abc.Instrument):
         self._turn_started = time.thread_time()
 
     def before_io_wait(self, timeout: float) -> None:
-        self._longest[_TURN] = max(self._longest[_TURN], time.thread_time() - self._turn_started)
+        self._record(_TURN, time.thread_time() - self._turn_started)
 
     def on_collection(self, phase: str, _info: object) -> None:
         if phase == "start":
             self._collection_started = time.thread_time()
             return
         seconds = time.thread_time() - self._collection_started
-        self._longest[_COLLECTION] = max(self._longest[_COLLECTION], seconds)
+        self._record(_COLLECTION, seconds)
         if threading.current_thread() is threading.main_thread():
             self._turn_started += seconds
+
+    def _record(self, kind: int, seconds: float) -> None:
+        # Never write the old maximum back, because the benchmark may have reset it since it was read.
+        if seconds > self._longest[kind]:
+            self._longest[kind] = seconds
 
 
 class _StepTimer(_Timer):

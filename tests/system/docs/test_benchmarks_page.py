@@ -4,12 +4,13 @@ import graphlib
 import itertools
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import grimp
 import pytest
 
 from ayder.client import AyderError, Client
-from bench import page, produce, three_nodes
+from bench import page, produce, three_nodes, timed_node
 from bench.node import REPOSITORY
 from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates, fixed_rate_headline
 
@@ -77,3 +78,21 @@ def test_the_production_case_sends_what_the_python_client_sends():
 def test_the_benchmarks_have_no_import_cycle():
     graph = grimp.build_graph("bench", cache_dir=None)
     graphlib.TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
+
+
+def test_a_stall_that_is_taken_while_a_turn_ends_is_not_reported_again(tmp_path, monkeypatch):
+    def take_and_read_the_clock():
+        taken.append(timed_node.take_stalls(tmp_path / "data").turn_s)
+        return 0.625
+
+    taken = []
+    clock = SimpleNamespace(thread_time=lambda: 0.0)
+    monkeypatch.setattr(timed_node, "time", clock)
+    timer = timed_node._Timer(tmp_path / "stalls")
+    clock.thread_time = lambda: 0.5
+    timer.before_io_wait(0)
+    timer.after_io_wait(0)
+    clock.thread_time = take_and_read_the_clock
+    timer.before_io_wait(0)
+    assert taken == [0.5]
+    assert timed_node.take_stalls(tmp_path / "data").turn_s == 0.125
