@@ -9,6 +9,7 @@ import gc
 import json
 import os
 import re
+import resource
 import runpy
 import socket
 import threading
@@ -19,6 +20,9 @@ from pathlib import Path
 
 import trio
 
+PAGE_FAULT_S = 2e-6
+MANY_PAGE_FAULTS = 1000
+
 
 def address_of(pid):
     return f"\0ayder-costs-{pid}"
@@ -28,17 +32,34 @@ def _status_bytes(name):
     return int(re.search(rf"{name}:\s+(\d+) kB", Path("/proc/self/status").read_text())[1]) << 10
 
 
+def step_cost_s(cpu_s, kernel_s, page_faults):
+    """Return a step's CPU time. If the step touched much new memory, a fixed price per page replaces its time in the kernel.
+
+    A virtual machine counts the time for which it waits for its host to supply a page, so that the same copy of 17 MB takes
+    between 5 and 100 ms.
+    """
+    if page_faults < MANY_PAGE_FAULTS:
+        return cpu_s
+    return cpu_s - kernel_s + page_faults * PAGE_FAULT_S
+
+
+def _used():
+    usage = resource.getrusage(resource.RUSAGE_THREAD)
+    return time.thread_time(), usage.ru_stime, usage.ru_minflt
+
+
 class _Meter(trio.abc.Instrument):
     def __init__(self):
-        self._started = 0.0
+        self._before_step = _used()
         self._longest = 0.0, ""
         self._resident = 0
 
     def before_task_step(self, task):
-        self._started = time.thread_time()
+        self._before_step = _used()
 
     def after_task_step(self, task):
-        self._longest = max(self._longest, (time.thread_time() - self._started, task.name))
+        used = (after - before for before, after in zip(self._before_step, _used(), strict=True))
+        self._longest = max(self._longest, (step_cost_s(*used), task.name))
 
     def serve(self, listener):
         while True:

@@ -7,8 +7,9 @@ import pytest
 from ayder.http.router import Body, Parsing
 from ayder.http.routes import table
 from tests.system.limits.cases_costly import COSTLY, TOPIC
-from tests.system.limits.costs import AT_ONCE, measured_node
+from tests.system.limits.costs import AT_ONCE, MAX_STEP_S, measured_node
 from tests.system.limits.generator import CASES, KIB, MIB
+from tests.system.limits.measured_node import step_cost_s
 
 ROUTES = {f"{route.method} {route.template}": route for route in table()}
 WITH_BODY = [name for name, route in ROUTES.items() if route.body is not Body.CONTROL or route.takes_body]
@@ -24,6 +25,19 @@ def test_a_route_with_a_large_body_declares_that_it_stays_off_the_event_loop():
 
 def test_every_route_with_a_body_has_a_case():
     assert {case.route for case in ALL_CASES} == set(WITH_BODY)
+
+
+@pytest.mark.parametrize(
+    ("cpu_s", "kernel_s", "page_faults", "is_too_long"),
+    [
+        pytest.param(0.15, 0.145, 8800, False, id="a small copy on a slow host"),
+        pytest.param(0.15, 0.1, 65_000, True, id="a copy of 256 MB"),
+        pytest.param(0.15, 0.02, 8800, True, id="computing beside a small copy"),
+        pytest.param(0.15, 0.145, 10, True, id="a slow system call"),
+    ],
+)
+def test_only_the_price_of_new_memory_is_fixed(cpu_s, kernel_s, page_faults, is_too_long):
+    assert (step_cost_s(cpu_s, kernel_s, page_faults) > MAX_STEP_S) == is_too_long
 
 
 REPRESENTATIVES = [
