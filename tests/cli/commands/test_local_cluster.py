@@ -189,9 +189,12 @@ async def test_a_child_that_does_not_stop_is_killed(stage: Stage, monkeypatch: p
     nodes = [stage.player(1, "stubborn"), stage.player(2)]
     wait_and_kill = LocalCluster._kill_late
 
-    async def kill_after_both_signals(cluster: LocalCluster) -> None:
-        while "heard SIGINT" not in pathlib.Path(nodes[0].log_path).read_text():
+    async def until_heard(name: str) -> None:
+        while f"heard {name}" not in pathlib.Path(nodes[0].log_path).read_text():
             await trio.sleep(0.01)
+
+    async def kill_after_both_signals(cluster: LocalCluster) -> None:
+        await until_heard("SIGINT")
         await wait_and_kill(cluster)
 
     monkeypatch.setattr(LocalCluster, "_kill_late", kill_after_both_signals)  # a busy machine can be slow to get here
@@ -201,6 +204,7 @@ async def test_a_child_that_does_not_stop_is_killed(stage: Stage, monkeypatch: p
         await stage.until_ready(nodes)
         signal.raise_signal(signal.SIGTERM)
         await stage.until_printed("node-2 stopped")
+        await until_heard("SIGTERM")  # pending signals are delivered in the order of their numbers
         signal.raise_signal(signal.SIGINT)  # a second signal is forwarded too
     assert "node-1 did not stop within 0.1 s: killed" in stage.printed
     assert "node-1 was terminated by SIGKILL" in stage.printed
