@@ -36,7 +36,7 @@ def step_cost_s(cpu_s, kernel_s, page_faults):
     """Return a step's CPU time. If the step touched much new memory, a fixed price per page replaces its time in the kernel.
 
     A virtual machine counts the time for which it waits for its host to supply a page, so that the same copy of 17 MB takes
-    between 5 and 100 ms.
+    between 7 and 70 ms.
     """
     if page_faults < MANY_PAGE_FAULTS:
         return cpu_s
