@@ -17,10 +17,10 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import ContextVar
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from ayder.client.errors import AyderError
-from ayder.client.requests.plans import Awaits, Blocks, Event, Plan, W
+from ayder.client.requests.plans import Awaits, Blocks, Plan, W
 from ayder.client.requests.session import Resource, Session
 
 CLEANUP_TIMEOUT_S = 2.0
@@ -72,11 +72,6 @@ class BackgroundContext(Resource[W]):
     def at_most(self, seconds: float) -> float:
         """Return the timeout for a cleanup request: ``seconds``, or less if the ``with`` block was interrupted."""
         return min(seconds, CLEANUP_TIMEOUT_S) if self.abandoned else seconds
-
-    @property
-    def bell(self) -> Event:
-        """The former name of ``wakeup``."""
-        return self.wakeup
 
     def _idle_s(self) -> float:
         """Return how many seconds the start of ``work`` may be delayed.
@@ -186,12 +181,3 @@ class SharedContext(Resource[W], Generic[W, C]):
     def __aexit__(self: SharedContext[Awaits, Any], *exc_info: object) -> Awaitable[bool]:
         ended: Awaitable[bool] = self._pop().__aexit__(*exc_info)
         return ended
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            """Forward some attributes to the latest ``with`` block's state. Earlier releases had them on this object itself."""
-            if name not in ("abandoned", "at_most", "begin", "bell", "end", "stopping", "wakeup", "work"):
-                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-            self._latest = self._latest or self._new_block()
-            return getattr(self._latest, name)

@@ -336,11 +336,6 @@ class ResourceBase(Generic[W]):
         """The backend that runs this object's plans. For internal use."""
         raise NotImplementedError
 
-    @property
-    def world(self) -> Backend:
-        """The former name of ``backend``."""
-        return self.backend
-
     def _require_blocking(self, instead: str = "`async with`") -> None:
         """Reject blocking syntax on an async object, where it would create a coroutine and never run it."""
         if self.backend.is_async:

@@ -20,7 +20,7 @@ OUTCOMES = "outcomes.jsonl"
 
 _PUBLIC_MODULES = ("ayder.client", "ayder.client.testing", "ayder.spark", "ayder.http.asgi")
 _BAD_CALL = re.compile(r"(\w+)[\w.]*\(\) (missing \d|got an unexpected|got multiple|takes )")
-_HELPERS = ("_pytest.", "importlib", "ayder.deprecated_imports")
+_HELPERS = ("_pytest.", "importlib")
 """Modules that raise on behalf of their caller."""
 
 
