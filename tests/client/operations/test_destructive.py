@@ -1,7 +1,6 @@
 """A deletion, purge or seek is retried on another node only with what it read before its first attempt."""
 
 import json
-import sys
 from contextlib import nullcontext
 
 import pytest
@@ -10,8 +9,6 @@ from ayder.client import Client, OutcomeUnknown
 from ayder.client.operations.deletions import TopicDeletion
 from ayder.client.operations.destructive import post_with_end_cursor
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, parameters
-from tests.support.releases import old_code, released_source
-from tests.support.server import Server
 
 END = answer(200, {"next_cursor": "end"})
 FIRST = answer(200, {"topic_id": "first"})
@@ -96,30 +93,3 @@ def test_an_idempotency_key_does_not_make_a_destructive_request_repeatable(monke
         with nullcontext() if is_repeated else pytest.raises(OutcomeUnknown):
             client.api(method, path, body, idempotency_key="k")
     assert len(cluster.asked) == (4 if is_repeated else 3)
-
-
-@pytest.mark.slow
-def test_later_records_are_spared_on_a_node_of_0_10(tmp_path_factory, monkeypatch):
-    def write_and_lose_the_response(request):
-        reply = exchange(request)
-        if request.method == "DELETE" or "/purge" in request.url:
-            topic.send("later")
-            raise LOST
-        return reply
-
-    source = released_source("0.10.0", tmp_path_factory.mktemp("release"))
-    with Server(tmp_path_factory.mktemp("node")) as server:
-        url = server.start(command=[sys.executable, "-c", old_code(source)])
-        with Client(url, token="dev") as client:
-            exchange = client.backend.http.exchange
-            monkeypatch.setattr(client.backend.http, "exchange", write_and_lose_the_response)
-            topic = client.topic("t")
-            topic.send("old")
-            topic.delete()
-            assert [record.text for record in topic.read()] == ["later"]
-
-            client.queue("t", "g").configure()
-            with pytest.raises(OutcomeUnknown, match="a safe retry needs"):
-                client.backend.run(post_with_end_cursor(client._session.policy, "t", "g", "/broker/queue/t/g/purge", {}))
-            assert len(list(topic.read())) == 2
-            assert len(list(client.group("g").read("t"))) == 1

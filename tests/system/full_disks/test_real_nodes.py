@@ -1,7 +1,6 @@
 """The runbook on processes: at full size with default settings, and across an upgrade."""
 
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -9,13 +8,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from ayder.client import Client
 from ayder.client.tasks import Tasks
 from ayder.config.loading import token_hash
 from ayder.config.settings import StorageConfig
 from tests.cli.conftest import cli  # noqa: F401 - a fixture
-from tests.support.releases import ROOT, old_code, released_source
-from tests.support.server import Server
+from tests.support.releases import ROOT
 from tests.support.small_disks import mounted, resize
 from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
@@ -126,48 +123,3 @@ def test_a_follower_that_stores_nothing_is_not_ready(tmp_path, cli):  # noqa: F8
 
         resize(disk, "128m")
         wait_for(lambda: site.run("ayder status --ready").code == 0)
-
-
-@pytest.mark.parametrize("free_bytes", [0, 3 << 20])
-def test_a_nearly_full_node_of_0_12_is_upgraded_and_each_release_reads_the_exports_of_the_other(tmp_path, free_bytes):
-    (tmp_path / "old").mkdir()
-    old = [sys.executable, "-c", old_code(released_source("0.12.0", tmp_path / "old"))]
-    disk = tmp_path / "disk"
-    rows = {str(number): os.urandom(100_000) for number in range(20)}
-
-    def check_rebuilt(command):
-        """Restart without the KV store's file, so that the keys come from the export."""
-        server.kill()
-        shutil.rmtree(server.data / "kv")
-        with Client(server.start(command=command), token="dev") as client:
-            assert {entry.key: entry.value for entry in client.kv("table").items()} == rows
-
-    with mounted([disk], "32m"), Server(tmp_path / "node", **DEFAULTS) as server:
-        server.data = disk / "data"
-        with Client(server.start(command=old), token="dev") as client:
-            for key, value in rows.items():
-                client.kv("table").put(key, value)
-            client.api("POST", "/admin/snapshot")
-        check_rebuilt(None)
-        check_rebuilt(old)
-
-        with Client(server.url, token="dev") as client:
-            rows["0"] = b"changed since the export"
-            client.kv("table").put("0", rows["0"])
-            client.topic("logs").create(1)
-            for _ in range(100):
-                client.topic("logs").send(os.urandom(100_000))
-        assert server.terminate() == 0
-        (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - free_bytes))
-
-        with Client(server.start(), token="dev", timeout=0.5) as client:
-            producer = Retrier(lambda _number: client.topic("logs").send(os.urandom(100_000)))
-            wait_for(lambda: producer.attempt() or producer.rejections)
-            assert producer.acknowledged * 100_000 >= free_bytes / 4
-        with Client(server.url, token="dev", timeout=HANG_S) as client:
-            client.topic("logs").delete()
-            for _ in range(30):
-                client.topic("other").send(os.urandom(100_000))
-        newest_export = max(server.data.glob("checkpoints/*.kvx"))
-        assert newest_export.stat().st_size < 3_000_000, "it has the history"
-        check_rebuilt(old)

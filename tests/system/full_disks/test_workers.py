@@ -53,18 +53,7 @@ EVERY_RELEASE = {
     "writes": Row("probes", NONE),
     "no_dead_letters": Row("probes", NONE),
 }
-OLDER = EVERY_RELEASE | {
-    "misleading_reason": Row("probes", NONE),
-    "wraps_error": Row("uses attempts", SOME, doctor_names="worker"),
-    "retries_itself": Row("uses attempts", SOME, doctor_names="worker"),
-    "task_writes": Row("stops", ONE),
-    "task_result": Row("stops", NONE),
-    "task_worker_stops": Row("stops", ONE),
-}
 TABLES = {
-    "0.11.0": OLDER | {"task_result": Row("stops", ONE)},
-    "0.12.0": OLDER,
-    "0.13.0": OLDER,
     "current": EVERY_RELEASE
     | {
         "misleading_reason": Row("drains", ONE),
@@ -247,25 +236,3 @@ def test_each_kind_of_job_on_a_full_disk(tmp_path, cli, release):  # noqa: F811
         for row in table:
             site.wait_until(row, "drains")
         assert {row: site.lost(row) for row in table if site.lost(row) not in table[row].lost} == {}
-
-
-@pytest.mark.parametrize("node_release", ["0.12.0", "0.13.0"])
-@pytest.mark.parametrize(
-    "rows",
-    [["other_reason", "wraps_error", "task_writes", "task_result", "program_writes"], ["js_wraps_error"]],
-    ids=["Python", "JavaScript"],
-)
-def test_older_nodes_accept_what_current_workers_report(tmp_path, rows, node_release):
-    with ExitStack() as on_exit:
-        site = Site(tmp_path, on_exit, rows, node_release)
-        site.start_workers("current")
-        site.fill()
-        for row in set(rows) - site.results.keys():
-            wait_for(lambda row=row: site.queues[row].info()["failed_attempts"], site.logs, interval=0.2)
-        if site.results:
-            wait_for(lambda: "is released" in (tmp_path / "task_writes.log").read_text(), site.logs)
-
-        site.free()
-        for row in rows:
-            site.wait_until(row, "drains")
-        assert [row for row in site.results if site.lost(row)] == []

@@ -1,8 +1,8 @@
-"""The history checkers on a cluster in the middle of an upgrade, with forwarding on. The first node runs an old release."""
+"""The history checkers on a cluster in the middle of an upgrade, with forwarding on. The first node runs the previous release."""
 
 import pytest
 
-from tests.support.releases import old_code, released_source
+from tests.support.releases import NEWEST, old_code, released_source
 from tests.system.chaos.seeded import run_seeded
 from tests.system.cluster.cells import Cell
 from tests.system.cluster.chaos import run_cell
@@ -15,9 +15,9 @@ FAULTS = ("transfer to first", "kill leader", "kill leader", "transfer to first"
 MIN_FORWARDED = 50
 
 
-@pytest.fixture(params=["0.3.0", "0.2.0"])
-def old(request, tmp_path_factory):
-    return old_code(released_source(request.param, tmp_path_factory.mktemp("released")))
+@pytest.fixture
+def old(tmp_path_factory):
+    return old_code(released_source(NEWEST, tmp_path_factory.mktemp("released")))
 
 
 def check_forwarding(findings):

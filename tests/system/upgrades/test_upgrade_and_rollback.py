@@ -1,10 +1,9 @@
-"""A cluster and its tasks are upgraded from a recent release, rolled back, and upgraded again, under continuous writes."""
+"""A cluster and its tasks are upgraded from the previous release, rolled back, and upgraded again, under continuous writes."""
 
 import pytest
 
 from ayder.model.commands import NEWEST_LEVEL
-from tests.support.releases import ROOT, old_code, released_source
-from tests.support.soak import in_soak
+from tests.support.releases import NEWEST, ROOT, old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.stable_leader import start_with_stable_leader
@@ -26,21 +25,10 @@ def replace_release(cluster, load, code, *, sender, worker):
     assert [sender.get(job) for job in jobs] == list(cluster.names)
 
 
-@pytest.mark.parametrize(
-    ("release", "level"),
-    [
-        in_soak("0.7.0", 6),
-        in_soak("0.8.0", 6),
-        in_soak("0.9.0", 7),
-        in_soak("0.10.0", 7),
-        in_soak("0.11.0", 7),
-        in_soak("0.12.0", 7),
-        ("0.13.0", 7),
-    ],
-)
-def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(release, level, tmp_path):
+def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(tmp_path):
+    level = 8
     (tmp_path / "old").mkdir()
-    source = released_source(release, tmp_path / "old")
+    source = released_source(NEWEST, tmp_path / "old")
     with Cluster(tmp_path) as cluster:
         cluster.startup_code = dict.fromkeys(cluster.names, old_code(source))
         start_with_stable_leader(cluster)
