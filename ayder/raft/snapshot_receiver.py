@@ -29,8 +29,6 @@ from ayder.storage.snapshots.snapshot_set import Manifest, is_segment
 
 logger = logging.getLogger("ayder.raft.snapshot_stream")
 
-_FIRST_WITH_LARGE_WINDOW = 10
-"""The first peer protocol version in which a leader queues enough requests for ``MAX_WINDOW``."""
 CHUNK_TIMEOUT_S = 2.0
 """Seconds without data after which a chunk is requested again, on the assumption that its connection broke."""
 KEEP_S = 600.0
@@ -334,9 +332,7 @@ class SnapshotReceiver:
         """Request as many chunks as the window allows, from the node that last offered the snapshot."""
         assert self._offer is not None
         leader = self._offer.sender
-        leader_version = self._holder.peer_versions().get(leader, 0)
-        may_grow = leader_version >= _FIRST_WITH_LARGE_WINDOW
-        for wanted in window.refill(trio.current_time(), may_grow=may_grow):
+        for wanted in window.refill(trio.current_time()):
             request = SnapshotRequest(
                 term=self._consensus.current_term,
                 sender=self._consensus.node_id,

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 import attrs
 
-from ayder.model.entries import NodeId
 from ayder.raft.membership import Membership
 from ayder.raft.messages import InstallSnapshot, SnapshotMeta
 from ayder.storage.snapshots.install import IncomingSet
@@ -23,9 +21,6 @@ class SnapshotHolder(Protocol):
     @property
     def damage_found(self) -> int:
         """How many times this node has found one of its files damaged."""
-
-    def peer_versions(self) -> Mapping[NodeId, int]:
-        """Return the newest protocol version of each connected peer."""
 
     async def finish_cleaning(self) -> None:
         """Wait until the log cleaner has finished the changes that it is making. The caller must set a timeout."""

@@ -16,10 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 MIN_WINDOW: Final = 4
-"""The initial and minimum size of the window.
-
-The window stays at this size if the leader runs release 0.9.0 or older, because such a leader queues only eight requests.
-"""
+"""The initial and minimum size of the window."""
 MAX_WINDOW: Final = 32
 _WINDOW_S: Final = 0.5
 """The period, in seconds, whose arrivals determine the size of the window."""
@@ -48,12 +45,10 @@ class ChunkWindow:
         self._arrival_times: deque[float] = deque(maxlen=MAX_WINDOW)
         """When the latest chunks arrived. The bound on its length is what limits the window to ``MAX_WINDOW``."""
 
-    def refill(self, now: float, *, may_grow: bool) -> list[ChunkRange]:
-        """Return the chunks to request now. ``now`` is in seconds. Without ``may_grow``, the window stays at its minimum."""
-        window_size = MIN_WINDOW
-        if may_grow:
-            recent_arrivals = [time for time in self._arrival_times if now - time <= _WINDOW_S]
-            window_size = max(MIN_WINDOW, len(recent_arrivals))
+    def refill(self, now: float) -> list[ChunkRange]:
+        """Return the chunks to request now. ``now`` is in seconds."""
+        recent_arrivals = [time for time in self._arrival_times if now - time <= _WINDOW_S]
+        window_size = max(MIN_WINDOW, len(recent_arrivals))
 
         added = []
         while len(self.in_flight) < window_size:

@@ -8,7 +8,7 @@ from ayder.raft.snapshot_transfer import CHUNK_BYTES
 from ayder.raft.snapshot_window import MAX_WINDOW, MIN_WINDOW, ChunkRange, ChunkWindow
 
 
-def download(sizes, bytes_per_s, rtt_s, *, may_grow=True):
+def download(sizes, bytes_per_s, rtt_s):
     """Return the rate of a download, and the most requests that were in flight."""
     window = ChunkWindow(dict.fromkeys(range(len(sizes)), 0), sizes, CHUNK_BYTES)
     arrivals = deque()
@@ -16,7 +16,7 @@ def download(sizes, bytes_per_s, rtt_s, *, may_grow=True):
     idle_at = 0.0
     most = 0
     while True:
-        for chunk in window.refill(now, may_grow=may_grow):
+        for chunk in window.refill(now):
             idle_at = max(idle_at, now + rtt_s / 2) + chunk.length / bytes_per_s
             arrivals.append(idle_at + rtt_s / 2)
         if not arrivals:
@@ -39,16 +39,12 @@ def test_a_slow_link_is_kept_busy_with_a_small_window():
     assert most <= MIN_WINDOW + 1
 
 
-def test_the_window_does_not_grow_towards_an_older_release():
-    assert download([20 << 20], 1e9, 0.06, may_grow=False)[1] == MIN_WINDOW
-
-
 def test_lost_requests_are_repeated_in_order_before_new_ones():
     window = ChunkWindow({0: 15, 1: 0, 3: 0}, [30, 0, 99, 35], 10)
     expected = [(0, 15, 10), (0, 25, 5), (3, 0, 10), (3, 10, 10), (3, 20, 10), (3, 30, 5)]
-    assert window.refill(0, may_grow=True) == expected[:4]
+    assert window.refill(0) == expected[:4]
     window.arrived(0)
     window.start_over()
-    assert window.refill(0, may_grow=True) == expected[1:5]
+    assert window.refill(0) == expected[1:5]
     window.arrived(0)
-    assert window.refill(0, may_grow=True) == [ChunkRange(3, 30, 5)]
+    assert window.refill(0) == [ChunkRange(3, 30, 5)]

@@ -50,7 +50,6 @@ from ayder.raft.messages import (
     RecordsRequest,
 )
 from ayder.raft.peers.frames import ProtocolError
-from ayder.raft.peers.handshake import FIRST_WITH_REPORTS
 from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerStatus, PeerTls
 from ayder.storage.capabilities import has_segment_files
 from ayder.storage.interface import LogStore
@@ -133,8 +132,8 @@ class MemberDirectory:
         """Return the log index up to which each peer reports that it has completed erasures."""
         return {name: status.erased_index for name, status in self.peer_status().items()}
 
-    def connected_versions(self) -> dict[NodeId, int]:
-        return {name: status.newest_version for name, status in self.peer_status().items() if status.connected}
+    def connected_peers(self) -> list[NodeId]:
+        return [name for name, status in self.peer_status().items() if status.connected]
 
     def peer_status(self) -> Mapping[NodeId, PeerStatus]:
         """Return the status of each peer connection. Empty for a standalone node."""
@@ -148,13 +147,9 @@ class MemberDirectory:
     def _on_foreign_cluster(self, peer: NodeId, cluster_id: bytes) -> None:
         self.foreign_cluster(peer, cluster_id)
 
-    def _greet(self, peer: NodeId, version: int) -> PeerReport | None:
-        """Return the summary of this node's state that opens a connection to ``peer``, if its protocol ``version`` has one."""
-        consensus = self._driver.consensus
-        if version >= FIRST_WITH_REPORTS:
-            return consensus.report_to(peer)
-        consensus.rollback.note_old_release(peer)
-        return None
+    def _greet(self, peer: NodeId) -> PeerReport:
+        """Return the summary of this node's state that opens a connection to ``peer``."""
+        return self._driver.consensus.report_to(peer)
 
     def renew(self) -> None:
         """Recompute the peer addresses and client URLs after a membership change or a peer's ``MembersReply``."""

@@ -1,8 +1,7 @@
 """Measures the links to the other members, and learns their sync times.
 
 Once a second, a node sends each peer a ``Probe``, and the peer replies at once. Both messages use the connections that carry
-log entries, so the round-trip time includes any queue on the link. A peer with a release before 0.10.0 gets no probes: its
-round-trip time is that of the latest handshake, and its sync time is unknown.
+log entries, so the round-trip time includes any queue on the link.
 
 A peer is *reachable* while there is a connection in each direction. A peer that hangs loses its connection after ten seconds.
 That is too late for choosing a leader, so a voter already counts as *unreached* if it has not replied to a probe for three.
@@ -24,7 +23,6 @@ from ayder.node.cluster.member_directory import MemberDirectory
 from ayder.raft.driver import Driver
 from ayder.raft.hand_overs import HandOverPolicy
 from ayder.raft.messages import Probe, ProbeReply
-from ayder.raft.peers.handshake import FIRST_WITH_PROBES
 from ayder.raft.peers.network import PeerStatus
 
 _ROUND_TRIPS: Final = 5
@@ -42,7 +40,7 @@ class PeerHealth:
     """The median of the latest round trips."""
     sync_s: float | None = None
     is_ready: bool = False
-    """Whether the peer reports that it is ready. An older release cannot report that, and counts as ready."""
+    """Whether the peer reports that it is ready."""
     unreached_voters: int = 0
     """The number of voters that the peer reports as unreached."""
 
@@ -124,8 +122,7 @@ class Probes:
     def _is_replying(self, name: NodeId, status: PeerStatus) -> bool:
         if not _is_reachable(status):
             return False
-        was_probed = name in self._peers and status.newest_version >= FIRST_WITH_PROBES
-        if not was_probed:
+        if name not in self._peers:  # it has not been probed yet
             return True
         return trio.current_time() - self._peers[name].replied_at <= _MAX_SILENCE_S
 
@@ -138,8 +135,6 @@ class Probes:
         peer = self._peers.get(name) or _Peer(now)
         if not _is_reachable(status):
             return PeerHealth(is_reachable=False, unreachable_s=now - peer.reached_at)
-        if status.newest_version < FIRST_WITH_PROBES:
-            return PeerHealth(is_reachable=True, round_trip_s=status.rtt_s, is_ready=True)
         round_trip_s = statistics.median_low(peer.round_trips_s) if peer.round_trips_s else status.rtt_s
         if peer.probe is None:
             return PeerHealth(is_reachable=True, round_trip_s=round_trip_s)

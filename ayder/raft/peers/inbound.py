@@ -10,7 +10,7 @@ A connection passes through these states, and an error or a timeout ends it in a
 * *Paused*: ``receive`` has returned an async function, to apply backpressure. Reading resumes once that has been awaited.
 
 A *hello* is the handshake message (``handshake.py``). The first message after it is a ``PeerReport``, which describes the peer's
-state, unless the peer runs an old release. A report has a *run id*, a random number that identifies the peer's process. Two open
+state. A report has a *run id*, a random number that identifies the peer's process. Two open
 connections with the same node id but different run ids mean that the peer has restarted, or that a *duplicate* of it is running.
 
 Invariants: for each peer, at most one connection is being read and at most one is waiting; a message is always attributed to
@@ -32,8 +32,6 @@ from ayder.model.entries import NodeId
 from ayder.raft.messages import Message, PeerReport
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import (
-    FIRST_WITH_EPOCHS,
-    FIRST_WITH_REPORTS,
     OLDEST_VERSION,
     Epoch,
     Hello,
@@ -262,7 +260,7 @@ class InboundPeers:
     async def _refuse(self, stream: trio.abc.Stream, hello: Hello, reason: str) -> None:
         """Tell a peer why it is refused. If that is only because it is not a member, exchange epochs with it."""
         epochs = self._epochs
-        can_compare = reason == not_a_member(hello.sender) and hello.newest >= FIRST_WITH_EPOCHS
+        can_compare = reason == not_a_member(hello.sender)
         if not can_compare or epochs is None or (own_epoch := epochs.own_epoch()) is None:
             await stream.send_all(encode_refusal(reason))
             return
@@ -284,11 +282,7 @@ class InboundPeers:
         silent, which distinguishes it from a duplicate.
         """
         older = self._current.get(connection.sender)
-        if older is None:
-            return
-        # The processes can be told apart only by their reports, and an old release sends none.
-        can_compare_run_ids = older.run_id != 0 and connection.newest_version >= FIRST_WITH_REPORTS
-        if not can_compare_run_ids:
+        if older is None or older.run_id == 0:  # the processes can be told apart only by their reports
             return
 
         first = await self._peek_first_message(connection)

@@ -36,10 +36,20 @@ import attrs
 import trio
 
 from ayder.model.entries import NodeId
-from ayder.raft.messages import AppendEntries, Message
+from ayder.raft.messages import (
+    AppendEntries,
+    EntryRequest,
+    MembersQuery,
+    MembersReply,
+    Message,
+    PeerReport,
+    Probe,
+    ProbeReply,
+    RecordsReply,
+    RecordsRequest,
+)
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import (
-    FIRST_WITH_REPORTS,
     HANDSHAKE_BYTES,
     OLDEST_VERSION,
     Epoch,
@@ -63,10 +73,12 @@ from ayder.raft.peers.link import (
     read_some,
     write,
 )
-from ayder.raft.peers.wire import PING, encode, first_version, for_version
+from ayder.raft.peers.wire import PING, encode
 
 _MAX_GATHER_BYTES = 256 << 10
 """Queued messages are combined into one write until they reach this size."""
+_ONLY_WHILE_CONNECTED = (MembersQuery, MembersReply, PeerReport, RecordsRequest, RecordsReply, EntryRequest, Probe, ProbeReply)
+"""These are not queued for the next connection. A report would then follow that connection's greeting, which is newer."""
 logger = logging.getLogger("ayder.raft.peer_outbound")
 
 
@@ -80,7 +92,7 @@ class OutboundPeer:
     * ``next_append`` returns the next append, or an async function that reads it from disk, or ``None`` if there is none.
     * ``lost`` is called when a connection ends, and ``unreachable`` when a connection attempt fails.
     * ``jitter`` returns a random number from 0 to 1, which varies the backoff.
-    * ``greet`` receives the peer and the protocol version of a new connection, and returns the first message to send, if any.
+    * ``greet`` receives the peer of a new connection, and returns the first message to send, if any.
     """
 
     _hello: Hello
@@ -90,7 +102,7 @@ class OutboundPeer:
     _next_append: Callable[[NodeId], Message | Callable[[], Awaitable[Message | None]] | None]
     _lost: Callable[[NodeId], None]
     _jitter: Callable[[], float]
-    _greet: Callable[[NodeId, int], Message | None] = lambda _peer, _version: None
+    _greet: Callable[[NodeId], Message | None] = lambda _peer: None
     _unreachable: Callable[[NodeId], None] = lambda _peer: None
     _epochs: EpochComparison | None = None
 
@@ -128,12 +140,6 @@ class OutboundPeer:
         """The cancel scope of the current connection or connection attempt."""
         self._connect_failure = ""
         """Why the latest connection attempt failed, or an empty string if it succeeded. A repeated reason is not logged."""
-        self._version = OLDEST_VERSION
-        """The negotiated protocol version, or the oldest version while disconnected."""
-        self._oversized_bytes = 0
-        """Size in bytes of the latest append if it exceeded the frame limit, as one with a single entry may. Otherwise 0."""
-        self._logged_oversized_bytes = 0
-        """The value of ``_oversized_bytes`` in the latest warning, so that retries of one entry are logged only once."""
 
     # -- non-blocking interface
     @property
@@ -141,11 +147,8 @@ class OutboundPeer:
         return len(self._queue)
 
     def send(self, message: Message) -> None:
-        """Queue a message for the peer. Raises ``ValueError`` if the message exceeds the frame size limit.
-
-        A message whose type does not exist in the negotiated protocol version is dropped.
-        """
-        if first_version(message) > self._version:  # the peer would disconnect on receiving it
+        """Queue a message for the peer. Raises ``ValueError`` if the message exceeds the frame size limit."""
+        if not self.connected and isinstance(message, _ONLY_WHILE_CONNECTED):
             return
 
         pieces = self._encode(message)
@@ -187,8 +190,8 @@ class OutboundPeer:
         self._task_scope.cancel()
 
     def _encode(self, message: Message) -> list[bytes]:
-        """Encode a message for the negotiated protocol version. Raises ``ValueError`` if it exceeds the frame size limit."""
-        pieces = encode(for_version(message, self._version))
+        """Encode a message. Raises ``ValueError`` if it exceeds the frame size limit."""
+        pieces = encode(message)
         size = sum(map(len, pieces))
         if size > self._limits.max_frame_bytes:  # the peer would disconnect on receiving it
             raise ValueError(
@@ -198,15 +201,8 @@ class OutboundPeer:
 
     def _encode_append(self, message: Message) -> list[bytes]:
         """Encode the result of ``next_append``. A single entry is sent whatever its size: the log cannot skip it."""
-        self._oversized_bytes = 0
-        if not isinstance(message, AppendEntries) or len(message.entries) != 1:
-            return self._encode(message)
-
-        pieces = encode(message)
-        size = sum(map(len, pieces))
-        if size > self._limits.max_frame_bytes:
-            self._oversized_bytes = size
-        return pieces
+        is_single_entry = isinstance(message, AppendEntries) and len(message.entries) == 1
+        return encode(message) if is_single_entry else self._encode(message)
 
     def _drop_oldest(self) -> None:
         size, _pieces = self._queue.popleft()
@@ -284,7 +280,7 @@ class OutboundPeer:
         raise Refused(not_a_member(self._hello.sender))
 
     def _accept_hello(self, reply: Hello) -> None:
-        """Check the peer's hello and choose the protocol version. Raises ``ProtocolError``."""
+        """Check the peer's hello. Raises ``ProtocolError``."""
         if reply.sender != self.peer:
             raise ProtocolError(f"expected to reach {self.peer}, but {reply.sender} replied")
         self.newest_version = reply.newest
@@ -293,7 +289,6 @@ class OutboundPeer:
         reason = reply.refusal_reason(cluster_id=own.cluster_id, node_id=own.sender, oldest=own.oldest)
         if reason:
             raise ProtocolError(reason)
-        self._version = min(own.newest, reply.newest)
 
     def _connecting_failed(self, reason: str) -> None:
         """Report a failed connection attempt, and drop the queued messages."""
@@ -336,28 +331,13 @@ class OutboundPeer:
             both_tasks.cancel()
         except (LinkLost, ProtocolError) as error:
             logger.info("lost the connection to %s: %s", self.peer, error)
-            self._log_oversized_entry()
             both_tasks.cancel()
-
-    def _log_oversized_entry(self) -> None:
-        """Warn if the connection ended after an entry larger than the frame limit was sent.
-
-        Releases up to 0.2.0 respond to such an entry by disconnecting without a reason, so this warning is the operator's clue.
-        """
-        is_already_logged = self._oversized_bytes == self._logged_oversized_bytes
-        if self._oversized_bytes and not is_already_logged:
-            self._logged_oversized_bytes = self._oversized_bytes
-            logger.warning(
-                "the connection to %s ended after a log entry of %d bytes; if that node runs release 0.2.0 or older, it cannot "
-                "receive an entry of this size and stays behind until it is upgraded",
-                self.peer, self._oversized_bytes,
-            )  # fmt: skip
 
     async def _watch_for_end(self, stream: trio.abc.Stream) -> None:
         """Wait for the connection to end. The only thing the peer may send on it is a refusal."""
         data = await read_some(stream, HANDSHAKE_BYTES)
         message = HandshakeReader().receive_data(data)
-        if isinstance(message, Refusal) and self._version >= FIRST_WITH_REPORTS:  # older versions have no late refusal
+        if isinstance(message, Refusal):
             raise Refused(message.reason)
         raise ProtocolError("the peer sent unexpected data on an outgoing connection")
 
@@ -371,7 +351,7 @@ class OutboundPeer:
     async def _send_loop(self, stream: trio.abc.Stream) -> None:
         """Send the greeting, then queued messages ahead of appends, and pings while idle."""
         io = non_blocking_io(stream)
-        greeting = self._greet(self.peer, self._version)
+        greeting = self._greet(self.peer)
         if greeting is not None:
             await self._write(stream, self._encode(greeting), message_count=1)
 
