@@ -22,7 +22,7 @@ from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.idempotency import HEADS, MINIMUM_S, WindowLimits, can_forget, encode_forget, held_keys
 from ayder.kv.log_interface import Log
 from ayder.model.clocks import next_wake
-from ayder.model.commands import IDEMPOTENCY_LEVEL, KV_FORGET
+from ayder.model.commands import KV_FORGET
 from ayder.model.errors import AyderError
 from ayder.storage.filesystem.files import in_batches
 from ayder.storage.interface import SCAN_BYTES, KvDamaged
@@ -94,8 +94,10 @@ class IdempotencyBudget:
 
     def _must_shrink_to(self, ratio: float) -> bool:
         """Return whether the keys exceed this fraction of the budget, and this node can remove some."""
-        can_propose = self._log.driver.ready and self._log.state.level >= IDEMPOTENCY_LEVEL
-        return can_propose and 0 < self._kv.idempotency_budget_bytes * ratio < self._store.internal_usage.idempotency_bytes
+        return (
+            self._log.driver.ready
+            and 0 < self._kv.idempotency_budget_bytes * ratio < self._store.internal_usage.idempotency_bytes
+        )
 
     async def _shrink(self) -> None:
         kept_ratio = self._kv.idempotency_budget_bytes * _TARGET_RATIO / self._store.internal_usage.idempotency_bytes

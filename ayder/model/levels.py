@@ -36,13 +36,14 @@ LEVELS: Final = (
     Level(8, first_protocol=12, image_version=12, release="0.14.0"),
 )
 """Indexed by level."""
+FLOOR_LEVEL: Final = 8
+"""The highest level of the previous release, which every peer that can connect supports.
+
+A lower level is only replayed: the first entry that this release proposes raises it (``broker/writing/proposals.py``). Code that
+proposes commands therefore need not check for a level up to this one.
+"""
 
 
 def level_of_protocol(version: int) -> int:
     """Return the highest of this release's levels that a peer with this protocol version supports."""
     return max((level.number for level in LEVELS if level.first_protocol <= version), default=0)
-
-
-def level_of_image(version: int) -> int:
-    """Return the level at which a checkpoint with this image version was written."""
-    return max((level.number for level in LEVELS if level.image_version <= version), default=0)

@@ -21,6 +21,7 @@ def broker_by_hand(**settings_: int) -> Broker:
     store = MemoryLogStore(MemoryDisk(), MemoryOptions())
     broker = broker_on(store, load_config(flags, {}, None))
     driver = SimpleNamespace(ready=True, alone=True, refuse_until_ns=0, poke=lambda: None, clock_ms=lambda: 0)
+    driver.consensus = SimpleNamespace(last_index=-1)
     broker.attach(cast(Driver, driver))
     broker.proposals.admit(100).add_command(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9), Waiter())
     write(broker)

@@ -1,6 +1,6 @@
 """A pytest plug-in that fails any test in which an in-process node proposes a command below its feature level.
 
-A member that runs an older release would stop at such a command. ``tests/node/test_command_levels.py`` provokes each one.
+A member that runs an older release would stop at such a command.
 """
 
 import pytest

@@ -55,7 +55,6 @@ from ayder.http.handlers.stringified_objects import STRINGIFIED_OBJECT
 from ayder.http.handlers.write_acks import ack_level, committed_level
 from ayder.http.middleware.rate_limits import Usage
 from ayder.http.router import Match
-from ayder.model.commands import LEVEL_3
 from ayder.model.errors import AyderError
 from ayder.runtime import poller
 
@@ -180,9 +179,6 @@ class Acceptor:
         """Add the records to the pending block. Return the requests that are declined, which are either all or none."""
         broker = self._broker
         is_idempotent = requests[0].idempotency_key != b""
-        # Below this feature level (the log format that all nodes support), records with idempotency keys cannot share a command.
-        if is_idempotent and broker.state.level < LEVEL_3:
-            return requests
         block = broker.block_with_space(len(requests), size_bytes)
         if block is None:
             return requests

@@ -22,7 +22,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.sqs.catalog import read_key
 from ayder.kv.commands import encode_put, namespace_prefix
-from ayder.model.commands import KV_PUT, LEVEL_3
+from ayder.model.commands import KV_PUT
 from ayder.model.errors import AyderError
 
 _KEY: Final = namespace_prefix("_sqs_ids") + b"timed_since_ms"
@@ -43,7 +43,7 @@ def start_timed_ids(context: Context) -> None:
     The caller need not wait for this write, because it precedes every later record in the log.
     """
     broker = context.broker
-    if broker.state.level >= LEVEL_3 and _stored_since_ms(context) is None:
+    if _stored_since_ms(context) is None:
         now_ms = broker.state.timestamps.timestamp_of(broker.now_ms())
         with suppress(AyderError):  # the next request tries again
             broker.submit(KV_PUT, encode_put(_KEY, b"%d" % now_ms, _IF_ABSENT, 0), None)

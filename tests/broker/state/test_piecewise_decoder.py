@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from ayder.broker.state import piecewise_decoder
-from ayder.broker.state.checkpoint import StateImage, StateSummary, decode_image, decode_summary, level_of, without_membership
+from ayder.broker.state.checkpoint import StateImage, StateSummary, decode_image, decode_summary, without_membership
 from ayder.model.errors import CorruptLog
 from ayder.runtime import platform
 from ayder.storage.snapshots.checkpoints import checkpoint_parts, read_checkpoint, read_in_parts
@@ -28,7 +28,6 @@ def test_every_way_to_decode_a_released_checkpoint_agrees(path, monkeypatch):
         buffer[:length] = b"\xc1" * length
 
     assert decode_image(buffer, overwrite) == expected
-    assert level_of(state[: len(PREFIX)]) == expected.level
     assert decode_summary(state) == StateSummary(*[getattr(expected, name) for name in StateSummary.__struct_fields__])
     assert decode_image(without_membership(state)) == msgspec.structs.replace(expected, membership=b"", membership_index=0)
 

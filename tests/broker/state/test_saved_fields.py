@@ -8,7 +8,6 @@ from array import array
 import attrs
 import pytest
 
-from ayder.broker.state import checkpoint
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.in_flight import Failure, InFlightRecords, RowGroup
 from ayder.broker.state.machine import StateMachine
@@ -129,10 +128,6 @@ def comparable(value):
 @pytest.mark.parametrize("kind", SAVED)
 def test_every_field_is_saved_or_derived(kind):
     assert set(attrs.fields_dict(kind)) == {*SAVED[kind], *DERIVED[kind]}
-
-
-def test_a_checkpoint_states_the_newest_feature_level():
-    assert checkpoint.level_of(new_state().capture()) == NEWEST_LEVEL, "a new level needs a new image version"
 
 
 @pytest.mark.parametrize(("kind", "field"), [(kind, field) for kind, fields in SAVED.items() for field in fields])

@@ -9,9 +9,6 @@ from ayder.client import AyderError, Client
 from tests.schemas.orders import record
 from tests.support.waiting import wait_for
 
-EAGER = "import ayder.broker.writing.idempotency as keys\nkeys.WRITES_BEFORE_LEVEL_2 = 0\n"
-"""Start-up code for this release that tries to raise the feature level to 2 from the first write on."""
-
 
 def produce(client, number):
     assert client.topic("jobs").send(str(number), partition=0).offset == number

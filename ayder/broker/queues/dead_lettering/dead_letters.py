@@ -27,7 +27,7 @@ from ayder.broker.writing.erased_copies import Copy
 from ayder.broker.writing.proposer import Proposer
 from ayder.broker.writing.topic_rules import TopicRules, TopicWrite
 from ayder.config.settings import TopicsConfig
-from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
+from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
@@ -54,8 +54,7 @@ It is written only if the dead-letter topic is older than the original topic. A 
 FIRST_POSITION: Final = "ayder-dead-first-position"
 """The fields of ``FirstPosition``, separated by spaces. Only the dead letters of SQS queues have it.
 
-It is written only once every node runs release 0.4.0 or later (feature level 3). A redrive must remove this header, so that the
-redriven message gets an id of its own. Release 0.3.0 does not know the header and would leave it in place.
+A redrive must remove this header, so that the redriven message gets an id of its own.
 """
 _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
@@ -264,7 +263,7 @@ class DeadLetterWriter:
             }  # fmt: skip
             if target.created_index < origin.created_index:
                 origin_headers[TOPIC_CREATED] = origin.created_index
-            if queue.group == SQS_GROUP and self._state.level >= LEVEL_3:
+            if queue.group == SQS_GROUP:
                 own = FirstPosition(origin.identity(self._store.cluster_id), letter.partition, letter.offset, letter.appended_ms)
                 origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
             headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]

@@ -34,7 +34,6 @@ from ayder.broker.writing.transaction_operations import Operation, Settle, Trans
 from ayder.broker.writing.transactions import Transaction, decode_outcome
 from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.transactions import NO_USE
-from ayder.model.commands import LEVEL_3
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import OP_BYTES, QueueOp, QueueOpKind, ReceiptRange
 
@@ -132,7 +131,7 @@ class LateAck:
         try:
             if dead := self._coordinator.dead_letters.topic_of(self._queue):
                 await self._discard_dead_letters(dead, late)
-            if self._queue.settings.order == BY_PARTITION and self._broker.state.level >= LEVEL_3:
+            if self._queue.settings.order == BY_PARTITION:
                 await self._finish_later_records(late)
         except AyderError as error:
             if error.code not in _PERMANENT:
@@ -177,8 +176,7 @@ class LateAck:
         while letters := list(filter(is_discardable, letters)):
             ranges = tuple(map(_receipt, letters))
             operations: list[Operation] = [_Unreceived(dead, letters), Settle(progress, QueueOpKind.ACK, ranges)]
-            if state.level >= LEVEL_3:
-                operations += [_Cancel(queue, QueueOpKind.CANCEL, ranges) for queue in consuming_queues(state.queues, dead)]
+            operations += [_Cancel(queue, QueueOpKind.CANCEL, ranges) for queue in consuming_queues(state.queues, dead)]
 
             waiter = CommandWaiter(self._broker.proposer.deadline_ns())
             size_bytes = OP_BYTES * len(ranges) * len(operations)

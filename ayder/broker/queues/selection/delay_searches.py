@@ -28,15 +28,12 @@ from ayder.broker.reading.record_reader import Fetcher, Page
 from ayder.broker.state.in_flight import RowGroup
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
-from ayder.model.commands import LEVEL_4
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
 from ayder.raft.driver import Driver
 
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
-_REPEAT_MS: Final = 10_000
-"""Minimum time between two searches for the same clock correction. They are repeated only below feature level 4."""
 
 
 @attrs.define(eq=False, repr=False, slots=False)
@@ -84,7 +81,7 @@ class DelaySearch(ABC):
             earlier = self._unsearched.get(uid, range(start, stop))
             self._unsearched[uid] = range(min(start, earlier.start), max(stop, earlier.stop))
 
-    async def search_page(self, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> None:
+    async def search_page(self, submit: Callable[[list[QueueOp]], Awaitable[object]]) -> None:
         """Search one page, and pass the operations that its records need to ``submit``. Raises ``AyderError``."""
         async with self._lock:
             if (uid := self._next_uid()) is None:
@@ -95,7 +92,7 @@ class DelaySearch(ABC):
                 del self._unsearched[uid]
                 self._add(uid, searched_to, offsets.stop)
 
-    async def _search(self, uid: int, offsets: range, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> int:
+    async def _search(self, uid: int, offsets: range, submit: Callable[[list[QueueOp]], Awaitable[object]]) -> int:
         """Search the beginning of ``offsets``, and return the offset at which to continue."""
         partition = self._state.catalogue.partition(uid)
         now_ms = self._driver.clock_ms()
@@ -154,23 +151,17 @@ class ErasedDelays(DelaySearch):
 
 
 class AbsoluteDelays(DelaySearch):
-    """Makes delays until an absolute time follow the wall clock, whenever timestamps are corrected.
-
-    Below feature level 4, a stored delay can be ended but not moved. The search is then repeated when the next one should end.
-    """
+    """Makes delays until an absolute time follow the wall clock, whenever timestamps are corrected."""
 
     _correction_ms: int | None = None
     """The timestamp correction that ``_unsearched`` accounts for."""
-    _repeat_at_ms: int | None = None
 
     def is_pending(self) -> bool:
         timestamps = self._state.timestamps
         if not timestamps.stretches:  # timestamps have never been corrected
             return False
-        must_repeat = self._repeat_at_ms is not None and self._repeat_at_ms <= self._driver.clock_ms()
-        if must_repeat or self._correction_ms != timestamps.correction_ms:
+        if self._correction_ms != timestamps.correction_ms:
             self._correction_ms = timestamps.correction_ms
-            self._repeat_at_ms = None
             for uid, records in self._queue.in_flight.items():
                 self._add(uid, records.floor, self._read_to(uid))
         return bool(self._unsearched) and self._next_uid() is not None
@@ -182,22 +173,14 @@ class AbsoluteDelays(DelaySearch):
     def _may_be_affected(self, rows: RowGroup, at: int, _now_ms: int) -> bool:
         return rows.until[at] > 0 and not rows.attempts[at]
 
-    def _corrections(self, page: Page, now_ms: int) -> list[QueueOp] | None:
+    def _corrections(self, page: Page, _now_ms: int) -> list[QueueOp] | None:
         if page.count:
             piece = page.slices[0]
             if piece.cached.log_times_of(piece.first, piece.first + 1)[0] > self._state.timestamps.stretches[-1].since_ms:
                 return None  # these records, and all later ones, were appended after the correction
-        ops = []
         number = partition_of(page.uid)
-        for offset, stored_ms, due_ms in self._outdated(page):
-            if self._state.level >= LEVEL_4:
-                ops.append(QueueOp(QueueOpKind.MOVE_DELAY, number, offset, 1, stored_ms, due_ms))
-            elif due_ms <= now_ms < stored_ms:
-                ops.append(QueueOp(QueueOpKind.END_DELAY, number, offset, 1, 0, 0))
-            elif now_ms < due_ms < stored_ms:
-                repeat_at_ms = max(due_ms, now_ms + _REPEAT_MS)
-                self._repeat_at_ms = min(repeat_at_ms, self._repeat_at_ms or repeat_at_ms)
-        return ops
+        outdated = self._outdated(page)
+        return [QueueOp(QueueOpKind.MOVE_DELAY, number, offset, 1, stored_ms, due_ms) for offset, stored_ms, due_ms in outdated]
 
     def _outdated(self, page: Page) -> Iterator[tuple[int, int, int]]:
         """Yield (offset, stored due time, correct due time) for the records in ``page`` whose stored due time is wrong."""

@@ -35,7 +35,7 @@ from ayder.http.router import Audit, Route, Scope
 from ayder.http.topic_sets import TopicSet
 from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.transactions import NO_USE
-from ayder.model.commands import TRANSACTIONS_LEVEL, CommitOffset, CommitOffsets, encode_command
+from ayder.model.commands import CommitOffset, CommitOffsets, encode_command
 from ayder.model.errors import AyderError, ErrorCode
 
 
@@ -92,7 +92,6 @@ async def _commit_if_new(
     context: Context, group: str, topics: Sequence[Topic], commits: tuple[CommitOffset, ...]
 ) -> AyderError | None:
     """Apply ``commits`` unless the group has one in ``topics``, and return the reason if it did not. Raises ``AyderError``."""
-    await context.node.levels.raise_to(TRANSACTIONS_LEVEL)
     if evictions := group_evictions(context, (), marks=commits):
         evicted = context.proposer.propose(CommitOffsets(evictions))
         context.node.idle_groups.report_evictions(evictions)

@@ -233,7 +233,7 @@ class TypedSubmission(Submission):
         retry_identity = b""
         if metadata.idempotency_key:
             stored_digest = partial(self.stored_digest, topic)
-            digest = request_digest(context, self._request.body, self._untraced_body(), stored_digest)
+            digest = request_digest(self._request.body, self._untraced_body(), stored_digest)
             retry_identity = digest + metadata.idempotency_key
             waiters = context.duplicate_keys.for_batch(waiters, runs)
         context.broker.produce_batch(runs, waiters, retry_identity=retry_identity)
