@@ -89,8 +89,6 @@ class KeyReader(Follower):
         try:
             return (yield from self._first_page())
         except NotFound as error:
-            if error.code == "not_found":  # release 0.1.0 cannot read a whole topic
-                return self._read_partitions(None)
             if self.follows and self._following.is_over:
                 return None
             if (self._options.start or "").startswith(("latest", "tail:", "last:")):  # all of the topic will be new

@@ -23,21 +23,12 @@ _Body = TypeVar("_Body")
 
 
 class _Checkup(msgspec.Struct):
-    """The fields of a member's checkup that are passed on. Releases before 0.12.0 have none of them."""
+    """The fields of a member's checkup that are passed on."""
 
     resources: list[api.ResourceUse] = []
     tokens: list[api.TokenFigures] = []
     state_hashes: dict[str, str] = {}
     is_key_index_full: bool = False
-
-
-class _AppliedState(msgspec.Struct):
-    applied_index: int
-    state_hash: str
-
-
-class _Membership(msgspec.Struct):
-    membership: _AppliedState
 
 
 @attrs.define(eq=False)
@@ -68,10 +59,6 @@ class MemberReports:
                 report["state_hashes"] = checkup.state_hashes
                 if checkup.is_key_index_full:
                     report["is_key_index_full"] = True
-                if not checkup.state_hashes:
-                    state = (await self._get(name, b"/ha/membership", headers, _Membership)).membership
-                    report["state_hashes"] = {str(state.applied_index): state.state_hash}
-                    report["error"] = "it runs a release before 0.12.0"
         except trio.TooSlowError:
             report["error"] = "the request timed out"
         except (UpstreamError, msgspec.DecodeError) as error:

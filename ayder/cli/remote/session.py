@@ -91,11 +91,11 @@ class Node:
             return self.json(Call("DELETE", path_of(*segments), is_repeatable=False))
         return self.run(lambda policy: deletion_at(policy, *segments).run())
 
-    def post_with_end_cursor(self, topic: str, group: str, path: str, fields: dict[str, Any]) -> Any:
+    def post_with_end_cursor(self, topic: str, path: str, fields: dict[str, Any]) -> Any:
         """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""
         if self._is_printing:
             return self.json(json_call("POST", path, fields))
-        return self.run(lambda policy: post_with_end_cursor(policy, topic, group, path, fields))
+        return self.run(lambda policy: post_with_end_cursor(policy, topic, path, fields))
 
     def run(self, plan_with: Callable[[RetryPolicy], Plan[Any]]) -> Any:
         """Run one of the client's internal operations, which ``plan_with`` builds from the retry policy."""

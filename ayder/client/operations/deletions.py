@@ -141,8 +141,6 @@ class TopicDeletion(Deletion):
 
     def _read(self, deadline: float) -> Plan[_State]:
         topic = yield from self._get(self._path, deadline)
-        if "topic_id" not in topic:
-            raise Refused("the node's release does not report the ID of a topic")
         return _State(topic["topic_id"])
 
     @property

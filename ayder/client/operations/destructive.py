@@ -3,15 +3,12 @@
 These endpoints take no idempotency key. So the client first reads the topic's current end, and sends that with every attempt.
 If it cannot, it sends the request once, and a lost response raises ``OutcomeUnknown``.
 
-A leader before 0.11.0 would ignore the end of a purge. The client therefore checks with the leader before a retry.
-
 A discard takes no such end, so it is retried only while its queue has no new dead letter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound
@@ -21,18 +18,14 @@ from ayder.client.requests.retry_policy import Call, RetryPolicy
 from ayder.client.requests.session import path_segment
 
 
-def post_with_end_cursor(policy: RetryPolicy, topic: str, group: str, path: str, fields: Mapping[str, object]) -> Plan[Any]:
+def post_with_end_cursor(policy: RetryPolicy, topic: str, path: str, fields: Mapping[str, object]) -> Plan[Any]:
     """Send a reset or a purge that ignores the records that ``topic`` gets from now on. Return the response's fields."""
     deadline = policy.now() + policy.timeout
     cursor = yield from _read_field(policy, f"/broker/topics/{path_segment(topic)}/records?from=latest&limit=1", "next_cursor")
     if cursor:
         request = Call("POST", path, Reply.json, body=as_bytes({**fields, "end_cursor": cursor}), timeout=deadline - policy.now())
-        request.before_repeating = partial(_require_end_cursor_support, policy, topic, group)
-        try:
-            return (yield from policy.execute(request))
-        except Invalid as error:
-            if not _is_from_older_node(error):
-                raise
+        request.before_repeating = _check_nothing
+        return (yield from policy.execute(request))
     request = Call("POST", path, Reply.json, body=as_bytes(fields), repeatable=False, timeout=deadline - policy.now())
     return (yield from policy.execute(request))
 
@@ -55,19 +48,9 @@ def post_discard(policy: RetryPolicy, queue_path: str, fields: Mapping[str, obje
     return (yield from policy.execute(request))
 
 
-def _require_end_cursor_support(policy: RetryPolicy, topic: str, group: str, timeout: float) -> Plan[None]:
-    """Send a reset without a target. Every leader rejects it, but an older one does so because of ``end_cursor``."""
-    path = f"/broker/groups/{path_segment(group)}/reset"
-    body = as_bytes({"topic": topic, "end_cursor": ""})
-    try:
-        yield from policy.execute(Call("POST", path, Reply.json, body=body, changes=False, timeout=timeout))
-    except Invalid as error:
-        if _is_from_older_node(error):
-            raise Invalid("its result was lost, and a safe retry needs release 0.11.0 or later", code="not_supported") from None
-
-
-def _is_from_older_node(error: Invalid) -> bool:
-    return "unknown field" in error.message
+def _check_nothing(_timeout: float) -> Plan[None]:
+    """A call that has a check leaves its outcome unknown if a retry is rejected, as it is once the topic has been recreated."""
+    yield from ()
 
 
 def _read_field(policy: RetryPolicy, target: str, name: str) -> Plan[str | None]:

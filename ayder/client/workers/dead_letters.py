@@ -56,12 +56,7 @@ class DeadLetters:
     def _configure(self, topic: str) -> Plan[None]:
         path = f"/broker/groups/{path_segment(self._group)}/topics/{path_segment(topic)}"
         body = as_bytes({"dead_letter": self._dead_letter})
-        try:
-            yield from self._policy.execute(Call("PUT", path, json_of, body=body, timeout=REQUEST_S))
-        except NotFound as error:
-            if error.code != "not_found":
-                raise
-            raise NotFound("dead letters of a group need nodes of release 0.14.0 or later", code=error.code) from None
+        yield from self._policy.execute(Call("PUT", path, json_of, body=body, timeout=REQUEST_S))
 
 
 def _is_committed(record: Record, error: AyderError) -> bool:

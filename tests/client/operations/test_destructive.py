@@ -13,12 +13,10 @@ from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, par
 END = answer(200, {"next_cursor": "end"})
 FIRST = answer(200, {"topic_id": "first"})
 GONE = answer(404, {"error": "topic_not_found"})
-KNOWS_END_CURSOR = answer(400, {"error": "missing_fields"})
-OLDER_NODE = answer(400, {"message": "end_cursor: unknown field"})
 
 
 def purge(cluster):
-    return cluster.run(post_with_end_cursor(cluster.policy(), "t", "g", "/purge", {}))
+    return cluster.run(post_with_end_cursor(cluster.policy(), "t", "/purge", {}))
 
 
 @pytest.mark.parametrize("retry", [answer(200), GONE], ids=["not applied", "applied late"])
@@ -36,23 +34,13 @@ def test_a_deletion_does_not_rely_on_the_leader_to_check_the_id(topic):
 
 
 def test_a_purge_survives_a_failover():
-    cluster = FakeCluster(a=[END, LOST, DOWN], b=[KNOWS_END_CURSOR, answer(200)])
+    cluster = FakeCluster(a=[END, LOST, DOWN], b=[answer(200)])
     purge(cluster)
     assert json.loads(cluster.asked[-1].body) == {"end_cursor": "end"}
 
 
-def test_an_older_leader_gets_no_retry():
-    cluster = FakeCluster(a=[END, LOST, DOWN], b=lambda request: answer(200) if "/purge" in request.url else OLDER_NODE)
-    with pytest.raises(OutcomeUnknown) as raised:
-        purge(cluster)
-    with pytest.raises(OutcomeUnknown):
-        raised.value.repeat()
-    assert sum("/purge" in request.url for request in cluster.asked) == 1
-
-
-@pytest.mark.parametrize("rejection", [OLDER_NODE, answer(400)], ids=["another failover", "recreated topic"])
-def test_a_rejected_retry_leaves_the_outcome_unknown(rejection):
-    cluster = FakeCluster(a=[END, LOST, DOWN], b=[KNOWS_END_CURSOR, rejection, answer(200)])
+def test_a_rejected_retry_leaves_the_outcome_unknown():
+    cluster = FakeCluster(a=[END, LOST, DOWN], b=[answer(400), answer(200)])
     with pytest.raises(OutcomeUnknown):
         purge(cluster)
 
@@ -65,11 +53,10 @@ def test_the_check_before_a_retry_counts_towards_the_timeout():
     assert cluster.now - began < 31
 
 
-@pytest.mark.parametrize("responses", [[answer(403)], [END, OLDER_NODE]], ids=["no scope", "older node"])
-def test_a_seek_without_an_end_is_sent_once(responses):
-    cluster = FakeCluster(a=[*responses, LOST, answer(200)])
+def test_a_seek_without_an_end_is_sent_once():
+    cluster = FakeCluster(a=[answer(403), LOST, answer(200)])
     with pytest.raises(OutcomeUnknown):
-        cluster.run(post_with_end_cursor(cluster.policy(), "t", "g", "/reset", {"to": "latest"}))
+        cluster.run(post_with_end_cursor(cluster.policy(), "t", "/reset", {"to": "latest"}))
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from ayder.client import NotFound
-from tests.client.fake_cluster import answer
 from tests.client.sharing.simulated import simulated
 
 pytestmark = pytest.mark.slow
@@ -82,8 +81,7 @@ async def test_no_request_reads_more_than_page_size(options):
         assert (len(ann.handled), max(map(int, limits))) == (10, 2)
 
 
-@pytest.mark.parametrize("is_leader_older", [False, True])
-async def test_latest_skips_no_record_that_is_sent_after_on_rebalance(is_leader_older):
+async def test_latest_skips_no_record_that_is_sent_after_on_rebalance():
     async def send(gained, _lost):
         if gained:
             await world.produce()
@@ -91,8 +89,6 @@ async def test_latest_skips_no_record_that_is_sent_after_on_rebalance(is_leader_
     async with simulated() as world:
         await world.create(records=1)
         ann = world.member("ann", default_from="latest", on_rebalance=send)
-        older = answer(404, {"error": "not_found"})
-        ann.link.intercept = lambda exchange: older if is_leader_older and exchange.url.endswith("/start") else None
         await trio.sleep(2)
         assert sorted(ann.handled) == [("t", 0, 1), ("t", 1, 1)]
 

@@ -28,8 +28,6 @@ def sample_tokens(node: Node) -> TokenSample:
     for report in (checkup, *checkup.get("member_reports", ())):
         if error := report.get("error"):
             sample.missing[report["node_id"]] = error
-        elif "tokens" not in report:
-            sample.missing[report["node_id"]] = "it runs a release before 0.12.0"
         else:
             sample.counts[report["node_id"]] = {token["name"]: token for token in report["tokens"]}
     return sample

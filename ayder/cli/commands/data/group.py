@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from ayder.cli.commands.data.shared_groups import ONE_QUEUE_ADVICE, confirm_deletion
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, UsageError
 from ayder.cli.output.progress import amount, counted, records_text, say, warn
 from ayder.cli.output.questions import can_ask
 from ayder.cli.parsing.values import lag_text
@@ -16,7 +16,6 @@ from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, argument
-from ayder.client import NotFound
 
 _GROUPS = path_of("broker", "groups")
 _BEHIND_S = 60
@@ -38,8 +37,8 @@ def _list(options: Options) -> None:
 
 
 def _topics(group: dict[str, Any]) -> str:
-    """Return the names of a group's topics. Servers before 0.4.0 send no ``topics``, so ``partitions`` is the fallback."""
-    return ",".join(sorted({part["topic"] for part in group.get("topics", group["partitions"])}))
+    """Return the names of a group's topics."""
+    return ",".join(sorted({part["topic"] for part in group["topics"]}))
 
 
 def _show(options: Options) -> None:
@@ -77,7 +76,7 @@ def _seek(options: Options) -> None:
     if place.kind != "offset":
         body = without_none({"topic": options.topic, "to": place.word, "partition": options.partition})
         path = path_of("broker", "groups", options.group, "reset")
-        response = node.post_with_end_cursor(options.topic, options.group, path, body)
+        response = node.post_with_end_cursor(options.topic, path, body)
     elif options.partition is None:
         raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
     else:
@@ -101,12 +100,7 @@ def _remove(options: Options) -> int:
 
 
 def _remove_topic(node: Node, topic: str, group: str) -> Any:
-    try:
-        return node.delete("broker", "groups", group, "topics", topic)
-    except NotFound as error:
-        if error.code == "not_found":
-            raise CommandExit(REFUSED, "--topic needs nodes of release 0.14.0 or later; nothing was deleted") from None
-        raise
+    return node.delete("broker", "groups", group, "topics", topic)
 
 
 def _report_topic_removal(options: Options, group: str, response: Any) -> int:
@@ -122,7 +116,7 @@ def _report_topic_removal(options: Options, group: str, response: Any) -> int:
 
 def _report_removal(options: Options, group: str, response: Any) -> int:
     sentence = f"{group} deleted" if response["deleted"] else f"group {group} does not exist"
-    if queues := response.get("queues"):  # the number of deleted queues; a 0.2.0 server omits the field
+    if queues := response.get("queues"):  # the number of deleted queues
         sentence += f", with {counted(queues, 'queue')}"
         if group == "sqs":
             sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"

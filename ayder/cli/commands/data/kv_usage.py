@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from ayder.cli.exit_codes import REFUSED, CommandExit
 from ayder.cli.output.progress import amount, bytes_text
 from ayder.cli.remote.listing import print_json, print_table
 from ayder.cli.remote.session import Node
@@ -39,8 +38,6 @@ def _measure(node: Node) -> dict[str, Any]:
     after = None
     while True:
         page = node.get("kv", usage=1, limit=1000, after=after)
-        if "store" not in page:
-            raise CommandExit(REFUSED, "this command needs a leader with release 0.12.0 or later")
         for row in page["sizes"]:
             keys[row["namespace"]] += row["keys"]
             sizes[row["namespace"]] += row["bytes"]

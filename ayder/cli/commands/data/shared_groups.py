@@ -7,7 +7,6 @@ one queue also deletes the others, whose workers then repeat every finished job 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from ayder.cli.exit_codes import REFUSED, CommandExit
@@ -39,10 +38,9 @@ def confirm_deletion(node: Node, groups: Sequence[str]) -> None:
 
 def _topics_with_queues(node: Node, groups: Sequence[str]) -> dict[str, list[str]]:
     topics: dict[str, list[str]] = {group: [] for group in groups}
-    with suppress(NotFound):  # release 0.1.0 has no queues
-        for queue in paginate(node, "/broker/queues", "queues"):
-            if queue["group"] in topics:
-                topics[queue["group"]].append(queue["topic"])
+    for queue in paginate(node, "/broker/queues", "queues"):
+        if queue["group"] in topics:
+            topics[queue["group"]].append(queue["topic"])
     return topics
 
 
