@@ -8,7 +8,6 @@ import pytest
 from ayder.formats.record_keys import key_from_field
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.streams.fields.expressions import getter
-from ayder.streams.rules import NEWEST
 
 NAMES = ["a", "b", "0", "a.b", "b.0", "a.a.b"]
 
@@ -39,7 +38,7 @@ def test_the_earlier_key_comes_first_and_then_that_of_a_query(seed):
         record = JsonCodec(Decode()).decode(stored)
         for _ in range(20):
             path = ".".join(chance.choices([*NAMES, "1", r"a\.b"], k=chance.randint(1, 3)))
-            earlier, queried = as_in_earlier_releases(record, path), getter(path, NEWEST)(record)
+            earlier, queried = as_in_earlier_releases(record, path), getter(path)(record)
             expected = [str(value).encode() for value in (earlier, queried) if isinstance(value, str | int)]
             if expected:
                 assert key_from_field(stored, path) == expected[0], (stored, path)

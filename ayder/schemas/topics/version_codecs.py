@@ -114,18 +114,13 @@ class VersionCodecs:
     path: str = "schema"
     """The source's place in the request, for ``SpecRefused`` errors."""
     is_continuous: bool = False
-    falls_back_to_writer: bool = True
-    """Whether ``candidates`` may set ``ReadOptions.falls_back_to_writer``, which turns the fallback on for a single codec.
-
-    False for continuous queries from older releases, which keep dropping the Avro values that the reader cannot read.
-    """
     _built: CodecCache[object, Candidate | None] = attrs.field(factory=CodecCache)
 
     async def candidates(
         self, reader: Registered, writers: Sequence[Registered], decode: Decode, options: ReadOptions
     ) -> list[Candidate]:
         """Return a candidate for each writer that can be read, in the encoding and framing of ``decode``."""
-        may_fall_back = self.falls_back_to_writer and decode.follow == "topic" and decode.type == "avro"
+        may_fall_back = decode.follow == "topic" and decode.type == "avro"
         if may_fall_back:
             attempts = _attempts_with_fallback(reader, writers, options)
         else:

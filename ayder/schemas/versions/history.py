@@ -138,10 +138,5 @@ class SchemaHistory:
             return None
         return TopicSchema(last.name, self.required_version(last, until_ms), last.encoding, last.framing)
 
-    def as_under_old_rules(self) -> SchemaHistory:
-        """Return only what release 0.5.0 recorded, for the continuous queries that keep its rules."""
-        unframed = [setting for setting in self.ended if setting.schema.framing == "none"]
-        return SchemaHistory(self.current, unframed, self.registered_ms)
-
 
 NO_HISTORY: Final = SchemaHistory(current=None, ended=(), registered_ms={})

@@ -20,7 +20,7 @@ import msgspec
 
 from ayder.streams.aggregation.measured_values import number_of
 from ayder.streams.fields.group_keys import group_key
-from ayder.streams.values.comparisons import TextKey
+from ayder.streams.values.comparisons import text_key
 
 # Distinct counts. A value's 64-bit hash is split into the index of a register and the bits that determine its rank.
 _INDEX_BITS: Final = 12
@@ -58,7 +58,6 @@ class DistinctSketch(msgspec.Struct, gc=False):
     The estimator needs no bias tables. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
     """
 
-    key_of_text: TextKey
     """Converts a string to the form in which it is compared, so that two spellings of one time are equal."""
     exact: dict[Any, Any] | None = None
     """Maps the form in which each value is compared to the value as it was written."""
@@ -73,7 +72,7 @@ class DistinctSketch(msgspec.Struct, gc=False):
         return self._take(stored)
 
     def _take(self, value: Any) -> int:
-        key = self.key_of_text(value) if type(value) is str else value
+        key = text_key(value) if type(value) is str else value
         if self.registers is not None:
             _add_to_registers(self.registers, _canonical(key))
             return 0

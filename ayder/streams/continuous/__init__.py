@@ -29,5 +29,4 @@ Invariants:
 
 * The replicated state alone determines where a query continues, so a task can be cancelled, and the leader can change, at any
   time without losing or repeating a row.
-* A query keeps the version of the query semantics (``streams/rules.py``) that it was created with.
 """

@@ -23,7 +23,6 @@ from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
 from ayder.streams.fields.expressions import MISSING, getter
-from ayder.streams.rules import NEWEST, Rules
 
 _KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
 _ESCAPED: Final = re.compile(rb"\\(.)")
@@ -44,7 +43,7 @@ class ErasedKeys:
         """Return whether a field's value equals an erased key, either as written or in the normalised form that row keys use."""
         if value is None:
             return False
-        spellings = {text_of(value), stored_text_of(value, NEWEST)}  # such as "7.0" and "7"; the oldest rules use the first
+        spellings = {text_of(value), stored_text_of(value)}  # such as "7.0" and "7"; the oldest rules use the first
         return any(self.matches(text.encode()) for text in spellings)
 
     def matches_any(self, values: Iterable[Any]) -> bool:
@@ -77,7 +76,7 @@ def split_key(key: bytes) -> list[bytes]:
     return [_ESCAPED.sub(rb"\1", field) for field in fields]
 
 
-def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str], rules: Rules) -> list[str]:
+def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str]) -> list[str]:
     """Recover the fields of a key that was too long and was truncated. ``paths`` names these fields.
 
     The fields before the cut come from the key, and the others from the row. A field that the row lacks is returned as empty,
@@ -91,8 +90,8 @@ def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str], rules:
         if path in record:  # a selected field is named by its whole path, as in {"user.id": 7}
             value = record[path]
         else:
-            value = getter(path, rules)(record)
-        fields.append("" if value is MISSING else stored_text_of(value, rules))
+            value = getter(path)(record)
+        fields.append("" if value is MISSING else stored_text_of(value))
     return fields
 
 

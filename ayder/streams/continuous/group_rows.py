@@ -25,9 +25,8 @@ class GroupRows:
     """Adds rows to ``Effects``, the changes that the query commits next. In ``Effects.table``, ``None`` deletes a row."""
 
     def __init__(self, spec: StreamQuery) -> None:
-        self._rules = spec.rules
-        self._group_names = field_names(spec.aggregate.group_by, spec.rules)
-        self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
+        self._group_names = field_names(spec.aggregate.group_by)
+        self._measure_names = measure_names(spec.aggregate.measures)
         self._has_table = table_of(spec) is not None
         self._has_sessions = spec.window is not None and spec.window.type == "session"
         self._writes_final_results = not writes_running_results(spec)
@@ -41,7 +40,7 @@ class GroupRows:
             timestamp_ms = None  # the time at which the row is written
             if group.end_ms is not None and self._writes_final_results:
                 # Windows close in the order of their ends, so their last millisecond keeps the output in time order.
-                timestamp_ms = row_timestamp(group.end_ms - 1, self._rules)
+                timestamp_ms = row_timestamp(group.end_ms - 1)
             topic_key = key_of(self._key_parts(group)).encode()
             effects.rows.append(OutRow(topic_key, row, timestamp_ms=timestamp_ms))
 
@@ -76,11 +75,11 @@ class GroupRows:
 
     def _key_parts(self, group: Group) -> list[str]:
         fields = zip(self._group_names, group.values, strict=True)
-        return [f"{name}={stored_text_of(value, self._rules)}" for name, value in fields]
+        return [f"{name}={stored_text_of(value)}" for name, value in fields]
 
     def _table_key(self, group: Group) -> bytes:
         parts = self._key_parts(group)
-        if self._rules.distinguishes_empty_table_keys and "null" in group.values:
+        if "null" in group.values:
             # Quote the string "null", or its group would share a row with the group of records that lack the field.
             for index, value in enumerate(group.values):
                 if value == "null":

@@ -76,7 +76,7 @@ class GroupingQuery(QueryOperator):
         self.takes_headers = spec.skip_tombstones or copies_late_records
         self.takes_write_times = has_event_time(spec)
         self._limits = limits or StateLimits()
-        self._unnest = elements_of(spec.aggregate, window, spec.rules)
+        self._unnest = elements_of(spec.aggregate, window)
         """Copies a record once for each element of the array ``aggregate.each``. ``None`` if the query names no array."""
         self._has_windows = has_event_time(spec)
         self._window_ends = window_ends(window) if window is not None and self._has_windows else None
@@ -87,7 +87,7 @@ class GroupingQuery(QueryOperator):
         self._topic_gets_running_results = self._has_topic and writes_running_results(spec)
         self._topic_gets_final_results = self._has_topic and not writes_running_results(spec)
 
-        self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=spilling_accumulator_factory)
+        self._grouping = Grouping(spec.aggregate, window, track_changes=True, factory=spilling_accumulator_factory)
         self._count_values_skipped_by(self._grouping)  # to warn of values that an aggregate cannot use, such as text in a sum
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._rows = GroupRows(spec)
@@ -305,7 +305,7 @@ class GroupingQuery(QueryOperator):
     def _emit_closed(self, effects: Effects) -> None:
         """Write the rows of closed groups and delete their state, until a count or size limit is reached."""
         changed = self._grouping.changed
-        saves_session_ends = self._session_gap_ms is not None and self._rules.prevents_overlapping_sessions
+        saves_session_ends = self._session_gap_ms is not None
         row_bytes = 0
         self._has_backlog = False
 
@@ -378,7 +378,7 @@ class GroupingQuery(QueryOperator):
 
     # -- stored state -----------------------------------------------------------------------------------------------
     def step_metadata(self) -> Any:
-        return (self.counters.dump(self._rules), self.watermark.dump(), self._grouping.counts)
+        return (self.counters.dump(), self.watermark.dump(self._stored_rules), self._grouping.counts)
 
     def load(self, number: int, state: bytes) -> None:
         group = self._state.load(number, state)

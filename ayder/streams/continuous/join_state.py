@@ -1,7 +1,7 @@
 """The stored form of a continuous join: one entry for each *event*, which is a record that waits for a match, and the metadata.
 
-An event is stored as ``(side, join key, event time, offset, body, matched)``. From version 5 of the query semantics (the
-*rules*) on, its partition is a seventh field.
+An event is stored as ``(side, join key, event time, offset, body, matched, partition)``. Releases before 0.5.0 stored
+no partition.
 
 An event must also include its record's key, so that it can be deleted when that key is erased. The key cannot have a field of its
 own: during an upgrade, a node of release 0.1.0 may take over the query, and it accepts only events with exactly six fields. So
@@ -20,7 +20,6 @@ from ayder.streams.continuous.join_buffer import BufferedEvent
 from ayder.streams.continuous.state_codec import pack, unpack
 from ayder.streams.fields.group_keys import key_of_values
 from ayder.streams.join.windowed_join import key_parts
-from ayder.streams.rules import Rules
 
 _DIGITS_OF_BYTE: Final = tuple([f"{byte:03}" for byte in range(256)])
 
@@ -42,21 +41,18 @@ class JoinMetadata(NamedTuple):
         return tuple(self)
 
 
-def encode_event(event: BufferedEvent, rules: Rules) -> bytes:
+def encode_event(event: BufferedEvent) -> bytes:
     offset_and_key: int | Decimal = event.offset
     if event.record_key is not None:
         key_digits = "".join(map(_DIGITS_OF_BYTE.__getitem__, event.record_key))
         offset_and_key = Decimal(f"{event.offset}.1{key_digits}")
 
-    fields = (event.side, event.written_key, event.time_ms, offset_and_key, event.body, event.matched)
-    if rules.joins_independently_of_read_order:  # version 5 and later
-        return pack((*fields, event.partition))
-    return pack(fields)
+    return pack((event.side, event.written_key, event.time_ms, offset_and_key, event.body, event.matched, event.partition))
 
 
-def decode_event(number: int, state: bytes, rules: Rules) -> BufferedEvent:
+def decode_event(number: int, state: bytes) -> BufferedEvent:
     side, written_key, time_ms, offset_and_key, body, matched, *newer_fields = unpack(state)
-    key = key_of_values(key_parts(written_key), rules)  # normalised for comparison, unlike ``written_key``
+    key = key_of_values(key_parts(written_key))  # normalised for comparison, unlike ``written_key``
     offset, record_key = _split_offset_and_key(offset_and_key)
     partition = newer_fields[0] if newer_fields else 0
     return BufferedEvent(time_ms, number, side, key, written_key, offset, body, record_key, partition, matched)

@@ -33,7 +33,6 @@ from ayder.streams.aggregation.aggregates import (
     stored_form,
 )
 from ayder.streams.aggregation.measured_values import finite_or_none, number_of
-from ayder.streams.rules import Rules
 from ayder.streams.spec import Measure
 
 _SORTED_RUN: Final = 1024
@@ -134,16 +133,16 @@ class _SpillingPercentile(Percentile, gc=False):
         return None
 
 
-def spilling_accumulator_factory(measure: Measure, rules: Rules) -> Callable[[], Accumulator]:
+def spilling_accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
     """Return the constructor of the accumulator that a continuous query uses for an aggregate function."""
     # An average never spills, but it also differs from that of a one-off query. It is written as 10.0 instead of 10, so that
     # readers of the output do not infer an integer type.
-    if measure.op == "avg" and rules.writes_averages_as_fractions:
+    if measure.op == "avg":
         return FractionalAverage
-    factory = accumulator_factory(measure, rules)
+    factory = accumulator_factory(measure)
     empty = factory()  # to learn the type and settings of the ordinary accumulator
     if isinstance(empty, Percentile):
         return partial(_SpillingPercentile, empty.percent)
     if isinstance(empty, Distinct):
-        return partial(_SpillingDistinct, empty.key_of_text)
+        return _SpillingDistinct
     return factory

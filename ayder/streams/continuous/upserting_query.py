@@ -97,6 +97,6 @@ class UpsertingQuery(CopyingQuery):
             value,
             table_key=key if len(key) <= MAX_TABLE_KEY_BYTES else None,
             has_record_key=True,
-            timestamp_ms=row_timestamp(batch.times[index], self._rules),
+            timestamp_ms=row_timestamp(batch.times[index]),
             headers=batch.trace_context(index),
         )

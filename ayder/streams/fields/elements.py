@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from ayder.schemas.errors import Undecodable
 from ayder.streams.fields.expressions import MISSING, getter, segments
-from ayder.streams.rules import Rules
 from ayder.streams.spec import Aggregate, Window
 
 MAX_ELEMENTS: Final = 1000
@@ -28,9 +27,7 @@ _GROUP_WORK: Final = 5
 """Work that opening a group counts as, towards ``_MAX_WORK``."""
 
 
-def elements_of(
-    aggregate: Aggregate, window: Window | None, rules: Rules
-) -> Callable[[dict[str, Any]], Iterator[dict[str, Any]]] | None:
+def elements_of(aggregate: Aggregate, window: Window | None) -> Callable[[dict[str, Any]], Iterator[dict[str, Any]]] | None:
     """Return a function that unnests the array field ``aggregate.each``, or ``None`` if the query names no such field.
 
     The function yields one copy of a record per element, nothing if the field is missing or null, and one copy if it is not an
@@ -40,7 +37,7 @@ def elements_of(
     if path is None:
         return None
     limit = _max_elements(aggregate, window)
-    get = getter(path, rules)
+    get = getter(path)
     parts = segments(path)
 
     def unnest(record: dict[str, Any]) -> Iterator[dict[str, Any]]:

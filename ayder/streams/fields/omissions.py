@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from ayder.streams.fields.expressions import MISSING, getter
-from ayder.streams.rules import NEWEST
 
 MAX_EXPLAINED: Final = 100
 _MAX_REASON_CHARACTERS: Final = 300
@@ -47,7 +46,7 @@ class UnseenFields:
     """The paths that have had no value in any record so far, and so are probably misspelt."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self.paths = {path: getter(path, NEWEST) for path in paths}
+        self.paths = {path: getter(path) for path in paths}
         """Maps each such path to the function that reads it from a record."""
 
     def observe(self, records: Sequence[Any]) -> None:

@@ -16,7 +16,6 @@ import msgspec
 
 from ayder.schemas.decoding import ReadOptions
 from ayder.streams.fields.expressions import segments
-from ayder.streams.rules import Rules
 from ayder.streams.spec import JoinRequest, QueryRequest
 
 _FIELDS_WITH_PATHS: Final = frozenset({
@@ -32,16 +31,8 @@ _PRESENCE_AND_TIME_OPS: Final = frozenset({"before", "exists", "missing", "since
 """Filter operators that test presence or a time, for which defaults are not restored either."""
 
 
-def read_options(request: QueryRequest | JoinRequest, rules: Rules) -> ReadOptions:
-    """Return the decoding options for a request under this version of the query semantics (``rules``)."""
-    if not rules.adapts_decoding_to_request:
-        # A continuous query that release 0.1.0 created must keep its results, so it decodes as that release did.
-        return ReadOptions(
-            unknown_fields=False,  # reject JSON with fields that its schema lacks
-            wraps_times=True,  # read the Avro time 24:00 as 00:00
-            like_first_release=True,
-        )
-
+def read_options(request: QueryRequest | JoinRequest) -> ReadOptions:
+    """Return the decoding options for a request."""
     names: set[str] = set()
     with_default: set[str] = set()
     without_default: set[str] = set()
@@ -56,7 +47,6 @@ def read_options(request: QueryRequest | JoinRequest, rules: Rules) -> ReadOptio
     return ReadOptions(
         names=frozenset(names),
         needs_default=frozenset(with_default - without_default),  # a field that is used in both ways stays missing
-        wraps_times=not rules.keeps_times_outside_a_day,  # older versions read the Avro time 24:00 as 00:00
     )
 
 

@@ -34,7 +34,6 @@ from ayder.streams.aggregation.json_rows import JsonArrayBuilder, join_key_field
 from ayder.streams.join.join_side import Events, JoinSide, pair_order
 from ayder.streams.join.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, JoinBlock, JoinKey, Partner, WindowedJoin, key_parts
 from ayder.streams.machine import Batch, never
-from ayder.streams.rules import NEWEST
 from ayder.streams.spec import JoinRequest
 
 SidePartition = tuple[int, int]
@@ -60,7 +59,7 @@ class JoinMachine:
         """
         self.stopped_by: str | None = None
         self.rows = JsonArrayBuilder()
-        self.sides = (JoinSide(request, LEFT, left, NEWEST), JoinSide(request, RIGHT, right, NEWEST))
+        self.sides = (JoinSide(request, LEFT, left), JoinSide(request, RIGHT, right))
         self.driver = RIGHT if request.join.type == "right" else LEFT
         self.is_full_join = request.join.type == "full"
         self.pairs = 0
@@ -72,7 +71,7 @@ class JoinMachine:
         """Says whether the time limit has passed."""
         self.request = request
         self._row_limit = row_limit
-        self._pair_order = pair_order(request, NEWEST)
+        self._pair_order = pair_order(request)
         self._missing_json = b"null" if request.emit.missing_as == "null" else b"{}"
 
         # The current pass.

@@ -29,8 +29,6 @@ from msgspec import Struct
 from ayder.streams.aggregation.measured_values import held_bytes
 from ayder.streams.fields.expressions import getter
 from ayder.streams.fields.group_keys import clear_incrementally, group_key, large_table
-from ayder.streams.rules import Rules
-from ayder.streams.values.comparisons import text_key_under
 
 LEFT: Final = 0
 RIGHT: Final = 1
@@ -58,16 +56,15 @@ def opposite(side: int) -> int:
     return RIGHT if side == LEFT else LEFT
 
 
-def join_key(paths: Sequence[str], rules: Rules) -> Callable[[Any], JoinKey | None]:
+def join_key(paths: Sequence[str]) -> Callable[[Any], JoinKey | None]:
     """Return a function that extracts a record's join key, or ``None`` if a part is missing, null, an array or an object."""
-    getters = [getter(path, rules) for path in paths]
-    key_of_text = text_key_under(rules)
+    getters = [getter(path) for path in paths]
     if len(getters) == 1:
         get = getters[0]
-        return lambda record: group_key(get(record), key_of_text)
+        return lambda record: group_key(get(record))
 
     def composite(record: Any) -> JoinKey | None:
-        key = tuple([group_key(get(record), key_of_text) for get in getters])
+        key = tuple([group_key(get(record)) for get in getters])
         return None if None in key else key
 
     return composite

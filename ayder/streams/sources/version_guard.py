@@ -1,11 +1,8 @@
 """Stops a continuous query before it drops or misreads records that were written with another version of its schema.
 
 The *reader* is the schema version that the query was created with, and a record's *writer* is the version that it was written
-with. The query fails, without committing a record, in two cases:
-
-* The writer lacks a field that the query needs. For example, the query sums ``total``, and version 2 has removed that field.
-* The query has *old rules*, meaning query semantics before version 5, and they would decode the record wrongly. Those rules do
-  not look up which version a record was written with. This case ends once the version is accepted, as described next.
+with. The query fails, without committing a record, if the writer lacks a field that the query needs. For example, the
+query sums ``total``, and version 2 has removed that field.
 
 Resuming the query *accepts* the versions that existed when it stopped. Their highest id is part of the error message, which is
 stored as the query's ``reason``. A field that an accepted version lacks no longer stops the query, but
@@ -19,8 +16,7 @@ decoding undoes renames. Otherwise the values keep the writer's *own names*, and
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import attrs
@@ -28,8 +24,6 @@ import trio
 
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.codecs import run_schema_work
-from ayder.schemas.decoding import Codec
-from ayder.schemas.errors import Undecodable
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.topics.version_codecs import Candidate, FirstFit, is_same_schema
 from ayder.schemas.versions.newer_versions import removed_paths, with_names_of
@@ -59,7 +53,6 @@ class StopConditions:
     """The query stops only for versions with a higher id."""
     needed_paths: Sequence[Sequence[str]]
     """The fields that the query needs, each as a path such as ``("customer", "id")``."""
-    has_old_rules: bool
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -70,16 +63,11 @@ class VersionGuard:
     _topic: str
     _schema_name: str | None
     _stops: StopConditions
-    _old_codec: Codec
-    """How old rules decode every record."""
     _removed_cache: dict[tuple[int, bool], list[str]] = attrs.field(init=False, factory=dict)
     """The results of ``_removed_paths``, by the writer's id and whether its records keep their own field names."""
 
-    async def check(self, codec: FirstFit, reader: Registered, newer_ids: Iterable[int]) -> OldRulesCodec | None:
+    async def check(self, codec: FirstFit, reader: Registered, newer_ids: Iterable[int]) -> None:
         """Raise ``AyderError`` (schema_mismatch) if the records that ``codec`` decodes lack a needed field.
-
-        Return an ``OldRulesCodec``, which checks each record for the module's second case, or ``None`` if the caller can use
-        ``codec`` itself. A query with old rules gets ``None`` too if it has accepted the change, and then decodes correctly.
 
         ``codec.candidates`` has the records' possible writers, the most likely one first. ``newer_ids`` has the ids of all
         versions after the reader, oldest first.
@@ -87,7 +75,7 @@ class VersionGuard:
         other_ids = [candidate.writer.id for candidate in codec.candidates if candidate.writer.id != reader.id]
         are_all_writers_accepted = all(schema_id <= self._stops.accepted_id for schema_id in other_ids)
         if are_all_writers_accepted:
-            return None
+            return
 
         # Check only the most likely writer. The others are tried only for values that it cannot decode, and there may be none.
         candidate = codec.candidates[0]
@@ -96,14 +84,6 @@ class VersionGuard:
         unaccepted = await self._unaccepted_paths(removed, reader, candidate, newer_ids)
         if unaccepted:
             raise self._error(f"version {writer.version} has no field {unaccepted[0]!r}", "they are read without that field")
-
-        if not self._stops.has_old_rules:
-            return None  # newer rules decode each record with its own version
-        if removed:
-            # An accepted version lacked these fields, so the query was resumed. It then uses ``codec`` despite its old rules.
-            return None
-        error = partial(self._error, "the query's rules would drop or misread them", "they are read with their own version")
-        return OldRulesCodec(old=self._old_codec, correct=codec, error=error, trusts_old=writer.id == reader.id)
 
     async def _unaccepted_paths(
         self, removed: list[str], reader: Registered, candidate: Candidate, newer_ids: Iterable[int]
@@ -158,43 +138,3 @@ class VersionGuard:
             f"none was skipped. If you resume the query, {consequence}, and "
             f"schema versions up to id {newest_id} are accepted",
         )
-
-
-@attrs.frozen
-class OldRulesCodec:
-    """Decodes as old rules do, and stops the query if the correct codec shows that this would drop or misread a record."""
-
-    _old: Codec
-    _correct: Codec
-    _error: Callable[[], AyderError]
-    trusts_old: bool
-    """Whether ``_old`` has the right writer's schema, so that it can drop a record but not misread one."""
-
-    def decode(self, value: bytes, /) -> object:
-        try:
-            decoded = self._old.decode(value)
-        except Undecodable:
-            self._correct.decode(value)  # if this raises too, the value is invalid, and is skipped as usual
-            raise self._error() from None
-        if self.trusts_old:
-            return decoded
-
-        try:
-            correct = self._correct.decode(value)
-        except Undecodable:  # nothing shows that the old result is wrong
-            return decoded
-        if not _is_part_of(decoded, correct):
-            raise self._error()
-        return decoded
-
-
-def _is_part_of(value: object, whole: object) -> bool:
-    """Return whether two decoded values are equal, apart from fields that only ``whole`` has."""
-    if isinstance(value, dict) and isinstance(whole, dict):
-        return all(name in whole and _is_part_of(item, whole[name]) for name, item in value.items())
-    if isinstance(value, list) and isinstance(whole, list):
-        return len(value) == len(whole) and all(map(_is_part_of, value, whole))
-    if value == whole:
-        return True
-    # NaN differs from itself, and a float from the ``Decimal`` with the same digits, so compare those as text.
-    return not isinstance(value, str) and str(value) == str(whole)

@@ -37,7 +37,7 @@ from ayder.schemas.topics.record_codecs import Period, RecordCodecs
 from ayder.schemas.topics.version_codecs import FirstFit
 from ayder.schemas.versions.subjects import Registered
 from ayder.streams.machine import Batch, FallbackCodec, SwitchingCodec
-from ayder.streams.sources.version_guard import OldRulesCodec, StopConditions, VersionGuard
+from ayder.streams.sources.version_guard import StopConditions, VersionGuard
 
 _MAX_HEADERS: Final = 1024
 """Maximum number of headers in ``_ByHeader``. Values without a header start with arbitrary bytes, and could fill the memory."""
@@ -121,9 +121,7 @@ class VersionedCodec(SwitchingCodec):
         self._is_continuous = stops is not None
         self._guard: VersionGuard | None = None
         if stops is not None:
-            self._guard = VersionGuard(
-                registry=registry, topic=topic, schema_name=records.decode.schema, stops=stops, old_codec=default
-            )
+            self._guard = VersionGuard(registry=registry, topic=topic, schema_name=records.decode.schema, stops=stops)
         self._choices: CodecCache[_Key, _Choice] = CodecCache()
         self._selected_since_ms = math.inf
         """The log time from which the selected codec suits every record, so that ``select`` has nothing to look up.
@@ -137,10 +135,8 @@ class VersionedCodec(SwitchingCodec):
     def decode_leading(self, values: Sequence[bytes]) -> list[Any] | None:
         """Decode some or all of the first values in one call, or return ``None`` if they must be decoded one at a time."""
         # The selected codec may be a wrapper that tries several others (``parts``). Decoding in one call uses the first of those
-        # directly, which is wrong for the two wrappers below, because they must examine each value themselves.
+        # directly, which is wrong for the wrapper below, because it must examine each value itself.
         selected = self.selected
-        if isinstance(selected, OldRulesCodec) and not selected.trusts_old:
-            return None  # it decodes each value twice, to check that a query with older semantics does not misread it
         if isinstance(selected, FallbackCodec):
             may_be_plain_json = isinstance(selected.preferred, FirstFit) and selected.preferred.prefers_plain_json
             if may_be_plain_json:
@@ -240,17 +236,14 @@ class VersionedCodec(SwitchingCodec):
         if reader is None:  # the topic has no schema now, so a value that fits no candidate is tried as plain JSON
             return _Choice(FallbackCodec(codec, (self._default,)), parts)
         if self._guard is not None:
-            checking_codec = await self._guard.check(codec, reader, self._newer_ids.values())
-            if checking_codec is not None:
-                return _Choice(checking_codec, parts)
+            await self._guard.check(codec, reader, self._newer_ids.values())
         if len(parts) == 1:  # saves a call for each record
             return _Choice(parts[0], parts)
         return _Choice(codec, parts)
 
     def _origin(self, batch: Batch, index: int) -> tuple[int, int]:
         """Return the topic id and the log time of a record's origin."""
-        # Older query semantics decode a dead letter like any other record of its current topic.
-        if batch.origins and not self._record_codecs.has_old_rules:
+        if batch.origins:
             origin = batch.origins[index]
             if origin is not None:
                 return origin

@@ -8,7 +8,6 @@ from ayder.schemas.errors import ALWAYS_READ_BYTES
 from ayder.streams.join.join_side import JoinSide
 from ayder.streams.machine import Batch
 from ayder.streams.queries.query_machine import QueryMachine
-from ayder.streams.rules import NEWEST
 from ayder.streams.spec import read_join, read_query
 
 SUM = {"source": {"topic": "t"}, "aggregate": {"measures": [{"op": "sum", "field": "n", "as": "total"}]}}
@@ -47,7 +46,7 @@ def summed(batch, *, at_once):
 
 
 def joined_keys(batch, *, at_once):
-    side = JoinSide(read_join(JOIN), 0, JsonCodec(Decode()), NEWEST)
+    side = JoinSide(read_join(JOIN), 0, JsonCodec(Decode()))
     side.read(Batch(0, 0, 0, [b'{"n":0}'], [0]))
     if not at_once:
         side._decode_batch = None
