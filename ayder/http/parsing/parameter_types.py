@@ -12,7 +12,7 @@ from typing import Final, overload
 import attrs
 
 from ayder.http.messages import Request
-from ayder.http.parsing.params import Query
+from ayder.http.parsing.params import Query, parse_query
 
 _INT64_MAX: Final = (1 << 63) - 1
 
@@ -23,14 +23,12 @@ class Parameter:
 
     name: str
     description: str = ""
-    warn_unless: tuple[str, ...] = attrs.field(default=(), kw_only=True)
-    """If not empty, any other value gets a warning. For a parameter whose invalid values have always been ignored."""
+    one_of: tuple[str, ...] = attrs.field(default=(), kw_only=True)
+    """If not empty, any other value is rejected. Case does not matter."""
     needs: str = attrs.field(default="", kw_only=True)
-    """The flag without which this parameter is ignored, and gets a warning."""
-    warn_if_repeated: bool = attrs.field(default=False, kw_only=True)
-    """Whether a second occurrence gets a warning. Only the first one of any parameter is used."""
+    """The flag without which this parameter is rejected."""
     only_for_pages: bool = attrs.field(default=False, kw_only=True)
-    """Whether an event stream ignores this parameter, and gets a warning."""
+    """Whether an event stream rejects this parameter."""
 
 
 @attrs.frozen
@@ -92,5 +90,11 @@ class Bytes(Parameter):
 class Header(Parameter):
     """A request header."""
 
+    stand_in: Text | None = attrs.field(default=None, kw_only=True)
+    """A query parameter that is read if the header is absent. The route must list it too."""
+
     def read(self, request: Request) -> bytes | None:
-        return request.header(self.name.lower().encode())
+        value = request.header(self.name.lower().encode())
+        if value is None and self.stand_in is not None and (name := self.stand_in.name.encode()) in request.query:
+            return parse_query(request.query).get(name)
+        return value

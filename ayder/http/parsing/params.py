@@ -1,8 +1,7 @@
 """Parses query parameters, the ``Accept`` header and JSON bodies. Errors name the invalid parameter.
 
-Parameter names are case-sensitive and the first occurrence wins. Values are percent-decoded exactly once, and ``+`` is a
-space. Unknown names only get a warning, because old clients send some. The exception is a misspelling of a parameter that the
-endpoint reads, which is rejected: ignoring a misspelt idempotency key would make a retry store its record twice.
+Parameter names are case-sensitive. Values are percent-decoded exactly once, and ``+`` is a
+space. ``unrecognised.py`` has already rejected unknown and repeated names.
 
 See WHATWG URL (application/x-www-form-urlencoded) and RFC 9110 section 12.5.1.
 """
@@ -25,7 +24,7 @@ from ayder.http.bounded_cache import BoundedCache
 from ayder.http.errors import abbreviated
 from ayder.http.messages import EVENT_STREAM
 from ayder.http.parsing.field_errors import describe_field_error
-from ayder.http.parsing.suggestions import PARAMETERS, is_delay_name, is_typo, suggest_parameters
+from ayder.http.parsing.suggestions import PARAMETERS, is_delay_name, is_typo
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION
 
@@ -41,8 +40,6 @@ _PAGE = re.compile(rb"\*/\*|application/(\*|octet-stream|x-ndjson)|.*json", re.D
 _INT64_MAX = (1 << 63) - 1
 _FIELD_MESSAGE = re.compile(r"Object (missing required|contains unknown) field `([^`]*)`")
 _PATH_SUFFIX = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
-_READ_ELSEWHERE = frozenset((b"forward", b"redirect"))
-"""Parameters that every endpoint accepts. They are not read through ``Query``, so a misspelling is rejected during parsing."""
 _CACHE_ENTRIES = 1024
 _CACHED_BYTES = 256
 _cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
@@ -66,40 +63,11 @@ def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
             name, _, value = part.partition(b"=")
             if name not in PARAMETERS:
                 name = decode_value(name, name)
-                if meant := suggest_parameters(name):
-                    parameters = _Misspelt(parameters, name, meant)
             parameters.setdefault(name, decode_value(value, name))
     # Do not cache a query with a record key or an idempotency key. It rarely repeats, and an erased key must not stay in memory.
     if len(raw) <= _CACHED_BYTES and b"key" not in raw:
         _cached_queries.add(raw, parameters)
     return parameters
-
-
-class _Misspelt(dict[bytes, bytes]):
-    """Query parameters that include a misspelt name. Looking up a name that may have been intended raises ``AyderError``.
-
-    ``name`` is the misspelling and ``meant`` its possible corrections. Failing on lookup means that the error occurs only if the
-    endpoint reads that parameter.
-    """
-
-    def __init__(self, parameters: dict[bytes, bytes], name: bytes, meant: tuple[bytes, ...]) -> None:
-        super().__init__(parameters)
-        self._meant = {**getattr(parameters, "_meant", {}), **dict.fromkeys(meant, name)}
-        for right in _READ_ELSEWHERE & set(meant):
-            self._reject_if_misspelt(right)
-
-    def get(self, name: bytes, default: Any = None) -> Any:
-        self._reject_if_misspelt(name)
-        return super().get(name, default)
-
-    def __contains__(self, name: object) -> bool:
-        self._reject_if_misspelt(name)
-        return super().__contains__(name)
-
-    def _reject_if_misspelt(self, right: Any) -> None:
-        if right in self._meant:
-            name = self._meant[right].decode("utf-8", "replace")
-            raise invalid(name, f"there is no such parameter; did you mean {right.decode()}?")
 
 
 def decode_value(value: bytes, name: bytes) -> bytes:
@@ -188,7 +156,7 @@ class Query:
         raise invalid(name, "must be 1 or 0")
 
     def wants_base64(self) -> bool:
-        """Return whether ``encoding`` asks for base64. Any other value gets a warning (``unrecognised.py``)."""
+        """Return whether ``encoding`` asks for base64. ``unrecognised.py`` rejects unknown values."""
         return self.text("encoding").lower() in ("b64", "base64")
 
     def raw(self, name: str, *, max_bytes: int) -> bytes:

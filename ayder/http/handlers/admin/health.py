@@ -18,7 +18,7 @@ from ayder.http.router import Route
 from ayder.raft.consensus import Role
 
 _HEALTHY: Final = msgspec.json.encode(api.Health(ok=1))
-ROLE: Final = Text("role", "leader: respond with 503 unless this node is the leader", warn_unless=("leader",))
+ROLE: Final = Text("role", "leader: respond with 503 unless this node is the leader", choices=("leader",))
 
 
 def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:

@@ -15,7 +15,7 @@ from ayder.http.parsing.params import Query, decode_value, invalid
 from ayder.model.matching import NO_CONDITIONS, Matcher, parse_matcher
 
 _MAX_KEY_BYTES: Final = 1 << 16
-_KEY: Final = Bytes("key", "Return only the records with this key", warn_if_repeated=True)
+_KEY: Final = Bytes("key", "Return only the records with this key")
 _KEY_PREFIX: Final = Bytes("key_prefix", "Only the records whose key starts with this. Cannot be combined with key")
 _HEADER: Final = Bytes(
     "header", "Only the records with this header: NAME:VALUE, with up to 16 values, each of which may end in *"
@@ -26,18 +26,15 @@ OWN_PARTITION: Final = Flag("own_partition", "1: search only the partition to wh
 _MIN_EPOCH_DIGITS: Final = 12
 """Minimum length of a time in Unix milliseconds. A shorter number is probably in seconds, or a date such as 20260131."""
 _TIME_FORMS: Final = "an RFC 3339 time, a date (UTC) or milliseconds since the Unix epoch"
-SINCE: Final = Text("since", f"Earliest record timestamp, inclusive: {_TIME_FORMS}", warn_if_repeated=True, only_for_pages=True)
-UNTIL: Final = Text("until", f"Latest record timestamp, exclusive: {_TIME_FORMS}", warn_if_repeated=True, only_for_pages=True)
+SINCE: Final = Text("since", f"Earliest record timestamp, inclusive: {_TIME_FORMS}", only_for_pages=True)
+UNTIL: Final = Text("until", f"Latest record timestamp, exclusive: {_TIME_FORMS}", only_for_pages=True)
 END_OFFSET: Final = Integer(
     "end_offset",
     "Offset before which the read ends; requires a single partition, or own_partition",
-    warn_if_repeated=True,
     only_for_pages=True,
 )
 BOUND_PARAMETERS: Final = (SINCE, UNTIL, END_OFFSET)
-STRICT_BOUNDS: Final = Flag(
-    "strict_bounds", "1: reject an invalid since, until or end_offset instead of ignoring them", only_for_pages=True
-)
+STRICT_BOUNDS: Final = Flag("strict_bounds", "1: reject an end_offset past the end of the partition", only_for_pages=True)
 
 
 class Bounds(NamedTuple):

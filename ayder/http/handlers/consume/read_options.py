@@ -24,8 +24,7 @@ from ayder.http.handlers.consume.tail import LAST_EVENT_ID
 from ayder.http.messages import Request
 from ayder.http.parsing.parameter_types import Integer, Limit, Text
 from ayder.http.parsing.params import Query, invalid, parse_query, wants_stream
-from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, START_EVENT, TOPIC_ID
-from ayder.model.errors import AyderError
+from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, POLYFILL_EVENT_ID, START_EVENT, TOPIC_ID
 from ayder.model.matching import NO_CONDITIONS, Matcher
 
 DEFAULT_LIMIT = 100
@@ -59,6 +58,7 @@ READ_PARAMETERS = (
     STRICT_BOUNDS,
     START_EVENT,
     LAST_EVENT_ID,
+    POLYFILL_EVENT_ID,
 )
 """The parameters that partition reads and topic reads share."""
 
@@ -124,14 +124,8 @@ def read_options(request: Request, *, names_partition: bool = False) -> ReadOpti
 
 
 def _with_bounds(options: ReadOptions, request: Request, names_partition: bool) -> ReadOptions:
-    """Add the bounds of a page. Pages have always ignored invalid ones, so only ``strict_bounds`` makes them an error."""
-    try:
-        bounds = _page_bounds(Query(request.query), names_partition)
-    except AyderError:
-        if options.has_strict_bounds:
-            raise
-        request.warn(b"since, until and end_offset were ignored, because one is invalid here; add strict_bounds=1 to see why")
-        return options
+    """Add the bounds of a page. Raises ``AyderError`` (invalid_request)."""
+    bounds = _page_bounds(Query(request.query), names_partition)
     if bounds == NO_BOUNDS:
         return options
     return msgspec.structs.replace(options, matcher=options.matcher or NO_CONDITIONS, bounds=bounds)

@@ -23,7 +23,7 @@ FORMAT: Final = Text(
     "csv: the body is a CSV file, and each row becomes a record. records: each line is an object with a record's "
     "value, key, headers and partition, as with the content type application/vnd.ayder.records+ndjson. lines: each line is "
     "stored as it is, without detecting JSON or encodings",
-    warn_unless=("csv", "records", "lines", "ndjson", "jsonl", "json"),
+    one_of=("csv", "records", "lines", "ndjson", "jsonl", "json"),
 )
 DECIMAL: Final = Text("decimal", "Decimal notation of the numbers in the CSV file", choices=DECIMALS)
 MISSING: Final = Text("missing", "What markers such as NA become among a CSV file's numbers", choices=("text", "null"))
