@@ -85,11 +85,11 @@ class Node:
     def get(self, *segments: str | int, **query: Any) -> Any:
         return self.json(Call("GET", path_of(*segments), query))
 
-    def delete(self, *segments: str) -> Any:
+    def delete(self, *segments: str, force: bool = False) -> Any:
         """Delete the resource at a path. A retry spares one that was created since with the same name."""
         if self._is_printing or not all(segments):  # the node reports an empty name
-            return self.json(Call("DELETE", path_of(*segments), is_repeatable=False))
-        return self.run(lambda policy: deletion_at(policy, *segments).run())
+            return self.json(Call("DELETE", path_of(*segments), {"force": 1} if force else {}, is_repeatable=False))
+        return self.run(lambda policy: deletion_at(policy, *segments).run(force=force))
 
     def post_with_end_cursor(self, topic: str, path: str, fields: dict[str, Any]) -> Any:
         """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""

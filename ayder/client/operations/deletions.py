@@ -59,14 +59,16 @@ class Deletion:
         self._before: _State | None = None
         """The state before the first attempt; ``None`` if it could not be read."""
         self._was_repeated = False
+        self._force = False
 
     @classmethod
     def segments_of(cls, names: Sequence[str]) -> list[str]:
         """Return the segments of the path after ``collection``."""
         return list(names)
 
-    def run(self) -> Plan[dict[str, Any]]:
+    def run(self, *, force: bool = False) -> Plan[dict[str, Any]]:
         """Delete the resource, and return the response's fields. If that was lost, they are only ``deleted`` and the names."""
+        self._force = force
         deadline = self._policy.now() + self._policy.timeout
         try:
             self._before = yield from self._state(deadline)
@@ -85,7 +87,7 @@ class Deletion:
         raise NotImplementedError
 
     def _request(self) -> Call[dict[str, Any]]:
-        return Call("DELETE", self._path, _fields, before_repeating=self._require_unchanged)
+        return Call("DELETE", self._path, _fields, {"force": 1} if self._force else {}, before_repeating=self._require_unchanged)
 
     def _conclude(self, attempts: Plan[dict[str, Any]]) -> Plan[dict[str, Any]]:
         try:

@@ -92,15 +92,16 @@ def _seek(options: Options) -> None:
 def _remove(options: Options) -> int:
     node = Node(options)
     if options.topic is not None:
-        remove_topic = partial(_remove_topic, node, options.topic)
+        remove_topic = partial(_remove_topic, node, options.topic, force=options.force)
         return delete_each(options, node, options.groups, remove_topic, partial(_report_topic_removal, options))
     if can_ask() and not options.yes and not options.curl:
         confirm_deletion(node, options.groups)
-    return delete_each(options, node, options.groups, partial(node.delete, "broker", "groups"), partial(_report_removal, options))
+    remove = partial(node.delete, "broker", "groups", force=options.force)
+    return delete_each(options, node, options.groups, remove, partial(_report_removal, options))
 
 
-def _remove_topic(node: Node, topic: str, group: str) -> Any:
-    return node.delete("broker", "groups", group, "topics", topic)
+def _remove_topic(node: Node, topic: str, group: str, *, force: bool) -> Any:
+    return node.delete("broker", "groups", group, "topics", topic, force=force)
 
 
 def _report_topic_removal(options: Options, group: str, response: Any) -> int:
@@ -143,10 +144,11 @@ _PARTITION = argument("-p", "--partition", metavar="N", type=int, help="move onl
 _GROUPS_TO_DELETE = argument("groups", metavar="GROUP", nargs="+")
 _ONLY_TOPIC = argument("--topic", metavar="TOPIC", help="delete only the offsets and the queue in this topic")
 _YES = argument("-y", "--yes", action="store_true", help="do not ask before deleting a group with queues in several topics")
+_FORCE = argument("--force", action="store_true", help="delete even under running workers or members")
 
 ACTIONS = {
     "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
     "show": Action("show a group's offsets, lag and members", _show, [_GROUP]),
     "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
-    "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _ONLY_TOPIC, _YES]),
+    "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _ONLY_TOPIC, _YES, _FORCE]),
 }

@@ -26,9 +26,10 @@ from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.consume.group_reads import has_commit
 from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.queues.routes import target
-from ayder.http.handlers.queues.settings import LIVE_WORKER, check_dead_letter
+from ayder.http.handlers.queues.settings import check_dead_letter
+from ayder.http.handlers.running_readers import FORCE, LIVE_WORKER, require_stopped
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
-from ayder.http.parsing.params import decode_struct, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
@@ -97,18 +98,22 @@ def remove_topic(context: Context, request: Request, parameters: tuple[bytes, ..
     group = path_name("group", parameters[0])
     name = path_name("topic", parameters[1])
     require_group(context, request.principal, name, group)
+    is_forced = FORCE.read(Query(request.query))
 
     async def run() -> Response:
         topic = context.broker.topic(name)
         activity = context.broker.group_activity
-        if members := activity.members.count_reading(group, {topic.topic_id}, now_ms()):
+        if not is_forced and (members := activity.members.count_reading(group, {topic.topic_id}, now_ms())):
             text = (
                 f"running members of group {group!r} ({members}) still read topic {name!r}, and would repeat all its records; "
                 "nothing was deleted. Stop them, or remove the topic from their list"
             )
             raise AyderError(ErrorCode.CONDITION_FAILED, text, group=group, topic=name)
 
-        is_stored = has_commit(context, topic, group) or context.queues.find(topic, group) is not None
+        queue = context.queues.find(topic, group)
+        if queue is not None and not is_forced:
+            require_stopped(context, group, [queue], ())
+        is_stored = has_commit(context, topic, group) or queue is not None
         was_read = topic.topic_id in activity.uncommitted.get(group, ())
         response = api.GroupTopicDeleted(ok=True, group=group, topic=name, deleted=is_stored or was_read)
         if warning := _removal_warning(context, group, topic):
@@ -157,6 +162,7 @@ ROUTES = (
         remove_topic,
         Scope("consume", 1),
         summary="Delete a consumer group's offsets in one topic",
+        parameters=(FORCE,),
         response=api.GroupTopicDeleted,
         errors=(*WRITE_ERRORS, ErrorCode.TOPIC_NOT_FOUND, ErrorCode.CONDITION_FAILED),
     ),
