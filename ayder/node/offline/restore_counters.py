@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Final
@@ -33,6 +34,7 @@ from ayder.kv.persistence.recovery import open_memory_kv
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.model.queue_ops import LEASE_BITS
+from ayder.node.cluster import members
 from ayder.node.disk.data_directory import load_checkpoint
 from ayder.storage.interface import HASH_BYTES, LogStore, RunEntry, StorageFull
 from ayder.storage.metadata.checkpoint_files import checkpoint_indexes, checkpoint_name
@@ -46,6 +48,7 @@ MAX_RAISED_VERSION: Final = 1 << 52
 MAX_RAISED_LEASE: Final = 1 << (LEASE_BITS - 1)
 """Half of the range that a receipt can hold."""
 
+_MICROSECONDS_PER_LEASE: Final = 32
 _READ_BYTES: Final = 4 << 20
 _AFTER_ALL_ENTRIES: Final = 1 << 62
 
@@ -76,7 +79,7 @@ def raise_counters(config: Config, log: LogStore, truncated: TruncatedLog | None
     keys_mark, has_raised_versions = _replace_exports(config, log, truncated)
     has_raised_leases = state.queues.last_lease + LEASE_JUMP <= MAX_RAISED_LEASE
     if has_raised_leases:
-        state.queues.last_lease += LEASE_JUMP
+        state.queues.last_lease = max(state.queues.last_lease + LEASE_JUMP, _clock_floor(config) // _MICROSECONDS_PER_LEASE)
     _replace_checkpoints(directory, state, keys_mark)
     log_starts = {partition.uid: partition.log_start_offset for _, partition in state.catalogue.partitions()}
     log.rewrite_segment(segment_id, log_starts)
@@ -84,6 +87,11 @@ def raise_counters(config: Config, log: LogStore, truncated: TruncatedLog | None
     if has_raised_versions and has_raised_leases:
         return [f"KV versions jump by {VERSION_JUMP:,} and lease numbers by {LEASE_JUMP:,}, past those that running clients hold"]
     return ["warning: KV versions or lease numbers are too high to jump again, so they may be reused; restart all clients"]
+
+
+def _clock_floor(config: Config) -> int:
+    """Return the time in microseconds, so that two restores of one source differ. Members must agree, so for them it is 0."""
+    return 0 if members.is_member(config) else min(time.time_ns() // 1000, MAX_RAISED_VERSION)
 
 
 # -- the log ----------------------------------------------------------------------------------------------------------
@@ -150,7 +158,7 @@ def _replace_exports(config: Config, log: LogStore, truncated: TruncatedLog | No
         revision = max(keys.stats.revision, source.revision)
         can_jump = revision + VERSION_JUMP <= MAX_RAISED_VERSION
         if can_jump:
-            revision += VERSION_JUMP
+            revision = max(revision + VERSION_JUMP, _clock_floor(config))
         keys = _with_revision(keys, revision)
         if truncated is not None:
             keys = replay(keys, log.last_index)
