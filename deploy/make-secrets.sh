@@ -2,10 +2,11 @@
 # make-secrets.sh DIR NODE...   Create a CA, peer certificates and a client token for a cluster.
 #
 #   DIR/authority/   ca-key.pem (signs certificates; no node needs it), ca.pem, token (plain text)
-#   DIR/NODE/        ca.pem, certificate.pem (its only name is NODE), key.pem, tokens.toml (the token's SHA-256)
+#   DIR/scraper/     token (plain text; it can only read the metrics)
+#   DIR/NODE/        ca.pem, certificate.pem (its only name is NODE), key.pem, tokens.toml (the tokens' SHA-256)
 #
 # Safe to rerun: certificates valid for 60 more days are kept. CLUSTER_TOKEN sets the token (default: generated).
-# OWNER=UID:GID sets the owner of the nodes' files. Requires openssl.
+# OWNER=UID:GID sets the owner of the nodes' files, and SCRAPER_OWNER that of the scraper's. Requires openssl.
 set -eu
 umask 077
 [ $# -ge 2 ] || { echo "usage: $0 DIR NODE..." >&2; exit 2; }
@@ -13,7 +14,7 @@ dir=$1
 shift
 for node in "$@"; do
     case $node in
-        '' | authority | -* | .* | *[!A-Za-z0-9._-]*) echo "$0: not the name of a node: $node" >&2; exit 2 ;;
+        '' | authority | scraper | -* | .* | *[!A-Za-z0-9._-]*) echo "$0: not the name of a node: $node" >&2; exit 2 ;;
     esac
 done
 CA_DAYS=3650 NODE_DAYS=365 KEEP_S=$((60 * 86400))
@@ -83,10 +84,15 @@ END
 if [ -n "${CLUSTER_TOKEN:-}" ]; then printf '%s\n' "$CLUSTER_TOKEN" >"$authority/token"; fi
 [ -s "$authority/token" ] || openssl rand -hex 32 >"$authority/token"
 digest=$(tr -d '\n' <"$authority/token" | openssl dgst -sha256 -r | cut -d ' ' -f 1)
+mkdir -p "$dir/scraper"
+[ -s "$dir/scraper/token" ] || openssl rand -hex 32 | tr -d '\n' >"$dir/scraper/token"
+scraper_digest=$(openssl dgst -sha256 -r <"$dir/scraper/token" | cut -d ' ' -f 1)
+if [ -n "${SCRAPER_OWNER:-}" ]; then chown -R "$SCRAPER_OWNER" "$dir/scraper"; fi
 for node in "$@"; do
     mkdir -p "$dir/$node"
     certified "$node" || certify "$node"
     cp "$authority/ca.pem" "$dir/$node/ca.pem"
     printf '[[auth.tokens]]\nname = "operator"\nsha256 = "%s"\n' "$digest" >"$dir/$node/tokens.toml"
+    printf '[[auth.tokens]]\nname = "scraper"\nsha256 = "%s"\nscopes = ["metrics"]\n' "$scraper_digest" >>"$dir/$node/tokens.toml"
     if [ -n "${OWNER:-}" ]; then chown -R "$OWNER" "$dir/$node"; fi
 done

@@ -1,4 +1,4 @@
-# Scrapes the nodes of compose.yaml. /metrics needs no token; /metrics_ha only repeats Raft metrics under legacy names.
+# Scrapes the nodes of compose.yaml. /metrics_ha only repeats Raft metrics under legacy names.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
@@ -9,6 +9,7 @@ rule_files: [alerts.yml]
 scrape_configs:
   - job_name: ayder
     metrics_path: /metrics
+    authorization: {credentials_file: /run/ayder/token} # a token with the scope metrics
     static_configs:
       - targets: [node-1:1109]
         labels: {cluster: ayder, instance: node-1}

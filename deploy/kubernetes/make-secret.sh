@@ -26,6 +26,7 @@ entry() { printf '  %s: %s\n' "$1" "$(openssl base64 -A -in "$2")"; }
 printf 'apiVersion: v1\nkind: Secret\nmetadata:\n  name: ayder\n  labels: {app.kubernetes.io/name: ayder}\ntype: Opaque\ndata:\n'
 entry ca.pem "$dir/authority/ca.pem"
 entry tokens.toml "$dir/ayder-0/tokens.toml"
+entry scraper-token "$dir/scraper/token"
 for node in $nodes; do
     entry "$node.certificate.pem" "$dir/$node/certificate.pem"
     entry "$node.key.pem" "$dir/$node/key.pem"

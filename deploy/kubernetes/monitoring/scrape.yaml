@@ -7,4 +7,4 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: ayder, app.kubernetes.io/component: clients}
-  endpoints: [{port: http, interval: 15s}]
+  endpoints: [{port: http, interval: 15s, authorization: {credentials: {name: ayder, key: scraper-token}}}]

@@ -15,7 +15,7 @@ from ayder.cli.commands.admin.status import leader_url
 from ayder.cli.commands.admin.token_rates import TokenSample, sample_tokens, token_rates, token_table
 from ayder.cli.commands.admin.topic_rates import TopicSample, sample_topics, topic_rates
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
+from ayder.cli.exit_codes import REFUSED, UNAVAILABLE, CommandExit
 from ayder.cli.output.progress import amount, bytes_text, say
 from ayder.cli.parsing.metrics_text import labels_of, samples
 from ayder.cli.parsing.values import duration_ms
@@ -118,9 +118,12 @@ def _sample(node: Node, *, with_tokens: bool) -> Sample:
             tokens = sample_tokens(node)
     taken_at = time.monotonic()
     try:
-        values = samples(get(url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+        status, body = get(url, "/metrics", node.target.token, timeout_s=_TIMEOUT_S)
     except NoResponse as error:
         raise CommandExit(UNAVAILABLE, str(error)) from None
+    if status == 401:
+        raise CommandExit(REFUSED, f"the metrics of {url} need a valid token")
+    values = samples(body.decode())
     return Sample(url, taken_at, values, sample_topics(node, values), tokens)
 
 
