@@ -7,6 +7,7 @@ import attrs
 from ayder.config.declaration import matching, not_empty, path_prefixes, setting
 from ayder.config.misplaced_tokens import shown_scope
 
+GENERATED_TOKEN_NAME = "data-directory"
 SCOPE = re.compile(r"\*|metrics|schemas|(admin|produce|consume|read|kv|schemas:read|schemas:write)(:[A-Za-z0-9._:*-]+)?")
 _SCOPES = (
     "*, admin, metrics, produce:TOPIC, consume:TOPIC, read:TOPIC, kv:NAMESPACE, schemas:read, schemas:write, admin:TOPIC, "

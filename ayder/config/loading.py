@@ -209,12 +209,12 @@ def _token_name_warnings(config: Config) -> Iterator[str]:
 
 
 def _with_dev_token(config: Config, bind_known: bool) -> Config:
-    """Add ``DEV_TOKEN`` if the node listens on loopback and has no tokens, or if ``auth.insecure_dev`` is set."""
+    """Add ``DEV_TOKEN`` if the node listens on loopback and has no other credentials, or with ``auth.insecure_dev``."""
     auth = config.auth
     warnings = config.warnings
     if auth.insecure_dev:
         warnings += (f"auth.insecure_dev is on: anyone who can reach this node may use the token {DEV_TOKEN!r}",)
-    elif auth.tokens or not bind_known or not is_loopback(config.http.host):
+    elif auth.tokens or config.webhooks.in_ or config.sqs.credentials or not bind_known or not is_loopback(config.http.host):
         return config
     dev = TokenConfig(name="dev", sha256=token_hash(DEV_TOKEN))
     if any(token.name == dev.name or token.sha256 == dev.sha256 for token in auth.tokens):

@@ -3,7 +3,7 @@
 set -eu
 installed=$(dirname "$0")/../../.venv/bin  # by make serve
 if [ -z "${AYDER:-}" ]; then AYDER=ayder PATH="$installed:$PATH"; fi
-call() { curl -sS --fail-with-body -H "Authorization: Bearer dev" "$@"; }
+call() { curl -sS --fail-with-body -H "Authorization: Bearer $AYDER_TOKEN" "$@"; }
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 
 work=$(mktemp -d)
@@ -39,6 +39,8 @@ $AYDER serve --config "$work/ayder.toml" --data "$work/data" --bind 127.0.0.1:0 
 node=$!
 until grep -q 'listens on' "$work/log"; do kill -0 $node; sleep 0.1; done
 url=$(sed -n 's/.*listens on \(http[^ ]*\).*/\1/p' "$work/log")
+AYDER_TOKEN=$(cat "$work/data/token")  # a node with inbound hooks generates its token, and refuses dev
+export AYDER_TOKEN
 must '"created":true' "$(call "$url/broker/topics" -d '{"name":"received"}')"
 
 echo "2. a signed event is stored once, even if it is sent twice"

@@ -36,7 +36,7 @@ from typing import Final
 
 import attrs
 
-from ayder.config.auth_settings import SCOPE, AccessKeyConfig, AuthConfig, TokenConfig
+from ayder.config.auth_settings import GENERATED_TOKEN_NAME, SCOPE, AccessKeyConfig, AuthConfig, TokenConfig
 from ayder.http.authentication.local_requests import non_local_reason
 from ayder.http.bounded_cache import BoundedCache
 from ayder.model.errors import AyderError, ErrorCode
@@ -374,6 +374,8 @@ class Authenticator:
         principal = self._find(header or b"")
         if principal is None or not header:
             known = "; this node accepts the token 'dev' from localhost" if self._local_only else ""
+            if [token.name for token in self._principals] == [GENERATED_TOKEN_NAME]:
+                known = "; this node's token is in the file 'token' of its data directory"
             repeated = "; this request seems to have more than one such header" if header and b", " in header else ""
             raise AyderError(ErrorCode.UNAUTHORIZED, _TOKEN_NEEDED + repeated + known)
         self._last_header = header
