@@ -35,7 +35,7 @@ def _names_this_machine(host: str) -> bool:
 def non_local_reason(headers: Mapping[bytes, bytes], origins: frozenset[bytes]) -> str:
     """Return a clause that explains why a request is not local, or ``""`` if it appears to be local.
 
-    ``origins`` holds the web origins that are also allowed; ``*`` allows all of them.
+    ``origins`` holds the web origins that are also allowed; ``*`` allows those on this machine.
     """
     host = headers.get(b"host", b"").decode("latin-1")
     if not _names_this_machine(host):
@@ -45,8 +45,10 @@ def non_local_reason(headers: Mapping[bytes, bytes], origins: frozenset[bytes]) 
         if is_proxy_header and not (field == b"via" and _FOLLOWER_VIA.fullmatch(value)):
             return f"this request came through a proxy (it has the header {field.decode('latin-1')!r})"
     origin = headers.get(b"origin")
-    if origin is None or origin in origins or b"*" in origins:
+    if origin is None or origin in origins:
         return ""
     shown = origin.decode("latin-1")
+    if b"*" in origins and _names_this_machine(shown.partition("://")[2]):
+        return ""
     is_same_origin = shown.lower().partition("://")[2] == host.lower()
     return "" if is_same_origin else f"this request comes from a page at {shown!r}, which is not listed in http.cors_origins"
