@@ -89,6 +89,12 @@ def translate(environ: Mapping[str, str], host_name: str = "") -> LegacySettings
     if is_member:
         _translate_member(present, host_name or present.get("HOSTNAME", ""), result)
     _translate_log_level(present, result)
+    for name in ("RF_HTTP_READ_ONLY", "RF_HTTP_FORCE_FOLLOWER"):
+        if not present.get(name, "0").startswith("0"):
+            result.errors.append(
+                f"environment {name}: is not supported, and this node would accept writes; "
+                "unset it, and give the clients tokens with only the scope read or consume"
+            )
     _warn_of_ignored(present, SUPPORTED | MEMBER_NAMES if is_member else SUPPORTED, result)
     return result
 
