@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -23,20 +23,13 @@ class _Structured(msgspec.Struct):
     data_base64: msgspec.Raw = msgspec.Raw()
 
 
-class Identity(NamedTuple):
-    """The identity of an event. Both fields are empty for a request that is not a CloudEvent."""
-
-    delivery_id: bytes = b""
-    data_digest: bytes = b""
-
-
-def identity_of(headers: Mapping[bytes, bytes], body: bytes) -> Identity:
-    """Return the identity of a request's event. The names of the ``headers`` are in lower case."""
+def identity_of(headers: Mapping[bytes, bytes], body: bytes) -> bytes:
+    """Return the delivery id of a request's event, if it is a CloudEvent. The names of the ``headers`` are in lower case."""
     if headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents+json"):
         try:
             event = msgspec.json.decode(body, type=_Structured)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return Identity()
+            return b""
         source = event.source.encode()
         event_id = event.id.encode()
         event_type = bytes(event.type).strip(b'"')
@@ -47,15 +40,16 @@ def identity_of(headers: Mapping[bytes, bytes], body: bytes) -> Identity:
         event_type = headers.get(b"ce-type", b"")
         data = body
     if not (source and event_id):
-        return Identity()
+        return b""
 
     # A CloudEvent is identified by its source and id together. The length keeps different pairs from giving the same bytes.
     delivery_id = b"%d:%b%b" % (len(source), source, event_id)
     # Debezium's id is a position in the database's log, which all the rows of a snapshot or a COPY share. The whole body is
     # compared, because an attribute may be all that differs, such as the table's name.
-    if event_type.startswith(b"io.debezium.") or source.startswith(b"/debezium/"):
-        delivery_id += _digest(body)
-    return Identity(delivery_id, _digest(data))
+    is_from_debezium = event_type.startswith(b"io.debezium.") or source.startswith(b"/debezium/")
+    return delivery_id + _digest(
+        body if is_from_debezium else data
+    )  # other senders reuse ids too, but may add attributes on a retry
 
 
 def _digest(data: bytes) -> bytes:

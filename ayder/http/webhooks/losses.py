@@ -31,8 +31,6 @@ class Loss(Enum):
     MISSING_KEY = "events were stored without a key, because a field in key_fields is missing or empty, or the key is too long"
     IGNORED_KEY = "events were stored without a key, because key is not a parameter of a hook, nor is key_field; set key_fields"
     IGNORED_TOMBSTONE = "tombstones were stored as live records, because a hook ignores the header ayder-tombstone"
-    REUSED_ID = "events were dropped as duplicates although their data differs; give each CloudEvent its own id"
-    UNSENT_KEY = "empty tombstones were sent without the key that they delete; set key_header"
     REORDERED = "records were delivered after a newer one of their key; order the queue with `ayder queue update --order key`"
 
 
@@ -50,7 +48,6 @@ class Losses:
     def __init__(self, **labels: str) -> None:
         self._labels = labels
         self._counts = Counter[Loss]()
-        self._data_by_id = BoundedCache[bytes, bytes](_REMEMBERED)
         self._unaccepted = BoundedCache[int, _Unaccepted](_REMEMBERED)
 
     def hints(self, *, without: Loss | None = None) -> list[str]:
@@ -63,13 +60,6 @@ class Losses:
         if is_first:
             logger.warning("a webhook has lost information: %s", loss.value, extra=self._labels)
         return is_first
-
-    def reuses_id(self, id_digest: bytes, data_digest: bytes, *, is_duplicate: bool) -> bool:
-        """Remember an inbound event, and return whether it was taken for a duplicate of one with other data."""
-        if is_duplicate:
-            return self._data_by_id.get(id_digest, data_digest) != data_digest
-        self._data_by_id.add(id_digest, data_digest)
-        return False
 
     def note_attempt(self, record: LeasedRecord) -> None:
         """Remember a record that is about to be sent, until the receiver accepts it."""
