@@ -1,7 +1,9 @@
-"""Warns of the groups and continuous queries that have yet to read a tombstone which an erasure is about to remove.
+"""Finds the groups and continuous queries that have yet to read a tombstone which an erasure is about to remove.
 
 An erased record has no key, so such a reader never learns of the deletion, and a copy that it keeps elsewhere keeps the row.
 A query with ``by_record_key`` and an output topic can turn any record into a tombstone, so for it any unread record counts.
+
+The erasure waits for those readers that may have read the key, and is then refused. The others have no copy, and get a warning.
 
 The search runs just before the erasure, while the readers go on. It notes the offsets of all groups and queries first, and only
 then reads records. So if a query passes a tombstone on meanwhile, it is found in the query's input or in its output.
@@ -17,7 +19,9 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import attrs
+import trio
 
+from ayder.broker.local_state.group_activity import now_ms
 from ayder.broker.queues.dead_lettering.dead_letters import GROUP, TOPIC, is_redrive_queue, redrive_group
 from ayder.broker.queues.restrictions.job_filter import passing_indexes
 from ayder.broker.reading.bounded_search import BoundedSearch
@@ -39,12 +43,10 @@ from ayder.streams.continuous.plan import decode_spec, stored_inputs
 logger = logging.getLogger("ayder.eraser")
 
 _MAX_NAMED: Final = 100
+_POLL_S: Final = 0.2
 _IS_TOMBSTONE: Final = HeaderCondition(TOMBSTONE_HEADER.encode(), values=frozenset(), prefixes=(b"",))
-_UNREAD: Final = "an erased tombstone had not been read by {}; delete the key from any copy that they keep outside ayder"
-_UNCONVERTED: Final = (
-    "an erased key's last record had not been read by {}, so their output may lack a tombstone; "
-    "delete the key from any copy of that output outside ayder"
-)
+_UNREAD: Final = "the key's tombstone has not been read by {}"
+_UNCONVERTED: Final = "the key's last record has not been read by {}, which may have to write a tombstone"
 _UNCHECKED: Final = (
     "an erased tombstone may not have been read by {}, whose backlog could not be searched to its end; "
     "check any copy that they keep outside ayder"
@@ -83,6 +85,9 @@ class _Backlog(Protocol):
     def has(self, partition: Partition, record: Slice) -> bool:
         """Return whether the backlog has the only record of a slice."""
 
+    def reached(self, partition: Partition) -> int:
+        """Return the first offset that the reader is not known to have received."""
+
 
 @attrs.frozen
 class _Unread:
@@ -98,6 +103,9 @@ class _Unread:
     def has(self, partition: Partition, record: Slice) -> bool:
         return _offset(record) >= self.start(partition) and _is_for(self.reader, record)
 
+    def reached(self, partition: Partition) -> int:
+        return self.start(partition)
+
 
 @attrs.frozen
 class _Unfinished:
@@ -112,6 +120,10 @@ class _Unfinished:
     def has(self, partition: Partition, record: Slice) -> bool:
         is_job = self._queue.filter is None or bool(passing_indexes(self._queue.filter, record))
         return is_job and _is_for(self.reader, record) and _is_unfinished(self._queue, partition, record)
+
+    def reached(self, partition: Partition) -> int:
+        records = self._queue.in_flight.get(partition.uid)
+        return 0 if records is None else records.frontier
 
 
 @attrs.frozen
@@ -129,6 +141,9 @@ class _DeadLetters:
         headers = dict(decode_headers(_headers(record)))
         is_own = (headers.get(TOPIC), headers.get(GROUP)) == (self.reader.topic.encode(), self.reader.name.encode())
         return is_own and _is_unfinished(self._progress, partition, record)
+
+    def reached(self, partition: Partition) -> int:
+        return partition.next_offset  # a record was delivered before it became a dead letter
 
 
 def _offset(record: Slice) -> int:
@@ -188,6 +203,58 @@ async def find_lagging(context: Context, topic_ids: Collection[int], keys: set[b
             lagging.unchecked.update(backlog.reader for backlog in of_topic if backlog.start(partition) < within.stop)
     lagging.unchecked.difference_update(lagging.unread)
     return lagging
+
+
+async def wait_for_readers(
+    context: Context, topic_ids: Collection[int], keys: set[bytes], wait_s: float
+) -> tuple[Lagging, set[Reader]]:
+    """Wait for the readers that have read a key but not its tombstone. Return the last search, and those that are left.
+
+    A running consumer is waited for in any case, because it may have read more than it has committed.
+    """
+    deadline = trio.current_time() + wait_s
+    while True:
+        lagging = await find_lagging(context, topic_ids, keys)
+        holders = await _holders(context, topic_ids, keys, lagging.unread) if lagging.unread else set()
+        must_wait = holders or any(_is_running(context, reader) for reader in lagging.unread)
+        if not must_wait or trio.current_time() + _POLL_S >= deadline:
+            return lagging, holders
+        await trio.sleep(_POLL_S)
+
+
+async def _holders(context: Context, topic_ids: Collection[int], keys: set[bytes], readers: set[Reader]) -> set[Reader]:
+    """Return those of the ``readers`` that have read one of the keys, or a record that is gone or cannot be searched."""
+    holders = set[Reader]()
+    search = BoundedSearch(context.fetcher)
+    for topic_id, of_topic in (await _backlogs_by_topic(context, set(topic_ids))).items():
+        topic = context.broker.state.catalogue.by_id.get(topic_id)
+        backlogs = [backlog for backlog in of_topic if backlog.reader in readers]
+        for partition in () if topic is None or not backlogs else topic.partitions:
+            stop = max(backlog.reached(partition) for backlog in backlogs)
+            first = await _first_possible(search, partition, stop, keys)
+            holders.update(backlog.reader for backlog in backlogs if backlog.reached(partition) > first)
+    return holders
+
+
+async def _first_possible(search: BoundedSearch, partition: Partition, stop: int, keys: set[bytes]) -> int:
+    """Return the first offset that may have had one of the keys, or ``stop`` if none before it has."""
+    found = [stop]
+
+    def note(piece: Slice, indexes: list[int]) -> bool:
+        found.append(piece.cached.base_offset + indexes[0])
+        return True
+
+    is_known = partition.log_start_offset == 0 and await search.visit(partition, range(stop), keys, note)
+    return min(found) if is_known else 0
+
+
+def _is_running(context: Context, reader: Reader) -> bool:
+    topic = context.broker.state.catalogue.by_name.get(reader.topic)
+    if reader.is_query or topic is None:
+        return False
+    activity = context.broker.group_activity
+    has_members = activity.members.count_reading(reader.name, {topic.topic_id}, now_ms())
+    return bool(has_members or activity.unshared.running(reader.name, topic.topic_id, now_ms()))
 
 
 async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int, list[_Backlog]]:

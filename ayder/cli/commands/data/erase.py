@@ -34,6 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--stored", metavar="NAMESPACE/KEY", action="append", default=[], help="also erase this KV key (repeatable)"
     )
+    parser.add_argument("--force", action="store_true", help="erase even a tombstone that a group or a query has not read")
     parser.add_argument("--wait", action="store_true", help="wait until the data is gone from the disks of all nodes")
     parser.add_argument("--id", metavar="ID", type=int, help="show the progress of an earlier erasure instead of starting one")
 
@@ -70,11 +71,13 @@ def _start(node: Node, options: Options) -> Any:
     stored = [split_key(text) for text in options.stored]
     if not all(key for _, key in stored):
         raise UsageError("--stored needs both a namespace and a key, such as customers/ann")
-    body = {
+    body: dict[str, object] = {
         "keys": [_encoded(key) for key in options.keys],
         "topics": "*" if options.all_topics else options.topic,
         "stored": [{"namespace": namespace, "key": _encoded(key)} for namespace, key in stored],
     }
+    if options.force:  # the previous release rejects the field
+        body["force"] = True
     if options.curl:
         return node.json(json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"}))
     return node.run(lambda policy: policy.execute(erase_request(body)))
