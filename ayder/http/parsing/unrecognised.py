@@ -16,7 +16,6 @@ from ayder.http.parsing.shared_parameters import EVERYWHERE
 from ayder.http.parsing.suggestions import is_delay_name, suggest_parameters
 
 CONDITION_HEADERS: Final = frozenset({b"if-match", b"if-none-match"})
-_CACHE_BUSTER: Final = b"_"
 _NO_PARTITION: Final = (b"partition", b"-1")
 _APPEND_ADVICE: Final = "only a transaction can check it; see Optimistic append in ayder docs transactions"
 _ANY_VALUE: Final = "[^&]*+"
@@ -44,7 +43,7 @@ class KnownParameters:
             raw_name, _, raw_value = pair.partition(b"=")
             name = decode_value(raw_name, raw_name)
             value = decode_value(raw_value, name)
-            if name not in self._by_name and name != _CACHE_BUSTER and (name, value) != _NO_PARTITION:
+            if name not in self._by_name and (name, value) != _NO_PARTITION:
                 shown = name[:_MAX_QUOTED_BYTES].decode("utf-8", "replace")
                 raise invalid(shown, f"there is no such parameter; {self._advice(name)}")
             if values.setdefault(name, value) != value:
