@@ -6,7 +6,7 @@ from typing import Final
 
 from ayder.broker.queues.dispatch_state.delays import MAX_DELAY_MS
 from ayder.formats.csv_numbers import DECIMALS
-from ayder.http.parsing.parameter_types import Bytes, Flag, Integer, Text
+from ayder.http.parsing.parameter_types import Bytes, Flag, Header, Integer, Text
 from ayder.http.parsing.shared_parameters import ACK_PARAMETERS, EPOCH, IDEMPOTENCY_HEADER, TRACE_HEADERS
 
 PARTITION: Final = Integer("partition", "Target partition. By default it is chosen by key, or round-robin without a key")
@@ -16,6 +16,8 @@ IDEMPOTENCY_KEY: Final = Bytes("idempotency_key", "Retries with the same key and
 KEY: Final = Bytes("key", "The record's key")
 DELAY_MS: Final = Integer("deliver_after_ms", "Delay before queues deliver the record", most=MAX_DELAY_MS)
 DELIVERY_TIME: Final = Text("deliver_at", "Earliest time at which queues deliver the record, in RFC 3339 format")
+TOMBSTONE: Final = Flag("tombstone", "1: the record is a tombstone, which says that its key was deleted")
+TOMBSTONE_REQUEST_HEADER: Final = Header("Ayder-Tombstone", "Same as the `tombstone` query parameter")
 
 BATCH_KEY: Final = Bytes("key", "The key of every record that has none of its own")
 FORMAT: Final = Text(
@@ -31,5 +33,5 @@ KEY_FIELD: Final = Text("key_field", "JSON field or CSV column that holds each r
 KEY_OPTIONAL: Final = Flag("key_optional", "Store a record without a key if key_field finds none, instead of rejecting the batch")
 
 _OF_ANY_WRITE: Final = (PARTITION, IDEMPOTENCY_KEY, *ACK_PARAMETERS, EPOCH, IDEMPOTENCY_HEADER)
-OF_RECORD: Final = (*_OF_ANY_WRITE, KEY, DELAY_MS, DELIVERY_TIME, *TRACE_HEADERS, PRIORITY)
+OF_RECORD: Final = (*_OF_ANY_WRITE, KEY, DELAY_MS, DELIVERY_TIME, *TRACE_HEADERS, PRIORITY, TOMBSTONE, TOMBSTONE_REQUEST_HEADER)
 OF_BATCH: Final = (*_OF_ANY_WRITE, BATCH_KEY, FORMAT, DECIMAL, MISSING, KEY_FIELD, PRIORITY, KEY_OPTIONAL)
