@@ -29,7 +29,6 @@ from ayder.config.misplaced_tokens import HIDDEN, is_secret, shown_name, token_h
 from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, settings
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
 from ayder.formats.hosts import is_loopback
-from ayder.model.matching import header_warning
 
 __all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]
 
@@ -153,9 +152,7 @@ def load_config(
     if errors:
         raise ConfigError(errors)
     origins = {path: sources.origins.get(path, "default") for path in TYPES}
-    config = attrs.evolve(
-        config, origins=origins, warnings=(*legacy.warnings, *_token_name_warnings(config), *_filter_warnings(config))
-    )
+    config = attrs.evolve(config, origins=origins, warnings=(*legacy.warnings, *_token_name_warnings(config)))
     return _with_dev_token(_with_member_address(config), bind_known)
 
 
@@ -190,12 +187,6 @@ def _member_warnings(config: Config, own: MemberConfig) -> Iterator[str]:
         yield f"cluster.preferred_leaders has ids that are not in cluster.nodes: {', '.join(unknown)}; check their spelling"
     if len(config.cluster.nodes) > 1 and not config.auth.tokens and not is_loopback(config.http.host):
         yield "auth.tokens is empty, so each node generates its own token and rejects clients redirected from another node"
-
-
-def _filter_warnings(config: Config) -> Iterator[str]:
-    for at, hook in enumerate(config.webhooks.out):
-        if warning := header_warning(hook.filter_header):
-            yield f"webhooks.out[{at}].filter_header: {warning}"
 
 
 def _token_name_warnings(config: Config) -> Iterator[str]:

@@ -3,8 +3,10 @@
 A header condition is written ``NAME:VALUE,VALUE,…``. For example, ``type:order.*,refund.made`` matches a record whose header
 ``type`` (or ``Type``) starts with ``order.`` or equals ``refund.made``. The name ends at the first colon. There is no escaping,
 so a value cannot contain a comma, and ``*`` is a wildcard only at the end of a value.
+Spaces around the name and the values are ignored.
 
-Queues store the text of their filters in the log, so text that is accepted here must keep its meaning.
+Queues store the text of their filters in the log, so stored text must keep its meaning. They store it ``without_spaces``, and a
+space that an earlier release stored still counts (``is_stored``).
 """
 
 from __future__ import annotations
@@ -101,7 +103,9 @@ class Matcher:
 NO_CONDITIONS: Final = Matcher()
 
 
-def parse_matcher(*, key: bytes = b"", key_prefix: str | bytes | None = None, header: str | bytes | None = None) -> Matcher:
+def parse_matcher(
+    *, key: bytes = b"", key_prefix: str | bytes | None = None, header: str | bytes | None = None, is_stored: bool = False
+) -> Matcher:
     """Return the matcher for a filter. ``None`` means that a condition is absent, and so does an empty ``key``.
 
     Raises ``AyderError`` (invalid_request) with a message that starts with the name of the invalid parameter.
@@ -109,17 +113,16 @@ def parse_matcher(*, key: bytes = b"", key_prefix: str | bytes | None = None, he
     prefix = b"" if key_prefix is None else _checked("key_prefix", key_prefix, MAX_KEY_PREFIX_BYTES)
     if key and prefix:
         raise _invalid("key_prefix", "cannot be combined with key")
-    condition = None if header is None else _parse_header(_checked("header", header, MAX_HEADER_BYTES))
-    return Matcher(key, prefix, condition)
+    if header is None:
+        return Matcher(key, prefix)
+    text = _checked("header", header, MAX_HEADER_BYTES)
+    return Matcher(key, prefix, _parse_header(text if is_stored else without_spaces(text)))
 
 
-def header_warning(header: str) -> str | None:
-    """Return a warning if a value of a header condition starts or ends with a space, as in ``type: order``."""
-    _, _, listed = header.partition(":")
-    for value in listed.split(","):
-        if value != value.strip(" "):
-            return f"the header filter's value {value!r} starts or ends with a space, so only headers with that space match"
-    return None
+def without_spaces(header: bytes) -> bytes:
+    """Return a header condition without the spaces around its name and values: ``type: order`` becomes ``type:order``."""
+    name, colon, listed = header.partition(b":")
+    return name.strip(b" ") + colon + b",".join(value.strip(b" ") for value in listed.split(b","))
 
 
 def _checked(parameter: str, given: str | bytes, max_bytes: int) -> bytes:

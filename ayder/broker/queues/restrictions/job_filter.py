@@ -11,7 +11,7 @@ from typing import Final
 
 from ayder.broker.reading.record_reader import Slice
 from ayder.model.commands import QueueFilter
-from ayder.model.matching import Matcher, parse_matcher
+from ayder.model.matching import Matcher, parse_matcher, without_spaces
 from ayder.model.redriven import redriven_indexes
 
 _CACHED_MATCHERS: Final = 1024
@@ -21,12 +21,12 @@ def checked_filter(*, key_prefix: str | None = None, header: str | None = None) 
     """Return the filter with these conditions, or ``None`` if none is given. Raises ``AyderError`` (invalid_request)."""
     if not parse_matcher(key_prefix=key_prefix, header=header):
         return None
-    return QueueFilter(key_prefix or "", header or "")
+    return QueueFilter(key_prefix or "", without_spaces((header or "").encode()).decode())
 
 
 @lru_cache(_CACHED_MATCHERS)
 def _matcher(wanted: QueueFilter) -> Matcher:
-    return parse_matcher(key_prefix=wanted.key_prefix or None, header=wanted.header or None)
+    return parse_matcher(key_prefix=wanted.key_prefix or None, header=wanted.header or None, is_stored=True)
 
 
 def passing_indexes(wanted: QueueFilter, piece: Slice) -> Collection[int]:
