@@ -68,6 +68,8 @@ class LegacySettings:
     """The result of ``translate``. ``settings`` maps each setting's path to its value and its source variable."""
 
     settings: dict[str, tuple[object, str]] = attrs.Factory(dict)
+    defaults: dict[str, tuple[object, str]] = attrs.Factory(dict)
+    """Like ``settings``, but the configuration file overrides them."""
     warnings: list[str] = attrs.Factory(list)
     errors: list[str] = attrs.Factory(list)
 
@@ -174,6 +176,7 @@ def _translate_member(present: Mapping[str, str], host_name: str, result: Legacy
         result.settings["cluster.nodes"] = (parse_nodes(present["RF_HA_NODES"]), "RF_HA_NODES")
     except ValueError as exc:
         result.errors.append(f"environment RF_HA_NODES: {exc}")
+    result.defaults["cluster.forward"] = (False, "RF_HA_ENABLED")  # the C implementation's followers redirect
     if "RF_HA_NODE_ID" not in present and host_name:
         result.settings["raft.node_id"] = (host_name, "RF_HA_NODES (the name of this machine)")
     if "RF_HA_SYNC_MODE" in present:

@@ -132,7 +132,8 @@ def load_config(
     sources = Sources()
     _take_toml(sources, toml_text)
     legacy = legacy_environment.translate(environ, host_name)
-    for path, (value, name) in legacy.settings.items():
+    defaults = {path: default for path, default in legacy.defaults.items() if path not in sources.origins}
+    for path, (value, name) in (defaults | legacy.settings).items():
         sources.put(path, value, f"environment {name}")
     _take_environment(sources, environ)
     _take_flags(sources, argv_settings)
