@@ -30,6 +30,10 @@ _MAX_PIPELINED_BYTES: Final = 16 << 10
 """Maximum total size of pipelined requests, which are expected to fit into an empty socket buffer."""
 
 
+class CannotConnect(UpstreamError):
+    """No connection could be opened."""
+
+
 class ConnectionPool:
     """The connections to the scheme, host and port of ``url``. Call ``close`` when done.
 
@@ -153,11 +157,11 @@ class ConnectionPool:
             with trio.fail_after(self._connect_timeout_s):
                 sock = await self._open_socket()
         except trio.TooSlowError:
-            raise UpstreamError("the connection attempt timed out", was_sent=False) from None
+            raise CannotConnect("the connection attempt timed out", was_sent=False) from None
         except ssl.SSLCertVerificationError as error:
-            raise UpstreamError(f"this node does not trust its certificate: {error.verify_message}", was_sent=False) from error
+            raise CannotConnect(f"this node does not trust its certificate: {error.verify_message}", was_sent=False) from error
         except OSError as error:
-            raise UpstreamError(str(error), was_sent=False) from error
+            raise CannotConnect(str(error), was_sent=False) from error
         connection = Connection(sock, self._poller, self._state_changed)
         self._open.add(connection)
         return connection
