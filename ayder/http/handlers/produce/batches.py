@@ -27,7 +27,7 @@ from ayder.http.context import require_ready
 from ayder.http.execution.awaiting import response_of
 from ayder.http.execution.threads import parse_in_thread
 from ayder.http.handlers.produce.batch_defaults import encode_lines, require_defaults_fit, with_defaults
-from ayder.http.handlers.produce.delay_warnings import delay_warning, first_delay_warning, with_warning
+from ayder.http.handlers.produce.delay_warnings import check_delay, check_delays
 from ayder.http.handlers.produce.ndjson import Lines
 from ayder.http.handlers.produce.options import (
     by_partition,
@@ -97,8 +97,8 @@ class LinesSubmission(Submission):
         require_no_epoch(metadata)
 
         partition = self.first_partition(topic)
-        ack_options = with_warning(metadata.options.ack, delay_warning(context, topic, partition, metadata.headers))
-        write_ack = LinesAck.start(context, ack_options, topic.write_mode, partition)
+        check_delay(context, topic, partition, metadata.headers)
+        write_ack = LinesAck.start(context, metadata.options.ack, topic.write_mode, partition)
 
         run = encode_lines(topic.topic_id, partition, lines, metadata, self._retry_identity)
         uid = topic.partitions[partition].uid
@@ -129,7 +129,6 @@ class _EncodedBatch(NamedTuple):
     partition_count: int
     runs: dict[int, bytes]
     """The encoded records, by partition number."""
-    warning: str
 
 
 @attrs.define(eq=False)
@@ -204,9 +203,9 @@ class TypedSubmission(Submission):
         runs = {partition: encode_records(topic.topic_id, partition, records) for partition, records in groups.items()}
         self._untraced_body()  # fill its cache here, possibly in a thread, so that ``submit`` does not block the event loop
 
-        warnings = (first_delay_warning(self._context, topic, partition, records) for partition, records in groups.items())
-        warning = max(warnings)  # an empty string sorts first, so this is a warning if there is one
-        self._encoded = _EncodedBatch(topic, count, runs, warning)
+        for partition, records in groups.items():
+            check_delays(self._context, topic, partition, records)
+        self._encoded = _EncodedBatch(topic, count, runs)
         return self._encoded
 
     def submit(self, topic: Topic) -> Deferred | Work:
@@ -225,8 +224,7 @@ class TypedSubmission(Submission):
         runs = [(topic.partitions[partition].uid, run) for partition, run in encoded.runs.items()]
 
         # Each partition has its own result, and so its own waiter. The response is sent when all have reported.
-        ack_options = with_warning(metadata.options.ack, encoded.warning)
-        write_ack = TypedBatchAck.start(context, ack_options, topic.write_mode, len(runs))
+        write_ack = TypedBatchAck.start(context, metadata.options.ack, topic.write_mode, len(runs))
         waiters: Sequence[AppendWaiter]
         waiters = [TypedRunWaiter(write_ack, partition, write_ack.deadline_ns) for partition in encoded.runs]
 
