@@ -96,7 +96,7 @@ class MembershipConflicts:
         consensus = self._broker.driver.consensus
         members = consensus.membership.members
         if consensus.node_id in members and peer in members:
-            return self._broker.membership_epoch
+            return max(1, self._broker.state.membership_index)  # an entry that may yet be lost must not stop a leader
         return 0
 
     def refused_by(self, peer: NodeId, epoch: LogIndex) -> None:
@@ -132,6 +132,9 @@ class MembershipConflicts:
     def _record_if_newer(self, peer: NodeId, epoch: LogIndex) -> None:
         if epoch > self._broker.membership_epoch:
             self._newer.record(peer)
+            if self._is_leader and self.is_outdated:  # whatever it acknowledged from now on would be discarded
+                self._broker.driver.consensus.withdraw(f"{peer} has a newer membership than this node")
+                self._broker.driver.advance()
 
     @property
     def _is_leader(self) -> bool:
