@@ -21,8 +21,7 @@ from ayder.cli.remote.waiting import report_retries
 from ayder.cli.requests import Call, as_curl, json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
-from ayder.client.operations.deletions import deletion_at
-from ayder.client.operations.destructive import post_with_end_cursor
+from ayder.client.operations.once import send_once
 from ayder.client.requests import retry_policy
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import RetryPolicy
@@ -89,13 +88,13 @@ class Node:
         """Delete the resource at a path. A retry spares one that was created since with the same name."""
         if self._is_printing or not all(segments):  # the node reports an empty name
             return self.json(Call("DELETE", path_of(*segments), {"force": 1} if force else {}, is_repeatable=False))
-        return self.run(lambda policy: deletion_at(policy, *segments).run(force=force))
+        return self.run(lambda policy: send_once(policy, "DELETE", path_of(*segments), force=force))
 
-    def post_with_end_cursor(self, topic: str, path: str, fields: dict[str, Any]) -> Any:
-        """Send a reset or a purge whose retries spare the records that ``topic`` gets meanwhile."""
+    def post_once(self, path: str, fields: dict[str, Any]) -> Any:
+        """Send a seek or a purge, which a retry does not repeat."""
         if self._is_printing:
             return self.json(json_call("POST", path, fields))
-        return self.run(lambda policy: post_with_end_cursor(policy, topic, path, fields))
+        return self.run(lambda policy: send_once(policy, "POST", path, fields))
 
     def run(self, plan_with: Callable[[RetryPolicy], Plan[Any]]) -> Any:
         """Run one of the client's internal operations, which ``plan_with`` builds from the retry policy."""

@@ -31,6 +31,13 @@ class Ok(TypedDict):
     ok: Literal[True]
 
 
+class Repeated(Ok):
+    """The response to the retry of a seek, a purge or a deletion that has taken effect."""
+
+    duplicate: Duplicate
+    batch_id: int
+
+
 class LocalRead(TypedDict):
     as_of_index: NotRequired[Annotated[int, "With `consistency=local`"]]
 

@@ -18,6 +18,8 @@ from ayder.http.router import Route
 from ayder.raft.consensus import Role
 
 _HEALTHY: Final = msgspec.json.encode(api.Health(ok=1))
+_ONCE_LEVEL: Final = 9
+"""Below this level, the next leader may be of 0.14.0, which would repeat a seek, a purge or a deletion despite its key."""
 ROLE: Final = Text("role", "leader: respond with 503 unless this node is the leader", choices=("leader",))
 
 
@@ -60,6 +62,7 @@ def _readiness(context: Context, *, must_lead: bool = False) -> Response:
         "ready": not reasons,
         "reasons": reasons,
         "warnings": warnings + context.leader_probe.warnings(warnings),
+        "once": context.broker.state.level >= _ONCE_LEVEL,
         "role": consensus.role.value,
         "leader": consensus.leader_id,
         "term": consensus.current_term,

@@ -161,6 +161,7 @@ ROUTES = (
         _PATH,
         remove_topic,
         Scope("consume", 1),
+        once=True,
         summary="Delete a consumer group's offsets in one topic",
         parameters=(FORCE,),
         response=api.GroupTopicDeleted,
