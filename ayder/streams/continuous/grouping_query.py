@@ -81,7 +81,6 @@ class GroupingQuery(QueryOperator):
         self._has_windows = has_event_time(spec)
         self._window_ends = window_ends(window) if window is not None and self._has_windows else None
         self._is_hopping = window is not None and window.type == "hopping"
-        self._ignores_future_times = spec.max_ahead_ms is not None
         self._session_gap_ms = None if window is None else window.gap_ms
         """``None`` unless the windows are sessions."""
         self._topic_gets_running_results = self._has_topic and writes_running_results(spec)
@@ -91,10 +90,8 @@ class GroupingQuery(QueryOperator):
         self._count_values_skipped_by(self._grouping)  # to warn of values that an aggregate cannot use, such as text in a sum
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._rows = GroupRows(spec)
-        self.clocks = ProducerClocks(self.watermark, self._lateness_ms, spec.max_ahead_ms)
-        self.late_records = LateRecords(
-            self.watermark, self.clocks, lateness_ms=self._lateness_ms, makes_copies=copies_late_records
-        )
+        self.clocks = ProducerClocks(self.watermark, spec.max_ahead_ms, future_times=spec.future_times)
+        self.late_records = LateRecords(self.watermark, lateness_ms=self._lateness_ms, makes_copies=copies_late_records)
 
         self._closed: deque[Group] = deque()
         self._has_backlog = False
@@ -117,7 +114,8 @@ class GroupingQuery(QueryOperator):
 
     # -- records ----------------------------------------------------------------------------------------------------
     def feed(self, batch: Batch) -> int:
-        if self._has_windows:
+        if (ends := self._window_ends) is not None:
+            self.clocks.repair(batch, lambda time_ms: ends(time_ms)[1])
             self.clocks.start_batch(batch)
         consumed = super().feed(batch)
         self._collect_closed()
@@ -213,7 +211,7 @@ class GroupingQuery(QueryOperator):
         beyond_ms = None
         if self._topic_gets_final_results:
             horizon_ms = self._last_window_end_ms
-            if horizon_ms is not None and self._ignores_future_times:
+            if horizon_ms is not None:
                 horizon_ms, beyond_ms = self._without_ignored_times(horizon_ms)
         self.watermark.advance_clock(now_ms, reads, horizon_ms, beyond_ms)
         self.clocks.advance_clock(now_ms)

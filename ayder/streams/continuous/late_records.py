@@ -1,9 +1,8 @@
 """Finds out why a continuous query's records were late, and copies them for the topic ``into.late``.
 
 A record is *late* if it arrives after all its windows have closed, and *partly late* if it misses only some of its hopping
-windows. Either has one of four causes, which call for different remedies:
+windows. Either has one of three causes, which call for different remedies:
 
-* *A future time* had advanced the watermark. Without that, the record would have been on time (``producer_clocks.py``).
 * *A pause*: the record is in order, but its partition had become idle, and the watermark had moved on without it.
 * *Disorder*: a newer record came first.
 * *Old age*: disorder by so much that waiting for the record would be unreasonable.
@@ -20,7 +19,6 @@ import attrs
 
 from ayder.model.origin import FIRST_WRITTEN, Origin
 from ayder.model.records import Record
-from ayder.streams.continuous.producer_clocks import FutureTime, ProducerClocks
 from ayder.streams.continuous.steps import MAX_STEP_BYTES, LateCopy
 from ayder.streams.continuous.watermark import InputWatermark
 from ayder.streams.machine import Batch
@@ -51,23 +49,17 @@ class Cause:
 class LateRecords:
     """The late records since the operator was built, and the copies of those in the current step."""
 
-    def __init__(
-        self, watermark: InputWatermark, clocks: ProducerClocks, *, lateness_ms: int, slack_ms: int = 0, makes_copies: bool
-    ) -> None:
+    def __init__(self, watermark: InputWatermark, *, lateness_ms: int, slack_ms: int = 0, makes_copies: bool) -> None:
         """``slack_ms`` is how far behind the watermark any record is still accepted, which is the size of a join's window."""
         self._watermark = watermark
-        self._clocks = clocks
         self._lateness_ms = lateness_ms
         self._slack_ms = slack_ms
         self._makes_copies = makes_copies
 
-        self.by_future_time = Cause()
         self.by_pause = Cause()
         self.by_disorder = Cause()
         self.by_age = Cause()
-        self._causes = (self.by_future_time, self.by_pause, self.by_disorder, self.by_age)
-        self.future_time: FutureTime | None = None
-        """The record that is to blame for the first one in ``by_future_time``."""
+        self._causes = (self.by_pause, self.by_disorder, self.by_age)
 
         self.copies: list[LateCopy] = []
         self._copied_bytes = 0
@@ -91,25 +83,18 @@ class LateRecords:
         cause.needed_ms = max(cause.needed_ms, needed_ms)
         if cause.first is None:
             cause.first = _position_of(batch, index)
-            if cause is self.by_future_time:
-                self.future_time = self._clocks.furthest
         if self._makes_copies:
             self._copy(batch, index)
 
     def _diagnose(self, batch: Batch, index: int, time_ms: int, late_at_ms: int) -> tuple[Cause, int]:
         """Return why a record is late, and the value of the setting that would have kept it."""
         too_new_ms = late_at_ms + self._lateness_ms  # a partition that has reached this event time makes the record late
-        reached_ms = self._clocks.time_without_future(batch, index, time_ms)
-        if reached_ms is not None and reached_ms < too_new_ms:
-            return self.by_future_time, 0
-
-        if reached_ms is None:
-            assert self._watermark.value is not None
-            own_ms = self._watermark.newest_ms(batch.source, batch.partition)
-            reached_ms = max(own_ms, self._watermark.value + self._lateness_ms)
-            was_left_behind = own_ms < min(reached_ms, too_new_ms)
-            if was_left_behind and (pause_ms := self._watermark.pause_ms(batch.source, batch.partition)):
-                return self.by_pause, pause_ms
+        assert self._watermark.value is not None
+        own_ms = self._watermark.newest_ms(batch.source, batch.partition)
+        reached_ms = max(own_ms, self._watermark.value + self._lateness_ms)
+        was_left_behind = own_ms < min(reached_ms, too_new_ms)
+        if was_left_behind and (pause_ms := self._watermark.pause_ms(batch.source, batch.partition)):
+            return self.by_pause, pause_ms
 
         needed_ms = int(reached_ms) - time_ms - self._slack_ms
         is_old = needed_ms > _OLD_MS and needed_ms > _OLD_FACTOR * self._lateness_ms

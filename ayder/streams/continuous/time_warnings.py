@@ -15,16 +15,14 @@ from ayder.streams.continuous.grouping_query import GroupingQuery
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.late_records import Cause, RecordPosition
 from ayder.streams.continuous.producer_clocks import FutureTime
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, named_sources, sources_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, lateness_of, named_sources, sources_of
 from ayder.streams.continuous.steps import ContinuousMachine
 from ayder.streams.continuous.watermark import SourcePartition
 from ayder.streams.spec import MAX_DURATION_MS
 
 _MAX_LISTED_PARTITIONS: Final = 20
-_ADVISED_MAX_AHEAD_MS: Final = 60_000
 _MARGIN: Final = 1.25
 _YEAR_2000_MS: Final = 946_684_800_000
-_GUIDE: Final = '`ayder docs --search "late data"`'
 
 _Spec = StreamQuery | StreamJoin
 _Operator = GroupingQuery | ContinuousJoin
@@ -35,13 +33,6 @@ def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
     """Yield a warning for each cause of late records, and one about the times that ``max_ahead_ms`` has ruled out."""
     late = operator.late_records
     recreate = _recreate(spec)
-    if late.future_time is not None:
-        max_ahead_ms = _advised_max_ahead_ms(spec, operator)
-        yield (
-            f"max_ahead_ms: {_describe_late(spec, late.by_future_time)}, because a time in the future had closed their windows: "
-            f"{_describe_future(spec, late.future_time)}. To recover, {recreate} with "
-            f'"max_ahead_ms":{max_ahead_ms} (--max-ahead), from the oldest record; {_GUIDE} says what that repeats'
-        )
     if late.by_pause.first is not None:
         idle_ms = _with_margin(max(late.by_pause.needed_ms, spec.idle_ms))
         yield (
@@ -49,7 +40,7 @@ def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
             f'such records, {recreate} with "idle_ms":{idle_ms} (--idle)'
         )
     if late.by_disorder.first is not None:
-        lateness_ms = _with_margin(max(late.by_disorder.needed_ms, _lateness_ms(spec)))
+        lateness_ms = _with_margin(max(late.by_disorder.needed_ms, lateness_of(spec)))
         yield (
             f"window.allowed_lateness_ms: {_describe_late(spec, late.by_disorder)}, because newer records came first; to include "
             f'such records, {recreate} with "allowed_lateness_ms":{lateness_ms} (--lateness), which delays its rows'
@@ -105,24 +96,8 @@ def _describe_position(spec: _Spec, position: RecordPosition) -> str:
 
 
 def _describe_future(spec: _Spec, future: FutureTime) -> str:
-    if future.offset is None:
-        topic = sources_of(spec)[future.source].topic
-        return f"a record in partition {future.partition} of {topic}, read before the last restart, has the time {future.time_ms}"
     position = _describe_position(spec, RecordPosition(future.source, future.partition, future.offset))
     return f"the record at {position}, whose time {future.time_ms} is {future.lead_ms:,} ms after it was written"
-
-
-def _advised_max_ahead_ms(spec: _Spec, operator: _Operator) -> int:
-    """Return the usual limit if it rules out the harmful times, and otherwise one that the allowed lateness makes up for."""
-    if _ADVISED_MAX_AHEAD_MS < operator.clocks.least_harmful_lead_ms < math.inf:
-        return _ADVISED_MAX_AHEAD_MS
-    advised_ms = min(_lateness_ms(spec) // 2, _ADVISED_MAX_AHEAD_MS)
-    return advised_ms if spec.max_ahead_ms is None else min(advised_ms, spec.max_ahead_ms // 2)
-
-
-def _lateness_ms(spec: _Spec) -> int:
-    assert spec.window is not None
-    return spec.window.allowed_lateness_ms or 0
 
 
 def _with_margin(duration_ms: int) -> int:
@@ -135,18 +110,16 @@ def why_windows_stay_open(spec: _Spec, operator: ContinuousMachine) -> str:
     """Return what keeps a query's event time from advancing, or an empty string if nothing is known to."""
     if not isinstance(operator, _Operator) or not operator.waits_for_time:
         return ""
-    if _has_only_ignored_times(spec, operator):
+    if _has_only_ignored_times(operator):
         return (
-            f"windows stay open, because the records' times are further in the future than max_ahead_ms ({spec.max_ahead_ms:,}); "
-            f"correct the producers' clocks, or {_recreate(spec)} with a higher limit or none"
+            "windows stay open, because the records' times are further in the future than max_ahead_ms, by default a day; "
+            f"""correct the producers' clocks, or {_recreate(spec)} with "future_times":true and no max_ahead_ms"""
         )
     reasons = [_filtered_records(spec, operator), silent_partitions(spec, operator), _slow_partitions(spec, operator)]
     return "; ".join(filter(None, reasons))
 
 
-def _has_only_ignored_times(spec: _Spec, operator: _Operator) -> bool:
-    if spec.max_ahead_ms is None:
-        return False
+def _has_only_ignored_times(operator: _Operator) -> bool:
     # The second test still holds after a restart: there are open windows, yet the watermark has never seen a time.
     return operator.clocks.has_only_ignored_times or not operator.watermark.newest_by_partition()
 
