@@ -108,6 +108,8 @@ class Statement:
         self.source = source
         self.references = list(database.topics.values())
         self.tables = list(database.tables.values())
+        self.may_set_key = True
+        """Whether a row may have another key than its record. It is known once the statement is compiled."""
         used_metadata = metadata_names(query="", tree=tree, topic=source)  # the text is needed only if there is no tree
         self.metadata = [name for name in METADATA if name in used_metadata]
         self.needed = field_names(tree)
@@ -246,6 +248,8 @@ class Statement:
         # With an explicit ``as _key``, it always does. The same goes for ``_timestamp``.
         settable = [name for name in _SETTABLE if name in assigned or not self._may_be_field(name, types)]
         row = _output_row(columns, settable)
+        has_key_column = "_key" in settable and "_key" in map(str.lower, columns)
+        self.may_set_key = has_key_column and bool("_key" in assigned or self.references or self.tables)
 
         # Then wrap it in a subquery that runs for each record of the batch, and sees only that record as the source.
         with_one_record = with_source('position = "record number"')
