@@ -12,6 +12,7 @@ Readers try at most ``MAX_WRITERS`` versions on a record, and that many versions
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Final
 
@@ -21,12 +22,13 @@ from ayder.model.commands import TopicSchema
 from ayder.schemas.avro.ambiguity import ambiguity_warning
 from ayder.schemas.avro.ambiguous_text import text_default_warnings
 from ayder.schemas.codecs import run_schema_work
-from ayder.schemas.registry import SchemaRegistry
+from ayder.schemas.registry import CompatibilityResult, SchemaRegistry
 from ayder.schemas.versions.history import MAX_WRITERS
 from ayder.schemas.versions.subjects import Registered, SchemaContent
 from ayder.schemas.versions.value_changes import field_keys, value_changes
 from ayder.schemas.worker import in_worker
 
+_WRONG_VALUE: Final = re.compile(r"\d is read as (-?\d|True)|belonged to the removed field")
 _MAX_SEARCHED_CHARACTERS: Final = 2 << 20
 """How much schema text a registration searches for earlier uses of a field's name or number."""
 
@@ -38,6 +40,17 @@ async def version_warnings(registry: SchemaRegistry, name: str, content: SchemaC
     if content.type == "avro" and "decimal" in content.text:  # a default such as "0.00" does not mean zero
         warnings += await in_worker(partial(text_default_warnings, content.text))
     return warnings
+
+
+async def misreadings(registry: SchemaRegistry, name: str, content: SchemaContent, verdict: CompatibilityResult) -> list[str]:
+    """Return the reasons to refuse a new version that can read the stored records, but would get other values from them."""
+    latest = verdict.latest_version
+    if verdict.reasons or verdict.version is not None or latest is None:  # a stored version can always be registered again
+        return []
+    if content.type == "avro" or verdict.compatibility not in ("backward", "full"):
+        return []
+    changes = await value_changes(content, await _versions_to_try(registry, name, latest, content))
+    return [change for change in changes if _WRONG_VALUE.search(change)]
 
 
 async def setting_warnings(registry: SchemaRegistry, old: TopicSchema | None, new: TopicSchema | None) -> list[str]:
