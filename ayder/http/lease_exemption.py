@@ -23,9 +23,9 @@ import msgspec
 from ayder.broker.state.queues import Queue
 from ayder.http.context import Context, require_ready
 from ayder.http.execution.awaiting import response_of
-from ayder.http.handlers.action_bodies import MAX_INLINE_QUEUE_BYTES, decode_in_thread
 from ayder.http.handlers.consume import members
 from ayder.http.handlers.queues.routes import MAX_RECORDS
+from ayder.http.handlers.shared.action_bodies import MAX_INLINE_QUEUE_BYTES, decode_in_thread
 from ayder.http.handlers.transaction_plan import TransactionBody
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.params import decode_json

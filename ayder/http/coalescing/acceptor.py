@@ -51,8 +51,8 @@ from ayder.http.handlers.produce import plain
 from ayder.http.handlers.produce.options import UNSET_KEYS, ProduceOptions, produce_options, retry_identity_of
 from ayder.http.handlers.produce.rocket import RECORD_ROUTE
 from ayder.http.handlers.produce.routes import produce
-from ayder.http.handlers.stringified_objects import STRINGIFIED_OBJECT
-from ayder.http.handlers.write_acks import ack_level, committed_level
+from ayder.http.handlers.shared.stringified_objects import STRINGIFIED_OBJECT
+from ayder.http.handlers.shared.write_acks import ack_level, committed_level
 from ayder.http.middleware.rate_limits import Usage
 from ayder.http.router import Match
 from ayder.model.errors import AyderError

@@ -13,7 +13,7 @@ from ayder.http.context import Context
 from ayder.http.handlers.produce.options import ProduceOptions
 from ayder.http.handlers.produce.responses import RECORD_RESPONSE
 from ayder.http.handlers.produce.rocket import optional_fields
-from ayder.http.handlers.write_acks import ack_field
+from ayder.http.handlers.shared.write_acks import ack_field
 
 BODY_START: Final = RECORD_RESPONSE[: RECORD_RESPONSE.index(b'"batch_id"')]
 """The template for the body up to the tail, with ``%d`` for the offset and the partition."""

@@ -25,7 +25,7 @@ from ayder.http.context import KeyChecks, ProduceBroker, ProduceContext
 from ayder.http.encoding.durability import DurabilityClaims
 from ayder.http.frontends import wire
 from ayder.http.handlers.produce.responses import TypedRunWaiter
-from ayder.http.handlers.write_acks import WriteAck
+from ayder.http.handlers.shared.write_acks import WriteAck
 from ayder.http.messages import Request
 from ayder.model.commands import CreateTopic, Retention
 from ayder.model.errors import AyderError

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from ayder.http.context import Context
-from ayder.http.handlers.static_files import ANY_ORIGIN, StaticFile
+from ayder.http.handlers.shared.static_files import ANY_ORIGIN, StaticFile
 from ayder.http.messages import HandlerResult, Request
 from ayder.http.router import Route
 

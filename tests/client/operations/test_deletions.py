@@ -5,10 +5,10 @@ import signal
 import uuid
 
 import pytest
+from ayder.client.operations.deletions import ScheduleDeletion, deletion_at
 
 from ayder.client import Client, NotFound, OutcomeUnknown
 from ayder.client.erasures import erase_call
-from ayder.client.operations.deletions import ScheduleDeletion, deletion_at
 from ayder.client.requests.plans import Reply
 from ayder.client.requests.retry_policy import SILENCE_S
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer

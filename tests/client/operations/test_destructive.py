@@ -4,10 +4,10 @@ import json
 from contextlib import nullcontext
 
 import pytest
-
-from ayder.client import Client, OutcomeUnknown
 from ayder.client.operations.deletions import TopicDeletion
 from ayder.client.operations.destructive import post_with_end_cursor
+
+from ayder.client import Client, OutcomeUnknown
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, parameters
 
 END = answer(200, {"next_cursor": "end"})

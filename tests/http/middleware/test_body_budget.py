@@ -26,7 +26,7 @@ def table(name_bytes, rows):
 
 @pytest.mark.slow
 async def test_a_decompressed_body_counts_until_its_long_poll_is_cancelled(monkeypatch):
-    monkeypatch.setattr("ayder.http.handlers.action_bodies.MAX_INLINE_QUEUE_BYTES", MIB)  # a larger body is not kept
+    monkeypatch.setattr("ayder.http.handlers.shared.action_bodies.MAX_INLINE_QUEUE_BYTES", MIB)  # a larger body is not kept
     body = b"{}" + b" " * 200_000
     async with running(**SMALL_BUDGET) as client:
         budget = client.application.bodies

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from ayder.http.context import Context
-from ayder.http.handlers.static_files import CONTENT_TYPES, StaticFile
+from ayder.http.handlers.shared.static_files import CONTENT_TYPES, StaticFile
 from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode

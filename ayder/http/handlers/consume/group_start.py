@@ -28,7 +28,7 @@ from ayder.http.handlers.consume.commit import group_evictions
 from ayder.http.handlers.consume.group_reads import has_commit
 from ayder.http.handlers.consume.members import withheld_topics
 from ayder.http.handlers.consume.several_topics import parse_patterns
-from ayder.http.handlers.lookups import path_name
+from ayder.http.handlers.shared.lookups import path_name
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope

@@ -12,7 +12,7 @@ from __future__ import annotations
 import msgspec
 
 from ayder.http.errors import error_response
-from ayder.http.handlers.write_acks import WriteAck
+from ayder.http.handlers.shared.write_acks import WriteAck
 from ayder.model.errors import AyderError
 
 RECORD_RESPONSE = b'{"ok":true,"offset":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'

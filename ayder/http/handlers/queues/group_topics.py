@@ -24,10 +24,10 @@ from ayder.http.api.annotations import LOGGED
 from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.consume.group_reads import has_commit
-from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.queues.routes import target
 from ayder.http.handlers.queues.settings import check_dead_letter
-from ayder.http.handlers.running_readers import FORCE, LIVE_WORKER, require_stopped
+from ayder.http.handlers.shared.lookups import path_name
+from ayder.http.handlers.shared.running_readers import FORCE, LIVE_WORKER, require_stopped
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope

@@ -32,7 +32,7 @@ from ayder.http.context import Context
 from ayder.http.encoding.large_pages import is_slow
 from ayder.http.fan_out.limiter import StreamSlot
 from ayder.http.handlers.queues.responses import InlineAck, encoded_page, page_of
-from ayder.http.handlers.waiting_receives import receive_or_wait
+from ayder.http.handlers.shared.long_polls import receive_or_wait
 from ayder.http.messages import HandlerResult, Response, Work
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.parked_request import ParkedRequest

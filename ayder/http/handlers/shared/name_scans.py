@@ -6,7 +6,7 @@ from bisect import insort
 from collections.abc import Awaitable, Callable, Iterable
 
 from ayder.broker.time_slices import TimeSlice
-from ayder.http.handlers.pagination import NamePage
+from ayder.http.handlers.shared.pagination import NamePage
 
 
 async def scan_names(
