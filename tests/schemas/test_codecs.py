@@ -45,10 +45,3 @@ async def test_a_plug_in_error_is_reported_with_its_path() -> None:
         await build_codec(Decode(type="csv"), "source.decode")
     with pytest.raises(SpecRefused, match="must be one of avro, csv, json, proto"):
         await build_codec(Decode(type="xml"), "source.decode")
-
-
-@pytest.mark.filterwarnings("ignore:deprecated import path")
-def test_errors_are_importable_from_their_old_path() -> None:
-    from ayder.streams import schemas
-
-    assert (schemas.SchemaRefused, schemas.Undecodable) == (SchemaRefused, Undecodable)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -11,6 +12,7 @@ from unittest.mock import patch
 import msgspec
 import trio
 
+from ayder.model.commands import PutStream
 from tests.support.in_process import Client
 from tests.support.waiting import until
 
@@ -37,6 +39,13 @@ async def records(client: Client, topic: str) -> list[Any]:
 
 async def put(client: Client, name: str, body: Any, *, ok: int = 200, query: str = "") -> Any:
     return (await client.call("PUT", f"/streams/{name}{query}", body, ok=ok)).json()
+
+
+async def put_stored(client: Client, name: str, body: Any) -> None:
+    """Write a definition to the log without the handler's checks, as an earlier release may have. Its topics must exist."""
+    text = json.dumps(body, sort_keys=True, separators=(",", ":")).encode()
+    await client.node.broker.proposer.execute(PutStream(name, zlib.crc32(name.encode()), text))
+    client.node.streams.poke()
 
 
 async def until_read(client: Client, name: str, done: Callable[[Any], bool] = lambda _status: True) -> Any:

@@ -68,9 +68,7 @@ async def test_joins_skip_erased_records(client: Client) -> None:
 async def test_copies_keep_their_key_and_are_erased_with_it(client: Client) -> None:
     for key in ("ann", "bob", "k" * 1024):
         await client.post(f"/broker/topics/t/produce?key={key}", {"u": key[:3]})
-    for name, more in (("new", {}), ("old", {"rules": 2})):
-        await put(client, name, {"source": {"topic": "t"}, "into": {"topic": name}, **more})
-        await until_read(client, name)
+    await put(client, "new", {"source": {"topic": "t"}, "into": {"topic": "new"}})
+    await until_read(client, "new")
     await client.post("/broker/erase", {"keys": ["ann", "k" * 1024], "topics": ["t"]})
     assert await records(client, "new") == [{"u": "bob"}]
-    assert len(await records(client, "old")) == 3

@@ -259,18 +259,14 @@ async def test_a_number_in_a_protobuf_string_is_described_in_terms_of_json(encod
         assert (error["path"], error["reason"]) == ("$.price", "expected a string, got a number")
 
 
-@pytest.mark.parametrize(("rules", "price", "warns"), [(6, 12.5, False), (5, 2112952865.76, True)])
-async def test_a_continuous_query_keeps_its_rules(rules, price, warns):
+async def test_a_continuous_query_converts_decimal_text():
     async with running() as client:
         await create_output(client)
         await produce(client, "t", {"price": "12.50"})
-        trial = await put(client, "q", {**COPY, "rules": rules}, query="?dry_run=1")
-        await put(client, "q", {**COPY, "rules": rules})
-        status = await until_read(client, "q")
-
-        assert await exported(client, "out") == [{"price": price}]
-        assert ("recreate the query" in str(status)) == warns
-        assert ("warnings" in trial) == warns
+        assert "warnings" not in await put(client, "q", COPY, query="?dry_run=1")
+        await put(client, "q", COPY)
+        await until_read(client, "q")
+        assert await exported(client, "out") == [{"price": 12.5}]
 
 
 async def test_a_continuous_query_stops_at_text_that_is_not_a_number():

@@ -1,7 +1,4 @@
-"""What each way of reading makes of removed schemas, incompatible versions, tombstones and unusual times.
-
-Continuous queries are run with the newest rules, and with rules 6, which must keep their results.
-"""
+"""What each way of reading makes of removed schemas, incompatible versions, tombstones and unusual times."""
 
 import base64
 import json
@@ -34,14 +31,14 @@ def self_join(topic, fields):
     return {**sides, "emit": {"left_fields": fields}}
 
 
-async def continuous_rows(client, topic, rules):
-    name = f"{topic}.rules{rules}"
-    await put(client, name, {"source": {"topic": topic}, "into": {"topic": name}, "rules": rules})
+async def continuous_rows(client, topic):
+    name = f"{topic}.copy"
+    await put(client, name, {"source": {"topic": topic}, "into": {"topic": name}})
     await until_read(client, name)
     return await records(client, name)
 
 
-async def check_every_way(client, topic, expected, *, with_rules_6):
+async def check_every_way(client, topic, expected):
     assert await exported(client, topic) == expected
     assert (await client.post("/broker/query", {"query": topic}))["rows"] == expected
     pairs = (await client.post("/broker/join", self_join(topic, list(expected[0]))))["rows"]
@@ -52,8 +49,7 @@ async def check_every_way(client, topic, expected, *, with_rules_6):
     outcomes = (await client.post(f"/broker/topics/{topic}/decode", body))["values"]
     assert [json.loads(outcome["json"]) for outcome in outcomes] == expected
 
-    assert await continuous_rows(client, topic, 7) == expected
-    assert await continuous_rows(client, topic, 6) == with_rules_6
+    assert await continuous_rows(client, topic) == expected
 
 
 async def fail_next_job(client):
@@ -92,7 +88,7 @@ async def test_unframed_json_is_plain_in_a_topic_without_a_schema(topic, kind, s
         await fail_next_job(client)
         if topic == "t":
             await client.call("DELETE", "/broker/topics/t/schema", ok=200)
-        await check_every_way(client, topic, [stored], with_rules_6=[decoded])
+        await check_every_way(client, topic, [stored])
 
         decode = {"type": kind, "schema": "s", "encoding": "json", "proto_names": kind == "proto"}
         explicit = {"source": {"topic": topic, "decode": decode}, "transform": {"emit_rows": 1}}
@@ -112,13 +108,12 @@ async def test_binary_and_framed_values_keep_their_schema_after_it_is_removed(la
             value = await send(client, decoded[-1])
             expected.append(json.loads(value) if (encoding, framing) == ("json", "none") else decoded[-1])
         await client.call("DELETE", "/broker/topics/t/schema", ok=200)
-        await check_every_way(client, "t", expected, with_rules_6=decoded)
+        await check_every_way(client, "t", expected)
 
 
 async def test_json_from_before_a_removed_schema_is_plain_even_if_its_bytes_fit_that_schema():
     values = [b'{"id":1,"note":"x"}', b'{"id":2,"note":"y"}']
     schema = record(("id", "long"), ("text", "string"))
-    misread = list(map(AvroCodec(schema).decode, values))
     async with running() as client:
         await register(client, "s", schema)
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -126,7 +121,7 @@ async def test_json_from_before_a_removed_schema_is_plain_even_if_its_bytes_fit_
         await set_schema(client, encoding="binary")
         await client.call("DELETE", "/broker/topics/t/schema", ok=200)
         binary = {"id": 3, "text": ""}
-        await check_every_way(client, "t", [*map(json.loads, values), binary], with_rules_6=[*misread, binary])
+        await check_every_way(client, "t", [*map(json.loads, values), binary])
 
 
 # -- versions that cannot read a record -------------------------------------------------------------------------------
@@ -152,7 +147,7 @@ async def test_a_record_that_the_newest_version_cannot_read_has_its_own_fields(c
         stored = [await send(client, row) for row in rows]
         await register(client, "s", newer, compatibility="none")
         plain = [json.loads(value) for value in stored if value.startswith(b"{")]
-        await check_every_way(client, "t", rows, with_rules_6=rows if (encoding, framing) == ("binary", "confluent") else plain)
+        await check_every_way(client, "t", rows)
         await fail_next_job(client)
         assert await exported(client, "dead") == (plain or rows)[:1]
 
@@ -180,8 +175,7 @@ async def test_a_query_that_names_its_schema_gets_no_other_fields():
 
 
 # -- tombstones -------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize(("rules", "undecodable"), [(7, 2), (6, 3)])
-async def test_only_an_empty_tombstone_is_skipped_without_an_error(rules, undecodable):
+async def test_only_an_empty_tombstone_is_skipped_without_an_error():
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         await send_records(
@@ -197,10 +191,10 @@ async def test_only_an_empty_tombstone_is_skipped_without_an_error(rules, undeco
         assert (await client.post("/broker/query", {"query": "t select sum(id)"}))["stats"]["undecodable"] == 2
         assert (await client.post("/broker/join", self_join("t", ["id"])))["stats"]["left_undecodable"] == 2
 
-        await put(client, "q", {**COPY, "rules": rules})
-        assert (await until_read(client, "q"))["undecodable"] == undecodable
-        await put(client, "j", {**self_join("t", ["id"]), "window": {"size_ms": 10**9}, "into": {"topic": "j"}, "rules": rules})
-        assert (await until_read(client, "j"))["undecodable"] == 2 * undecodable
+        await put(client, "q", COPY)
+        assert (await until_read(client, "q"))["undecodable"] == 2
+        await put(client, "j", {**self_join("t", ["id"]), "window": {"size_ms": 10**9}, "into": {"topic": "j"}})
+        assert (await until_read(client, "j"))["undecodable"] == 4
 
 
 async def test_an_empty_tombstone_that_is_a_valid_message_is_still_a_record():
@@ -225,10 +219,7 @@ def test_a_time_outside_the_day_is_decoded_and_encoded_unchanged(base, unit, dig
         assert AvroEncoder(schema).to_binary(json.dumps(decoded).encode()) == stored
 
 
-def test_older_rules_and_unions_with_text_take_no_time_outside_the_day():
-    """Exactly 24:00:00 is not tested, because ``datetime`` parses it from Python 3.14 on, and so did earlier releases there."""
-    with pytest.raises(Undecodable):
-        AvroEncoder(json.dumps(TIME), has_times_outside_day=False).to_binary(b'"24:00:01"')
+def test_a_union_with_text_takes_no_time_outside_the_day():
     assert AvroEncoder(json.dumps([TIME, "string"])).to_json(b'"24:00:01"') == b'"24:00:01"'
 
 
@@ -236,8 +227,8 @@ async def test_24_00_keeps_its_value_in_every_way():
     async with running() as client:
         await create(client, record(("id", "long"), ("closes", TIME)))
         stored = await send(client, {"id": 1, "closes": 86_400_000})
-        expected, wrapped = ({"id": 1, "closes": text} for text in ("24:00:00.000", "00:00:00.000"))
-        await check_every_way(client, "t", [expected], with_rules_6=[wrapped])
+        expected = {"id": 1, "closes": "24:00:00.000"}
+        await check_every_way(client, "t", [expected])
 
         await client.post("/broker/topics", {"name": "out", "partitions": 1, "schema": {"name": "s", "encoding": "binary"}})
         await put(client, "typed", COPY)

@@ -79,13 +79,12 @@ async def test_records_of_every_setting_are_read_under_every_other(settings):
         await check_every_path(client, stored, [*expected, {"qty": 1}])
 
 
-async def test_explicit_options_and_old_rules_ignore_earlier_settings():
+async def test_explicit_options_ignore_earlier_settings():
     async with running() as client:
         await create(client, PRICED)
         await send(client, ORDER)
         await set_schema(client, framing="confluent")
         assert (await query(client, type="avro", schema="s", framing="confluent", fallback=True))["rows"] == []
-        assert (await put(client, "q", {**COPY, "rules": 5}, query="?dry_run=1"))["undecodable"] == 1
 
 
 @pytest.mark.sampled

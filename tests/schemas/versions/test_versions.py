@@ -127,18 +127,15 @@ async def resume_once_failed(client):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("rules", [pytest.param(3, marks=pytest.mark.slow), 4, 5, 6, 7])
 @pytest.mark.parametrize("framing", ["none", "confluent"])
 @pytest.mark.parametrize("kind", ["avro", "proto"])
-async def test_a_continuous_query_reads_a_newer_version_or_stops_without_loss(kind, framing, rules):
+async def test_a_continuous_query_reads_a_newer_version(kind, framing):
     async with running() as client:
         await create(client, WIDENED[kind][0], kind, framing=framing)
-        await put(client, "q", {**SOLD, "rules": rules})
+        await put(client, "q", SOLD)
         await send(client, {"qty": 1})
         await register(client, "s", WIDENED[kind][1], kind=kind)
         await send(client, {"amount": 1 << 40})
-        if rules < 5:
-            assert "drop or misread" in await resume_once_failed(client)
         assert (await until_read(client, "q"))["undecodable"] == 0
         assert await records(client, "out") == [{"qty": 1}, {"qty": 1 << 40}]
 

@@ -63,7 +63,6 @@ def test_running_totals_are_followed_once_around_a_loop():
     ("part", "copied", "warns"),
     [
         ({}, [0, 1, 2], True),
-        ({"rules": 6, "transform": {"left_fields": ["n"]}}, [0, 1, 2], True),
         ({"source": {"topic": "t", "partition": 0, "offset": 1}}, [1, 2], True),
         ({"skip_tombstones": True}, [0, 2], False),
         ({"filter": {"field": "n", "op": "ne", "value": 1}}, [0, 2], False),
@@ -96,10 +95,9 @@ def blames_filter(body, values, partitions=1):
     return "the filter dropped" in why_windows_stay_open(spec, query)
 
 
-@pytest.mark.parametrize("rules", [2, 8])
 @pytest.mark.parametrize(("window", "end_ms"), list(zip(WINDOWS, (10, 4, 5), strict=True)))
-def test_the_filter_is_blamed_only_while_a_dropped_record_would_have_closed_a_window(window, end_ms, rules):
-    body = ERRORS | {"window": window | {"time_field": "at", "allowed_lateness_ms": 3}, "rules": rules}
+def test_the_filter_is_blamed_only_while_a_dropped_record_would_have_closed_a_window(window, end_ms):
+    body = ERRORS | {"window": window | {"time_field": "at", "allowed_lateness_ms": 3}}
     error = {"error": 1, "at": 0}
     assert blames_filter(body, [error, {"at": end_ms + 3}, {"at": 0}, {}])
     assert not blames_filter(body, [error, {"at": end_ms + 2}])

@@ -16,7 +16,6 @@ def copy(source, into):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("rules", "is_ordered"), [(4, False), (5, True)])
 @pytest.mark.parametrize(
     "query",
     [
@@ -26,17 +25,17 @@ def copy(source, into):
     ],
     ids=["rekeyed", "fewer partitions", "joined"],
 )
-async def test_ordered_records_are_not_late_for_the_next_query(query, rules, is_ordered):
+async def test_ordered_records_are_not_late_for_the_next_query(query):
     random = Random(1)
     lines = [{"json": {"user": n % 7, "n": n}, "partition": random.randrange(4), "timestamp_ms": 1 + n // 2} for n in range(300)]
     async with running() as client:
         for name, partitions in (("t", 4), ("out", 2)):
             await client.post("/broker/topics", {"name": name, "partitions": partitions})
-        await put(client, "first", query | {"rules": rules, "idle_ms": 0})
+        await put(client, "first", query | {"idle_ms": 0})
         await put(client, "second", copy("out", "counts") | {"window": {"size_ms": 10}, "idle_ms": 0})
         await client.post("/broker/topics/t/produce-ndjson?format=records", "\n".join(map(json.dumps, lines)).encode())
         status = await until_read(client, "second", lambda status: status["records_in"] == len(lines))
-        assert (status["late"] == 0) is is_ordered
+        assert status["late"] == 0
 
 
 async def test_wrong_clocks_do_not_reorder_or_hold_back_a_partition():

@@ -1,4 +1,4 @@
-"""Running windows, the measure ``list``, and the averages of rules 8."""
+"""Running windows, the measure ``list``, and averages."""
 
 import json
 from collections import defaultdict
@@ -138,17 +138,9 @@ async def test_an_erased_key_leaves_lists_and_running_windows(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("numbers", "before", "now"),
-    [
-        ([10], "10", "10.0"),
-        ([10, 11], "10.5", "10.5"),
-        ([-1, 1], "0", "0.0"),
-        (["2.00"], "2.00", "2.00"),
-        ([None], "null", "null"),
-    ],
+    ("numbers", "expected"), [([10], "10.0"), ([10, 11], "10.5"), ([-1, 1], "0.0"), (["2.00"], "2.00"), ([None], "null")]
 )
-def test_a_whole_average_is_written_as_a_fraction_from_rules_8(numbers, before, now):
-    for rules, expected in ((7, before), (8, now)):
-        query = world_of(LISTS | {"aggregate": {"measures": [{"op": "avg", "field": "n"}]}, "rules": rules}).machine
-        query.feed(batch([{"n": number} for number in numbers]))
-        assert query.take().rows[0].value.decode().endswith(f'"avg_n":{expected}}}')
+def test_a_whole_average_is_written_as_a_fraction(numbers, expected):
+    query = world_of(LISTS | {"aggregate": {"measures": [{"op": "avg", "field": "n"}]}}).machine
+    query.feed(batch([{"n": number} for number in numbers]))
+    assert query.take().rows[0].value.decode().endswith(f'"avg_n":{expected}}}')

@@ -19,7 +19,7 @@ from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream
 from ayder.streams.continuous.state_codec import pack, unpack
-from ayder.streams.continuous.watermark import CombinedWatermark, PartitionRead
+from ayder.streams.continuous.watermark import PartitionRead, input_watermark
 from ayder.streams.machine import Batch
 from ayder.streams.queries.query_machine import WINDOWS_AT_ONCE
 from ayder.streams.spec import read_query
@@ -243,27 +243,8 @@ def reads(*, active: Sequence[int] = (), unread: Sequence[int] = ()) -> list[Par
     return [PartitionRead(source, 0, source in active, source not in unread) for source in (0, 1)]
 
 
-def test_the_watermark_of_rules_2_ignores_idle_sources_and_advances_when_all_are_idle() -> None:
-    clock = CombinedWatermark(2, lateness_ms=5, idle_ms=100)
-    clock.observe(0, 0, 50)
-    clock.advance_clock(1000, reads(active=[0]), None)
-    assert clock.dump()[2] is None
-    clock.advance_clock(1090, reads(active=[0]), None)
-    clock.advance_clock(1101, reads(), None)
-    assert clock.value == 45  # the other side had nothing for more than 100 ms
-    clock.observe(1, 0, 20)
-    clock.advance_clock(1110, reads(active=[1]), None)
-    assert clock.value == 45  # never decreases
-    clock.advance_clock(1300, reads(), None)
-    assert clock.value == 50 + (1300 - 1110 - 100) - 5
-    again = CombinedWatermark(2, lateness_ms=5, idle_ms=100)
-    again.load(unpack(pack(clock.dump())))
-    again.advance_clock(1300, reads(), None)
-    assert again.value == clock.value
-
-
 def test_a_source_with_unread_records_is_not_idle() -> None:
-    clock = CombinedWatermark(2, lateness_ms=0, idle_ms=100)
+    clock = input_watermark(2, lateness_ms=0, idle_ms=100)
     clock.observe(0, 0, 50)
     clock.advance_clock(1000, reads(active=[0, 1]), None)
     clock.advance_clock(9000, reads(unread=[1]), None)

@@ -85,15 +85,6 @@ async def test_a_query_whose_rows_can_never_match_is_rejected(schema: str, path:
         assert (await client.get("/streams"))["streams"] == []
 
 
-async def test_older_rules_reject_an_output_topic_with_binary_or_framed_values() -> None:
-    async with running() as client:
-        await produce(client, "t", {"id": 1})
-        for number, more in enumerate(({"encoding": "binary"}, {"framing": "confluent"})):
-            await checked(client, f"out{number}", V1, **more)
-            error = await refused(client, {**PASS, "into": {"topic": f"out{number}"}, "rules": 5})
-            assert error["path"] == "$" and "plain JSON" in error["reason"]
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["avro", "proto"])
 async def test_rows_follow_the_encoding_and_framing_of_the_output_topic(kind: str) -> None:

@@ -28,7 +28,6 @@ async def test_output_records_keep_their_event_time():
         await client.post("/broker/topics/t/produce-ndjson?format=records&partition=0", "\n".join(lines).encode())
         queries = {
             "copy": {"source": SOURCE},
-            "older": {"source": SOURCE, "rules": 3},
             "windows": {"source": SOURCE, "window": WINDOW, "idle_ms": 0},
             "pairs": {**JOIN, "left": SOURCE, "right": SOURCE},
         }
@@ -39,7 +38,6 @@ async def test_output_records_keep_their_event_time():
         assert await timestamps(client, "copy") == [1507, 1547, 9007]
         assert await timestamps(client, "windows") == [1999]
         assert await timestamps(client, "pairs") == [1500, 1540, 1540, 1540, 9000]
-        assert min(await timestamps(client, "older")) > 10**12
 
 
 def sessions_of(records, restarts):

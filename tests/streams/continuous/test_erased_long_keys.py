@@ -11,7 +11,7 @@ import trio.testing
 from ayder.kv.commands import namespace_prefix
 from ayder.streams.continuous.steps import table_key_of_fields
 from tests.streams.erased_keys import frequent_polling  # noqa: F401  (a fixture)
-from tests.streams.stream_requests import put, suspended, until_read
+from tests.streams.stream_requests import put, put_stored, suspended, until_read
 from tests.support.lives import node_on_disk
 from tests.support.soak import in_soak
 from tests.support.waiting import until
@@ -36,7 +36,9 @@ async def test_only_the_row_of_the_erased_key_is_deleted(prefix, key_fields, sel
             line = {"key": prefix + name, "json": {"id": prefix + name, "page": LONG, "email": f"{name}@"}}
             await client.post("/broker/topics/t/produce-ndjson?format=records", line)
         into = {"kv": "users", "partition_by": key_fields}
-        await put(client, "q", {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules})
+        await put_stored(
+            client, "q", {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
+        )
         await until_read(client, "q")
         assert len(emails(client)) == 2
 
@@ -92,7 +94,7 @@ async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selec
         tables = {f"q{number}": layout for number, layout in enumerate(LAYOUTS)}
         for name, layout in tables.items():
             into = {"kv": name, "partition_by": layout}
-            await put(
+            await put_stored(
                 client, name, {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
             )
         for name in tables:
@@ -129,7 +131,7 @@ OLD_QUERY = {
 async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advised(tmp_path):
     async with node_on_disk(tmp_path) as client:
         keys = await produce_users(client, [3])
-        await put(client, "q", OLD_QUERY)
+        await put_stored(client, "q", OLD_QUERY)
         await until_read(client, "q")
         begun, _ = await erase_and_wait(client, keys)
         await client.call("DELETE", "/streams/q", ok=200)
@@ -141,7 +143,7 @@ async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advi
 
         for key in (await client.get("/kv/users"))["items"]:
             await client.call("DELETE", f"/kv/users/{quote(key['key'], safe='')}", ok=200)
-        await put(client, "q", {**OLD_QUERY, "rules": 6})
+        await put(client, "q", {**OLD_QUERY, "rules": 8})
         await until_read(client, "q")
         _, status = await erase_and_wait(client, keys)
         assert status["done"]

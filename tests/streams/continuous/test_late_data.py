@@ -181,7 +181,6 @@ async def test_a_late_topic_cannot_close_a_loop():
         ("into.late", {"source": {"topic": "clicks"}, "into": {"topic": "out", "late": "late"}}),
         ("max_ahead_ms", PLAIN | {"window": {"type": "all", "time_field": "at"}, "max_ahead_ms": 0}),
         ("max_ahead_ms", PLAIN | {"max_ahead_ms": -1}),
-        ("max_ahead_ms", PLAIN | {"max_ahead_ms": 0, "rules": 2}),
         ("rocket", PLAIN | {"into": {"topic": "out", "late": "fast"}}),
     ],
 )

@@ -1,4 +1,4 @@
-"""Avro's NaN and infinities are strings in a continuous query's rows, unless its rules are older than version 6."""
+"""Avro's NaN and infinities are strings in a continuous query's rows."""
 
 import pytest
 
@@ -12,11 +12,10 @@ ROW = {"a": "NaN", "b": "-Infinity"}
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("fields", [None, ["a", "b"]])
-@pytest.mark.parametrize(("rules", "expected"), [(5, {"a": None, "b": None}), (6, ROW)])
-async def test_rows_keep_numbers_that_json_lacks(rules, expected, fields):
+async def test_rows_keep_numbers_that_json_lacks(fields):
     async with running() as client:
         await create(client, record(("a", "double"), ("b", "float")))
         await send(client, ROW)
-        definition = {**COPY, "rules": rules, "transform": {"left_fields": fields} if fields else {}}
+        definition = {**COPY, "transform": {"left_fields": fields} if fields else {}}
         (row,) = (await put(client, "q", definition, query="?dry_run=1"))["rows"]
-        assert row["value"] == expected
+        assert row["value"] == ROW

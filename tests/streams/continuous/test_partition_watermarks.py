@@ -108,19 +108,15 @@ async def fill(client, topic, **fields):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("rules", [2, 3])
-async def test_windows_count_records_that_were_written_partition_by_partition(rules):
-    body = ALL_PARTITIONS | {"idle_ms": 50, "rules": rules}
+async def test_windows_count_records_that_were_written_partition_by_partition():
+    body = ALL_PARTITIONS | {"idle_ms": 50}
     async with running() as client:
         await fill(client, "clicks", user="ann")
         tried = await put(client, "c", body, query="?dry_run=1")
         await put(client, "c", body)
         status = await until_read(client, "c", lambda status: status["rows_out"] == 9)
-        if rules == 2:
-            assert status["late"] == tried["late"] > 500, "existing queries keep their rules"
-        else:
-            assert [row["value"]["count"] for row in tried["rows"]] == [100] * 8
-            assert (status["late"], [row["count"] for row in await records(client, "counts")]) == (0, [100] * 9)
+        assert [row["value"]["count"] for row in tried["rows"]] == [100] * 8
+        assert (status["late"], [row["count"] for row in await records(client, "counts")]) == (0, [100] * 9)
 
 
 @pytest.mark.slow

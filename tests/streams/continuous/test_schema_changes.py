@@ -176,10 +176,9 @@ async def test_a_query_that_is_created_with_an_old_version_warns_at_once(query):
 
 # -- stops ------------------------------------------------------------------------------------------------------------
 @pytest.mark.slow
-@pytest.mark.parametrize("rules", [4, 8])
 @pytest.mark.parametrize("framing", ["none", "confluent"])
 @pytest.mark.parametrize("kind", ["avro", "proto"])
-async def test_a_query_stops_once_for_each_removed_field(kind, framing, rules):
+async def test_a_query_stops_once_for_each_removed_field(kind, framing):
     def version(*names):
         if kind == "avro":
             return record(*((name, "long", 0) if name == "note" else (name, "long") for name in ("id", *names)))
@@ -193,7 +192,7 @@ async def test_a_query_stops_once_for_each_removed_field(kind, framing, rules):
 
     async with running() as client:
         await create(client, version("coupon", "tax"), kind, framing=framing)
-        await put(client, "q", {**total("tax", group_by=["coupon"]), "rules": rules})
+        await put(client, "q", total("tax", group_by=["coupon"]))
         assert "no field 'coupon'" in (await change("tax"))["reason"]
         await client.post("/streams/q/resume")
         assert (await change("tax", "note"))["state"] == "running"

@@ -42,13 +42,13 @@ async def test_every_member_reports_a_failed_query_until_it_is_deleted():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("rules", "value", "text"),
-    [(2, {"at": 1}, "1 late"), (3, {"at": 1}, "1 late"), (3, {}, "1 without a time"), (3, [], "1 undecodable")],
+    ("value", "text"),
+    [({"at": 1}, "1 late"), ({}, "1 without a time"), ([], "1 undecodable")],
 )
-async def test_dropped_records_are_reported_for_a_while(rules, value, text):
+async def test_dropped_records_are_reported_for_a_while(value, text):
     async with running() as client:
         await produce(client, "clicks", {"user": "a", "at": 500})
-        await put(client, "visitors", COUNT | {"rules": rules})
+        await put(client, "visitors", COUNT)
         await until_read(client, "visitors")
         assert await report(client) == ([], [0, 0], [])
         await produce(client, "clicks", value)

@@ -175,14 +175,13 @@ async def test_records_in_order_within_their_partition_are_not_late() -> None:
         assert (await ask(client, window=window))["stats"]["late"] == 2
 
 
-async def test_a_continuous_query_keeps_its_comparisons() -> None:
+async def test_a_continuous_query_compares_strings_as_text() -> None:
     body = {"source": {"topic": "t"}, "filter": {"field": "v", "op": "eq", "value": "3.10"}}
     async with running() as client:
         await produce(client, "t", {"v": "3.1"}, {"v": "3.10"})
-        for rules, expected in ((2, ["3.1", "3.10"]), (3, ["3.10"])):
-            await put(client, f"s{rules}", {**body, "rules": rules, "into": {"topic": f"out{rules}"}})
-            await until_read(client, f"s{rules}")
-            assert sorted(one["v"] for one in await records(client, f"out{rules}")) == expected
+        await put(client, "s", {**body, "into": {"topic": "out"}})
+        await until_read(client, "s")
+        assert await records(client, "out") == [{"v": "3.10"}]
 
 
 @pytest.mark.parametrize("limit", [None, 0, 3, 40])

@@ -95,8 +95,7 @@ async def test_protobuf_fields_have_json_names_unless_the_request_asks_for_the_s
         await binary(client, "pay", 'syntax = "proto3"; message Pay { int64 txn_id = 1; }', "proto")
         await send(client, "pay", b"\x08\x05")
         assert (await ask(client, "pay"))["rows"] == [{"txnId": 5}]
-        for rules in (3, 4):
-            assert (await put(client, "s", {**COPY, "rules": rules}, query="?dry_run=1"))["rows"][0]["value"] == {"txnId": 5}
+        assert (await put(client, "s", COPY, query="?dry_run=1"))["rows"][0]["value"] == {"txnId": 5}
         source = {"topic": "pay", "decode": {"type": "proto", "schema": "pay", "proto_names": True}}
         query = {"source": source, "transform": {"emit_rows": 9}}
         assert (await client.post("/broker/query", query))["rows"] == await exported(client) == [{"txn_id": 5}]
@@ -118,7 +117,6 @@ async def test_a_continuous_query_reads_framed_values_of_a_topic_without_a_schem
         await send(client, "pay", b"\0" + number.to_bytes(4, "big") + AVRO_TEA)
         await until_read(client, "s")
         assert await records(client, "out") == await exported(client) == [{"id": 1, "item": "tea"}]
-        assert (await put(client, "old", {**COPY, "rules": 3}, query="?dry_run=1"))["undecodable"] == 1
 
 
 async def exported(client: Client) -> list[Any]:
