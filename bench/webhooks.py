@@ -36,7 +36,7 @@ def inbound(directory: Path, seconds: float, rounds: int) -> float:
     rest = f"Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {len(BODY)}\r\n\r\n{BODY}"
     environment = {"REQUEST": str(directory / "request"), "LOAD_LUA": str(wrk.LUA)}
     rates = []
-    with Node(directory, webhooks__in=hook) as node:
+    with Node(directory, auth__insecure_dev="true", webhooks__in=hook) as node:
         node.create_topic("in", 8)
         for _ in range(rounds):
             (directory / "request").write_bytes(f"{HEAD}: {secrets.token_hex(14)}########\r\n{rest}".encode())

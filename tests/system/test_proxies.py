@@ -145,7 +145,8 @@ class Site:
             return None
 
     def gauge(self, name):
-        with urllib.request.urlopen(f"{self.server.url}/metrics", timeout=HANG_S) as response:
+        scrape = urllib.request.Request(f"{self.server.url}/metrics", headers={"Authorization": f"Bearer {TOKEN}"})
+        with urllib.request.urlopen(scrape, timeout=HANG_S) as response:
             return next(float(line.split()[1]) for line in response.read().decode().splitlines() if line.startswith(name + " "))
 
 

@@ -38,9 +38,9 @@ def test_the_connection_is_closed_after_a_timeout(send, silent_url, monkeypatch)
 def test_status_applies_an_explicit_timeout_to_each_request(flags, seconds, cli, monkeypatch):
     timeouts = {}
 
-    def get_and_record(url, target, *, timeout_s):
+    def get_and_record(url, target, token="", *, timeout_s):
         timeouts[target] = timeout_s
-        return direct.get(url, target, timeout_s=HANG_S)
+        return direct.get(url, target, token, timeout_s=HANG_S)
 
     monkeypatch.setattr(status, "get", get_and_record)
     assert cli("status", "--ready", *flags).code == 0

@@ -18,7 +18,7 @@ def test_the_view_shows_counts_and_the_last_error(browser, tmp_path):
     files, url = [secret_file(tmp_path, "secret", SECRET)], f"http://127.0.0.1:{free_ports(1)[0]}"
     inbound = inline(name="shop", topic="t", scheme="standard", secret_files=files)
     outbound = inline(topic="t", group="billing", url=f"{url}/hidden", secret_files=files)
-    with Server(tmp_path, webhooks__in=inbound, webhooks__out=outbound) as server:
+    with Server(tmp_path, auth__insecure_dev="true", webhooks__in=inbound, webhooks__out=outbound) as server:
         server.start()
         for body in (b"[1]", b"[2]"):
             Blocking(server.port).request("POST", "/hooks/shop", body, headers=signed("m", b"[1]"))

@@ -39,6 +39,7 @@ def node(tmp_path_factory):
     sent = [hop.name for hop in HOPS if hop.name.startswith("out_hook")]
     with receiving(sink.respond) as url:
         settings = {
+            "auth__insecure_dev": "true",
             "webhooks__in": json.dumps([{"name": name, "topic": name, "key_fields": keys[name], **inbound} for name in keys]),
             "webhooks__out": json.dumps([{"topic": name, "url": f"{url}/{name}", **outbound} for name in sent]),
             "storage__segment_bytes": 64 << 20,

@@ -108,6 +108,7 @@ def test_the_table_and_the_sink_equal_the_source(tmp_path, seed, changes):
         settings = {
             f"webhooks__{direction}": json.dumps(entries) for direction, entries in tomllib.loads(hooks)["webhooks"].items()
         }
+        settings["auth__insecure_dev"] = "true"
 
         with Cluster(tmp_path, stable_leader=False, logging__level="info", **settings) as cluster, ThreadPoolExecutor() as pool:
             cluster.start()

@@ -17,7 +17,7 @@ def settings(directory: Path) -> dict[str, str]:
     file.write_text(SECRET)
     hooks = [{"name": scheme, "topic": "hooks", "scheme": scheme, "secret_files": [str(file)]} for scheme in ("github", "url")]
     hooks.append(hooks[0] | {"name": "form", "form_as_json": True})
-    return {"webhooks__in": json.dumps(hooks)}
+    return {"auth__insecure_dev": "true", "webhooks__in": json.dumps(hooks)}
 
 
 @case("POST /hooks/{name}", "POST /hooks/{name}/{secret}", body_limit=PRODUCE_BODY, size=Range(PRODUCE_BODY))

@@ -307,6 +307,7 @@ def test_every_number_matches_the_workload(tmp_path):
     files = [secret_file(tmp_path, "secret", SECRET)]
     settings = {"http__workers": 1, "topics__rocket_memory_bytes": 64 << 20, "topics__idempotency_memory_bytes": 32 << 20}
     with workload.webhook_receiver() as receiver:
+        settings["auth__insecure_dev"] = "true"
         settings["webhooks__in"] = inline(name="shop", topic="events", scheme="standard", secret_files=files)
         settings["webhooks__out"] = inline(topic="events", group="crm", url=receiver, secret_files=files)
         with Cluster(tmp_path, **settings) as cluster, scraping(tmp_path, cluster.client_ports) as prometheus:

@@ -101,7 +101,8 @@ def deployed(folder: Path, kind: str, *, stable_leader: bool = True) -> Iterator
     (folder / "secret").write_text("the-secret\n")
     credentials = f'[{{access_key_id = "app", secret_file = "{folder / "secret"}"}}]'
     cluster_class = HypercornCluster if is_hypercorn else Cluster
-    with cluster_class(folder, stable_leader=stable_leader, sqs__credentials=credentials, **SETTINGS) as cluster:
+    settings = SETTINGS | {"sqs__credentials": credentials, "auth__insecure_dev": "true"}
+    with cluster_class(folder, stable_leader=stable_leader, **settings) as cluster:
         cluster.start()
         cluster.wait_founded()
         (port,) = free_ports(1)

@@ -69,7 +69,7 @@ def test_a_running_node_picks_up_a_new_key_and_a_new_secret(tmp_path):
     config, secret = tmp_path / "ayder.toml", tmp_path / "secret"
     config.write_text("")
     launch = attrs.evolve(by_serve, environment=lambda *_: {"AYDER_CONFIG": str(config)})
-    with Server(tmp_path / "node", launch) as server:
+    with Server(tmp_path / "node", launch, auth__insecure_dev="true") as server:
         server.start()
 
         def accepts(value):

@@ -29,6 +29,7 @@ class Mirror(Feature):
         await self.app.nursery.start(partial(trio.serve_tcp, serve, port, host="127.0.0.1"))
         (nodes.directory / "mirror-secret").write_text(SECRET)
         secret = f'secret_files = ["{nodes.directory / "mirror-secret"}"]\n'
+        nodes.settings["auth.insecure_dev"] = "true"
         nodes.toml += f'[[webhooks.in]]\nname = "{NAME}"\ntopic = "{SOURCE}"\nscheme = "url"\nkey_fields = ["id"]\n{secret}'
         nodes.toml += f'[[webhooks.out]]\ntopic = "{NAME}"\ngroup = "copy"\nurl = "http://127.0.0.1:{port}/"\n'
         nodes.toml += f'key_header = "X-Key"\n{secret}'

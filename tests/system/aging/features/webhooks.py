@@ -26,6 +26,7 @@ class Webhooks(Feature):
         self.secret_file = nodes.directory / "webhook-secret"
         self.write_new_secret()
         both = f'topic = "events"\nsecret_files = ["{self.secret_file}"]\n'
+        nodes.settings["auth.insecure_dev"] = "true"
         nodes.toml += f'[[webhooks.in]]\nname = "signed"\nscheme = "github"\n{both}'
         nodes.toml += f'[[webhooks.in]]\nname = "unsigned"\nscheme = "url"\n{both}'
         nodes.toml += f'[[webhooks.out]]\ngroup = "notify"\nurl = "http://127.0.0.1:{port}/"\n{both}'
